@@ -142,6 +142,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "indexes: the kinds hashed and wildcard, and the options hidden and prepare_unique",
                 "indexes: the commands CREATE_INDEXES and SET_INDEX; ALIGN has cohorts, and changes options in place",
                 "peers: a query can ask what its joins have read",
+                "names: databases, collections and indexes may have those of MongoDB, also in grants and roles",
             ),
         ),
     }

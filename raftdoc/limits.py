@@ -46,6 +46,10 @@ BODY_DEPTH_MAX: Final = DOCUMENT_DEPTH_MAX + 10
 It also limits a filter or an update in the log, because apply uses up to seven stack frames per level."""
 DOCUMENT_ID_BYTES_MAX: Final = 512
 NAME_LENGTH_MAX: Final = 120
+"""The bytes in the name of a database, a node, a role or a token."""
+COLLECTION_NAME_BYTES_MAX: Final = 255
+INDEX_NAME_BYTES_MAX: Final = 1024
+"""With escapes, the names of a database, a collection and an index have to fit into HTTP_PATH_BYTES_MAX."""
 INTEGER_MIN: Final = -(1 << 63)
 INTEGER_MAX: Final = (1 << 63) - 1
 LIST_LIMIT_DEFAULT: Final = 100

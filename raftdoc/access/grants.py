@@ -17,10 +17,11 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.errors import InvalidRequest, UnknownOption, escaped, shown
+from raftdoc.limits import COLLECTION_NAME_BYTES_MAX, NAME_LENGTH_MAX
 
 GRANTS_MAX: Final = 100
 """The grants of one user or role."""
-PATTERN_CHARS_MAX: Final = 120
+PATTERN_CHARS_MAX: Final = COLLECTION_NAME_BYTES_MAX
 USER_NAME: Final = "$user.name"
 
 Filter: TypeAlias = "Any"
@@ -42,7 +43,9 @@ class Verb(StrEnum):
 CLUSTER_VERBS: Final = frozenset({Verb.MONITOR, Verb.ADMIN})
 FILTERED_VERBS: Final = frozenset({Verb.READ, Verb.WRITE})
 
-_PATTERN: Final = re.compile(rf"[A-Za-z0-9_.*-]{{1,{PATTERN_CHARS_MAX}}}")
+DATABASE_PATTERN: Final = re.compile(rf'[^\x00-\x20\x7f-\x9f/\\"$\ud800-\udfff]{{1,{NAME_LENGTH_MAX}}}')
+_COLLECTION_PATTERN: Final = re.compile(rf"[^\x00$\ud800-\udfff]{{1,{PATTERN_CHARS_MAX}}}")
+_PLAIN_PATTERN: Final = re.compile(rf"[A-Za-z0-9_.*-]{{0,{NAME_LENGTH_MAX}}}")
 _MEMBERS: Final = ("database", "collection", "verbs")
 
 
@@ -99,12 +102,19 @@ def _parse_grant(value: object, pointer: str) -> Grant:
     if of_cluster:
         detail = f"{of_cluster[0]} is of the whole cluster: put it into a grant without a database"
         raise InvalidRequest(detail, pointer=f"{pointer}/verbs")
-    database = _parse_pattern(value["database"], f"{pointer}/database")
-    return Grant(database, _parse_pattern(value.get("collection", "*"), f"{pointer}/collection"), verbs)
+    database = _parse_pattern(value["database"], DATABASE_PATTERN, f"{pointer}/database")
+    return Grant(
+        database, _parse_pattern(value.get("collection", "*"), _COLLECTION_PATTERN, f"{pointer}/collection"), verbs
+    )
 
 
-def _parse_pattern(value: object, pointer: str) -> str:
-    if not isinstance(value, str) or _PATTERN.fullmatch(value) is None:
+def is_plain_pattern(pattern: str) -> bool:
+    """Return whether a pattern has only the characters of plain names. Below cluster version 3, all must."""
+    return _PLAIN_PATTERN.fullmatch(pattern) is not None
+
+
+def _parse_pattern(value: object, form: re.Pattern[str], pointer: str) -> str:
+    if not isinstance(value, str) or form.fullmatch(value) is None:
         raise InvalidRequest(
             f"it must be a name, in which * stands for any characters, not {shown(value)}", pointer=pointer
         )

@@ -173,7 +173,10 @@ class _GrantIndex:
 
 def _matches(name: str, pattern: str) -> bool:
     # `fnmatchcase` would compile a regular expression for each plain name.
-    return fnmatchcase(name, pattern) if "*" in pattern else name == pattern
+    if "*" not in pattern:
+        return name == pattern
+    # Safety: in a grant, only `*` is a wildcard.
+    return fnmatchcase(name, pattern.replace("[", "[[]").replace("?", "[?]"))
 
 
 def is_written_alike(one: object, other: object) -> bool:

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import Final
 
-from raftdoc.access.grants import PATTERN_CHARS_MAX, Grant, Verb
+from raftdoc.access.grants import DATABASE_PATTERN, Grant, Verb
 from raftdoc.errors import InvalidName, InvalidRequest, shown
 
 ROLES_MAX: Final = 100
@@ -46,7 +46,7 @@ BUILT_IN: Final[Mapping[str, tuple[Grant, ...]]] = MappingProxyType(
     }
 )
 
-_ROLE: Final = re.compile(rf"([A-Za-z0-9_.-]{{1,120}})(?:@([A-Za-z0-9_.*-]{{1,{PATTERN_CHARS_MAX}}}))?")
+_ROLE: Final = re.compile(rf"([A-Za-z0-9_.-]{{1,120}})(?:@({DATABASE_PATTERN.pattern}))?")
 
 
 def parse_roles(value: object, pointer: str = "/roles") -> tuple[str, ...]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-_NAME: Final = re.compile(r"(.+)\.out-([1-9][0-9]*)-([0-9a-f]{8})[0-9a-f]{8}")
+_NAME: Final = re.compile(r"(.+)\.out-([1-9][0-9]*)-([0-9a-f]{8})[0-9a-f]{8}", re.DOTALL)
 EVERYTHING: Final = "0" * 8
 """The scope of a caller that may write all documents."""
 

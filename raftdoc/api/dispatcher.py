@@ -35,6 +35,7 @@ from raftdoc.api.protocol.errors import problem_response
 from raftdoc.api.protocol.exchange import Call, Channel, Handler, Later, Reply, Response, Route, Streamed
 from raftdoc.api.protocol.idempotency import note_key
 from raftdoc.api.protocol.known_header import KnownHeader, Terms
+from raftdoc.api.protocol.names import checked_database
 from raftdoc.api.protocol.origin_checks import OriginChecks
 from raftdoc.api.protocol.packing import may_be_packed, packed
 from raftdoc.api.protocol.parsing import settle
@@ -51,7 +52,7 @@ from raftdoc.api.settings import HttpSettings
 from raftdoc.api.slow import note_slow
 from raftdoc.auth.audit import Audit
 from raftdoc.database.database import Database
-from raftdoc.document.document import check_text_length, parse_name, text_room
+from raftdoc.document.document import check_text_length, text_room
 from raftdoc.errors import (
     Cancelled,
     Fatal,
@@ -393,7 +394,7 @@ class Dispatcher:
             return self._take_in_after(call, route, partial(wait_for_start, call, self._now_ns))
         if route.has_database and waits_for_continue(call):
             # On a copy: the handler decides to which database the request is bound.
-            database = parse_name(call.parameters[0])
+            database = checked_database(call.parameters[0])
             return self._take_in_after(call, route, partial(self._database.bind, replace(call.request), database))
         return self._take_in_now(call, route)
 

@@ -312,9 +312,8 @@ def _is_condition(operation: Operation, name: str) -> bool:
 
 def _path_parameters(path: str) -> list[dict[str, Any]]:
     schemas: dict[str, Schema] = {
-        "db": {"type": "string", "pattern": NAME_PATTERN},
-        "collection": {"type": "string", "pattern": NAME_PATTERN},
-        "index": {"type": "string", "pattern": NAME_PATTERN},
+        "db": {"type": "string", "minLength": 1, "maxLength": limits.NAME_LENGTH_MAX},
+        "collection": {"type": "string", "minLength": 1, "maxLength": limits.COLLECTION_NAME_BYTES_MAX},
         "node": {"type": "string", "pattern": NAME_PATTERN},
         "role": {"type": "string", "pattern": NAME_PATTERN},
         "token": {"type": "string", "pattern": NAME_PATTERN},

@@ -8,11 +8,12 @@ from random import Random
 from typing import Final, Literal, NamedTuple, TypeVar
 
 from raftdoc.access.caller import Caller
-from raftdoc.access.grants import Grant, Verb, shown_grants
+from raftdoc.access.grants import Grant, Verb, is_plain_pattern, shown_grants
 from raftdoc.access.passwords import SALT_BYTES, PasswordKeys, check_new_password, derive_keys
 from raftdoc.access.roles import ROLES_MAX
 from raftdoc.access.tokens import SECRET_BYTES, token_hash, token_text
 from raftdoc.document import encode_json
+from raftdoc.document.names import NAMES_SINCE
 from raftdoc.errors import (
     AccessDenied,
     Conflict,
@@ -109,7 +110,7 @@ class Accounts:
             NotFound: a role; or the user, where it has to be there.
             PreconditionFailed: the user exists, and has to be new.
         """
-        self._check_level()
+        self._check_level(_level_of(change.roles, change.grants))
         keys = change.keys
         if change.password is not None:
             check_new_password(change.password)
@@ -170,7 +171,7 @@ class Accounts:
         Raises:
             PreconditionFailed: the role exists, and has to be new.
         """
-        self._check_level()
+        self._check_level(_level_of((), grants))
         key = None if must_be_new else self._router.own_key(CATALOG_GROUP)
         command = commands.set_role(name, _encoded(grants) or b"[]", must_be_new=must_be_new, idempotency=key)
         return await self._set(request, command, "role", name, must_be_new=must_be_new)
@@ -200,7 +201,7 @@ class Accounts:
             Conflict: there is one of this name.
             LimitReached: the cluster has as many as it may.
         """
-        self._check_level()
+        self._check_level(_level_of(roles, ()))
         token = None if hash is not None else token_text(self._random.randbytes(SECRET_BYTES))
         hash = token_hash(token) if token is not None else hash
         assert hash is not None
@@ -338,6 +339,13 @@ def check_filters(grants: Sequence[Grant]) -> None:
             if filter_ is not None and not is_portable(parse_filter(filter_, pointer, limits=PORTABLE).checked().root):
                 detail = "the filter of a grant compares values: it has no $regex, $expr or $jsonSchema"
                 raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
+
+
+def _level_of(roles: Sequence[str] | None, grants: Sequence[Grant] | None) -> int:
+    """Return the cluster version that the names in roles and grants need."""
+    patterns = [role.partition("@")[2] for role in roles or ()]
+    patterns += [pattern for grant in grants or () for pattern in (grant.database, grant.collection)]
+    return ACCESS_SINCE if all(map(is_plain_pattern, patterns)) else NAMES_SINCE
 
 
 def _encoded(grants: Sequence[Grant] | None) -> bytes | None:

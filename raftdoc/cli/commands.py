@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeAlias
 
-from raftdoc.document.document import parse_name
+from raftdoc.document.names import parse_database_name
 from raftdoc.errors import InvalidName, shown
 from raftdoc.periods import period_of
 from raftdoc.tools.console import (
@@ -62,9 +62,9 @@ def not_empty(text: str) -> str:
 
 
 def database_name(text: str) -> str:
-    """Return the name of a database, for argparse. It needs no escapes in a URL or as the name of a folder."""
+    """Return the name of a database, for argparse. It is also the name of a folder."""
     try:
-        return parse_name(not_empty(text))
+        return parse_database_name(not_empty(text))
     except InvalidName as error:
         raise argparse.ArgumentTypeError(error.detail) from None
 

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from hashlib import blake2b
 from os import urandom
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 import orjson
 
@@ -71,7 +71,7 @@ class Call(NamedTuple):
         """The databases whose leaders a node must reach to answer. None stands for the catalog."""
         parent, _, name = self.path.rpartition("/")
         # To create, show, change or delete a database itself, a node needs both.
-        return (name, None) if parent == "/v1/dbs" else (self.database,)
+        return (unquote(name), None) if parent == "/v1/dbs" else (self.database,)
 
     @property
     def needs_well_node(self) -> bool:

@@ -11,7 +11,7 @@ from uuid import UUID
 
 from raftdoc.client.batches import Line
 from raftdoc.client.bulk import BulkWrite, refusals_text
-from raftdoc.client.call import NDJSON, Response, key_of_request, path_of, query_of
+from raftdoc.client.call import NDJSON, Response, key_of_request, path_of, query_of, segment_of
 from raftdoc.client.caller import Caller
 from raftdoc.client.copies import copied
 from raftdoc.client.cursor import (
@@ -33,7 +33,7 @@ from raftdoc.client.exchange import (
     if_match,
     list_of,
     patch_content,
-    path_segment,
+    path_end,
     projection_document,
     results_of,
     revision_of,
@@ -428,12 +428,12 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         Raises:
             NotFound: the collection has no index with this name.
         """
-        return (await self._call("GET", f"{self._path}/indexes/{path_segment(name)}")).object()
+        return (await self._call("GET", self._index_path(name))).object()
 
     async def drop_index(self, name: str) -> bool:
         """Delete an index; return False if it did not exist."""
         with missing_is_answer("index_not_found", "collection_not_found"):
-            await self._call("DELETE", f"{self._path}/indexes/{path_segment(name)}", is_write=True)
+            await self._call("DELETE", self._index_path(name), is_write=True)
             return True
         return False
 
@@ -680,12 +680,15 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     async def _query(self, name: str, body: Mapping[str, Any]) -> Response:
         return await self._call("POST", f"{self._path}/{name}", body=self._encode(body))
 
+    def _index_path(self, name: str) -> str:
+        return f"{self._path}/indexes/{path_end(name, 'name_type')}"
+
     def _document_path(self, id: DocumentId) -> str:
         if isinstance(id, str):
-            return f"{self._path}/docs/{path_segment(id)}"
+            return f"{self._path}/docs/{path_end(id, 'id_type')}"
         if not isinstance(id, int | float | dict | datetime | bytes | Decimal | UUID):
             raise InvalidUse(f"an id must be a string, a number, a boolean or a dict, not {id!r:.60}")
-        return f"{self._path}/docs/{path_segment(self._encode(id).decode())}?id_type=json"
+        return f"{self._path}/docs/{segment_of(self._encode(id).decode())}?id_type=json"
 
 
 def _with_id(document: object, ids: DocumentIds, position: int) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from raftdoc.client.copies import copied
 from raftdoc.client.errors import BulkWriteError, InvalidUse
 from raftdoc.client.values import DocumentId, Json, OperationResult, WriteResult
 from raftdoc.http.codings import CODINGS
+from raftdoc.http.urls import NO_SEGMENTS
 
 Projection: TypeAlias = "Mapping[str, Any] | Sequence[str]"
 """A projection, or the names of the fields to return."""
@@ -28,16 +29,14 @@ _UNDECIDED_CODES: Final = ("cancelled", "database_not_found", "upgrade_unfinishe
 A retry gets KEY_REUSED if the first user has locked the cluster since the attempt that did the write."""
 
 
-def path_segment(text: str) -> str:
-    """Return an id, or the name of an index, as a segment of a path.
+def path_end(text: str, parameter: str) -> str:
+    """Return an id, or the name of an index, as the end of a path. `parameter` tells the node that it is JSON.
 
     Raises:
-        InvalidUse: it cannot be one.
+        InvalidUse: it is not a string of valid Unicode.
     """
     segment = segment_of(text)
-    if segment in {"", ".", ".."}:
-        raise InvalidUse(f"{text!r} cannot be the id of a document or the name of an index")
-    return segment
+    return f"%22{segment}%22?{parameter}=json" if segment in NO_SEGMENTS else segment
 
 
 def results_of(

@@ -25,6 +25,7 @@ from contextvars import ContextVar
 from io import IOBase
 from random import Random
 from typing import Any, Final
+from urllib.parse import unquote
 
 import orjson
 
@@ -394,7 +395,7 @@ def _reads_of(path: str, details: dict[str, Any]) -> Iterator[Read]:
 
 def _collection_of(path: str) -> str:
     *_, collection, _ = path.split("/")
-    return collection
+    return unquote(collection)
 
 
 def _is_of_held_write(error: RaftdocError) -> bool:

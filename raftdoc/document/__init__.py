@@ -22,7 +22,8 @@ It does not know collections, storage or the query language.
     later_types   the values that cluster versions 1 and 2 lack
     order         the total order over all values
     key           bytes in the same order, with `number_key` for numbers and `text_key` for texts
-    document      parses and validates documents, ids and names
+    document      parses and validates documents and ids
+    names         the names of databases, collections and indexes
     strict_json   the JSON parser, with `json_fault` for the position of an error
     json_writer   the canonical form of JSON
     members       decodes only the members that a caller needs
@@ -32,7 +33,7 @@ It does not know collections, storage or the query language.
 
 Where it is decided:
 - the order of values of different types: `types.TYPES`; `order.sort_key` and `key.encode_key` follow it
-- which names a database or a collection can have: `parse_name`
+- which names a database, a collection or an index can have: `names`
 - whether a document is too large: `parse_document`, `document_of`
 - whether two ids are the same: `id_key`
 - what a patch makes of a document: `patch.apply_merge_patch`, `patch.apply_json_patch`
@@ -49,11 +50,11 @@ from raftdoc.document.document import (
     id_text,
     parse_document,
     parse_id,
-    parse_name,
     with_id,
 )
 from raftdoc.document.json_writer import encode_json, is_same_json
 from raftdoc.document.key import decode_key, encode_key
+from raftdoc.document.names import parse_name
 from raftdoc.document.order import compare, sort_key
 from raftdoc.document.strict_json import parse_json
 from raftdoc.document.value import DocumentId, JsonValue

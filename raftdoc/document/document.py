@@ -1,4 +1,4 @@
-"""Parses and validates documents, ids and names.
+"""Parses and validates documents and ids.
 
 Ids are equal if their keys are: 1 and 1.0 are one id, also within an object; `{"a": 1, "b": 2}` and `{"b": 2, "a": 1}`
 are two. A document keeps its id as it was written.
@@ -41,13 +41,11 @@ from raftdoc.limits import (
     DOCUMENT_ID_BYTES_MAX,
     DOCUMENT_ROOM_BYTES,
     DOCUMENT_TEXT_FACTOR,
-    NAME_LENGTH_MAX,
 )
 from raftdoc.tags import DECIMAL_TAG, OBJECT_ID_TAG, REGEX_TAG
 
 _ID_TEXT_BYTES_MAX: Final = 16 * DOCUMENT_ID_BYTES_MAX
 """An object with longer JSON has a key of more than DOCUMENT_ID_BYTES_MAX, so its key need not be made."""
-_NAME = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.-]{{0,{NAME_LENGTH_MAX - 1}}}")
 _ID_FIELD: Final = b'"_id":'
 _ID_HEAD: Final = b"{" + _ID_FIELD
 _TOKEN = re.compile(rb'"(?:[^"\\]|\\.)*"|[{},]')
@@ -317,18 +315,3 @@ def parse_id(text: str, *, is_json: bool = False) -> DocumentId:
     if not is_json:
         return check_id(text)
     return check_id(parse_json(text.encode(errors="surrogatepass")))
-
-
-def parse_name(text: str) -> str:
-    """Return text if it can be the name of a database or a collection.
-
-    Raises:
-        InvalidName: it cannot.
-    """
-    if len(text) > NAME_LENGTH_MAX:
-        raise InvalidName(
-            f"{text[:NAME_LENGTH_MAX]!r}... has {len(text)} characters, and a name can have at most {NAME_LENGTH_MAX}"
-        )
-    if _NAME.fullmatch(text) is None:
-        raise InvalidName(f"{text!r} does not match {_NAME.pattern}")
-    return text

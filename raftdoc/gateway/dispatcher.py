@@ -51,7 +51,7 @@ from raftdoc.gateway.request.retries import check_key
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions
 from raftdoc.gateway.transactions.write_conflicts import back_off, check_conflicts
-from raftdoc.limits import NAME_LENGTH_MAX, NS_PER_S
+from raftdoc.limits import COLLECTION_NAME_BYTES_MAX, NS_PER_S
 from raftdoc.node.parser import Parser
 from raftdoc.query.aggregate import is_writing
 from raftdoc.routing.cancellation import WHY, Cancellation
@@ -400,7 +400,7 @@ def _has_denied_write(command: Command, answer: Body) -> bool:
 def _account_of(command: Command) -> str | None:
     """Return the user or the role that a command names. A longer name than this is not valid."""
     named = command.body[command.name]
-    return named[: NAME_LENGTH_MAX + 1] if isinstance(named, str) else None
+    return named[: COLLECTION_NAME_BYTES_MAX + 1] if isinstance(named, str) else None
 
 
 def _audited_namespaces(command: Command) -> list[tuple[str, str | None]]:

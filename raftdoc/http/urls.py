@@ -9,6 +9,8 @@ from urllib.parse import urlsplit
 DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 OWN_SEGMENTS: Final = ("v1", "ui")
 """Paths of the node itself begin with these, so a prefix cannot."""
+NO_SEGMENTS: Final = ("", ".", "..")
+"""Browsers and proxies take these out of a path. An id or an index with such a name is sent as JSON."""
 _PREFIX: Final = re.compile(r"(?:/(?!\.\.?(?:/|\Z))[A-Za-z0-9._~-]+)*")
 _FORM: Final = "http://host:port or https://host:port"
 

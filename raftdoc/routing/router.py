@@ -14,6 +14,7 @@ from random import Random
 from typing import TypeAlias
 
 from raftdoc.document.later_types import TYPES_LEVEL, has_later_values
+from raftdoc.document.names import NAMES_SINCE
 from raftdoc.errors import (
     DeadlineExceeded,
     Draining,
@@ -40,6 +41,7 @@ from raftdoc.routing.leaders import Leaders
 from raftdoc.routing.outcomes import DETAILS
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.commands import at_least, fenced, leased
+from raftdoc.statemachine.commands.names import has_later_names
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 BACKOFF_S_MIN = 0.01
@@ -397,6 +399,8 @@ class Router:
             if self._directory.level < TYPES_LEVEL:
                 raise UpgradeUnfinished(TYPES_LEVEL, self._directory.level)
             command = at_least(TYPES_LEVEL, command)
+        if self._directory.level < NAMES_SINCE and has_later_names(command):
+            raise UpgradeUnfinished(NAMES_SINCE, self._directory.level)
         if request is not None:
             self._callers.check(request)
             if request.bound_to is not None:

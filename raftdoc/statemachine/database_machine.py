@@ -41,7 +41,7 @@ from raftdoc.statemachine.database_slice import (
     DatabaseSlice,
     load_dropped,
 )
-from raftdoc.statemachine.digest import CHANGES, changes_digest, index_digest_name, machine_digest
+from raftdoc.statemachine.digest import CHANGES, changes_digest, digest_name, index_digest_name, machine_digest
 from raftdoc.statemachine.dispatch import apply_commands, holds_commands
 from raftdoc.statemachine.documents.depth import reserve_stack
 from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX
@@ -700,7 +700,7 @@ class DatabaseMachine:
         """
         collections = {}
         for name, collection in self._collections.items():
-            collections[name] = collection.digest_text()
+            collections[digest_name(name)] = collection.digest_text()
             for index in collection.indexes:
                 if index.definition.state != "failed":
                     collections[index_digest_name(name, index.definition.name)] = index.digest_text()

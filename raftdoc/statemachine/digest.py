@@ -20,6 +20,8 @@ from __future__ import annotations
 
 from xxhash import xxh3_128_intdigest
 
+from raftdoc.document.names import cut_name
+from raftdoc.limits import NAME_LENGTH_MAX
 from raftdoc.statemachine.changes.retention import CHANGES_NAME, ChangeLog, parse_log
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, documents_digest, parse_descriptor
 from raftdoc.statemachine.database_slice import DROPPED_PREFIX, documents_name, entries_name
@@ -57,7 +59,7 @@ def folded(digest: dict[str, str]) -> dict[str, str]:
             sums[collection] = sums.get(collection, 0) + xxh3_128_intdigest(f"{index}={text}".encode())
         else:
             kept[name] = text
-    return kept | {index_digest_name(name, ""): f"{total & DIGEST_MASK:032x}" for name, total in sums.items()}
+    return kept | {f"{name}#": f"{total & DIGEST_MASK:032x}" for name, total in sums.items()}
 
 
 def changes_digest(digest: int) -> str:
@@ -73,9 +75,16 @@ def recompute_digest(engine: Engine | EngineSnapshot, keys: GroupKeys) -> dict[s
     return digest.result()
 
 
+def digest_name(name: str) -> str:
+    """Return what stands for the name of a collection or an index in the digest: it is short, and has no `#`."""
+    if len(name.encode()) <= NAME_LENGTH_MAX and "#" not in name and "$" not in name:
+        return name
+    return f"{cut_name(name, NAME_LENGTH_MAX // 2).replace('#', '_')}${xxh3_128_intdigest(name.encode()):032x}"
+
+
 def index_digest_name(collection: str, index: str) -> str:
     """Return the name of an index in the digest. No collection can have such a name."""
-    return f"{collection}#{index}"
+    return f"{digest_name(collection)}#{digest_name(index)}"
 
 
 def differing(left: dict[str, str], right: dict[str, str]) -> list[str]:
@@ -182,7 +191,7 @@ class StoredDigest:
             self._entries[ids] = (digest + digest_of(key, value)) & DIGEST_MASK, count + 1
 
     def _add_names(self, collection: Collection) -> None:
-        self._names[collection.id] = collection.name
+        self._names[collection.id] = digest_name(collection.name)
         for index in collection.indexes:
             if index.definition.state != "failed":
                 name = index_digest_name(collection.name, index.definition.name)

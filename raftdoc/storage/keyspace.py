@@ -3,7 +3,7 @@
     key = group (4 B) | incarnation (4 B) | kind (1 B) | rest          all numbers big-endian
 
     kind  name           rest                                    value
-    0x01  META           name, ASCII                             applied index, log time, counters, ...
+    0x01  META           name, UTF-8                             applied index, log time, counters, ...
     0x02  COLLECTION     name, UTF-8                             what is known of the collection
     0x03  DIGEST         collection id (4 B)                     state digest of the collection
     0x10  DOCUMENT       collection id (4 B) | id key            revision, time, normalised JSON
@@ -136,7 +136,7 @@ class GroupKeys:
         return prefix, prefix_stop(prefix)
 
     def meta(self, name: str) -> bytes:
-        return self._meta + name.encode("ascii")
+        return self._meta + name.encode()
 
     def collection(self, name: str) -> bytes:
         return self._collection + name.encode()

@@ -45,7 +45,7 @@ def test_grants_are_shown_in_one_form(written: object, shown: object) -> None:
         ([{"verbs": ["admin", "read"]}], "/0/database"),
         ([{"collection": "orders", "verbs": ["admin"]}], "/0/database"),
         ([{**READING, "database": 7}], "/0/database"),
-        ([{**READING, "collection": "a?"}], "/0/collection"),
+        ([{**READING, "collection": "a$"}], "/0/collection"),
         *[(with_verbs(verbs), "/0/verbs") for verbs in (["read", "admin"], [], 7, ["fly"], [["read"]])],
         (with_verbs({"read": []}), "/0/verbs/read"),
         (with_verbs({"read": {"filters": {}}}), "/0/verbs/read/filters"),

@@ -131,7 +131,7 @@ async def test_a_rename_needs_a_new_name_and_has_one_option(
     database.level = LEVEL_MAX
     refused = await shop("POST", f"{ORDERS}/rename", body)
     assert (refused.status, refused.json()["errors"][0]["pointer"]) == (400, pointer)
-    assert (await shop("POST", f"{ORDERS}/rename", {"to": "a b"})).code == "invalid_name"
+    assert (await shop("POST", f"{ORDERS}/rename", {"to": "a$b"})).code == "invalid_name"
 
 
 async def test_a_deleted_collection_is_created_anew_by_a_write(shop: Api) -> None:
@@ -148,7 +148,7 @@ async def test_collections_of_a_missing_database_are_404(api: Api) -> None:
 
 
 @pytest.mark.usual_cases(2)
-@pytest.mark.parametrize("name", [".a", "-a", "a b", "ä", "a%2Fb", "a%00", "..", ".", "x" * 121, "a!"])
+@pytest.mark.parametrize("name", [".a", "a$", "a%00", "..", ".", "x" * 256])
 async def test_a_name_that_cannot_be_one_is_400(shop: Api, name: str) -> None:
     from urllib.parse import quote
 

@@ -44,7 +44,7 @@ async def test_other_index_of_the_same_name_is_a_conflict(shop: Api) -> None:
         ({"fields": {"a..b": 1}}, "invalid_query", "/fields/a..b"),
         ({"fields": {"a": 1}, "background": True}, "unknown_option", "/background"),
         ({"fields": {"a": 1}, "partial": {"a": {"$where": "x"}}}, "invalid_query", "/partial/a/$where"),
-        ({"fields": {"a": 1}, "name": "a/b"}, "invalid_query", "/name"),
+        ({"fields": {"a": 1}, "name": "*"}, "invalid_query", "/name"),
     ],
 )
 async def test_definition_that_cannot_be_is_refused_with_its_pointer(shop: Api, body, code, pointer) -> None:

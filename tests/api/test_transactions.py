@@ -78,7 +78,7 @@ async def test_a_document_without_id_gets_one_and_a_retry_the_same(stock: Api) -
         ({"writes": {"a": 1}}, "invalid_request", "/writes"),
         ({"writes": [TAKE, 1]}, "invalid_request", "/writes/1"),
         ({"writes": [{"insert": {}}]}, "invalid_request", "/writes/0/collection"),
-        ({"writes": [{"collection": "a/b", "insert": {}}]}, "invalid_name", "/writes/0/collection"),
+        ({"writes": [{"collection": "a$b", "insert": {}}]}, "invalid_name", "/writes/0/collection"),
         ({"writes": [{"collection": "c"}]}, "invalid_request", "/writes/0"),
         ({"writes": [{"collection": "c", "insert": {}, "delete": {"_id": 1}}]}, "invalid_request", "/writes/0"),
         ({"writes": [{"collection": "c", "insert": 1}]}, "invalid_request", "/writes/0/insert"),

@@ -103,7 +103,7 @@ def test_an_unset_variable_names_no_folder_and_no_database(command: str, capsys:
 
 
 @pytest.mark.usual_cases(4)
-@pytest.mark.parametrize("name", ["книги", "shop/", "n%2D1"])
+@pytest.mark.parametrize("name", ["..", "shop/", "a$"])
 @pytest.mark.parametrize(
     "command",
     [
@@ -125,7 +125,7 @@ def test_a_name_that_no_database_can_have_gets_into_no_path(
 ) -> None:
     with pytest.raises(SystemExit, match="2"):
         build_parser().parse_args(command.format(name).split())
-    assert f"{name!r} does not match" in capsys.readouterr().err
+    assert "the name of a database" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("action", ["prune", "keep"])

@@ -661,7 +661,7 @@ def test_ids_that_the_nodes_take_do_not_stop_a_drop(
     assert (code, count(client, "taken")) == (0, 5)
 
 
-@pytest.mark.parametrize("names", [("unborn", "x y"), ("x y", "rows")])
+@pytest.mark.parametrize("names", [("unborn", "x$y"), ("x y", "rows")])
 def test_an_import_with_a_bad_name_creates_no_database_and_advises_no_retry(
     raftdoc_cluster: LocalCluster,
     client: Client,
@@ -672,7 +672,7 @@ def test_an_import_with_a_bad_name_creates_no_database_and_advises_no_retry(
     assert main(["import", "--url", raftdoc_cluster.urls[0], *names, str(lines(tmp_path / "a.ndjson", 1))]) == 1
     assert not client.drop_database("unborn")
     fault, outcome = capsys.readouterr().err.splitlines()
-    assert "invalid_name: 'x y'" in fault
+    assert "invalid_name: the name of a" in fault
     assert outcome == "raftdoc: nothing was created"
 
 

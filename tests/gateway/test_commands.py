@@ -642,7 +642,9 @@ async def test_a_command_that_cannot_be_done_has_a_number(
     assert number_of(refused) == number
 
 
-@pytest.mark.parametrize(("database", "collection"), [("shop", "a b"), ("shop", "$x"), ("shop", ""), ("ä", "orders")])
+@pytest.mark.parametrize(
+    ("database", "collection"), [("shop", "x" * 251), ("shop", "$x"), ("shop", ""), ("a b", "orders")]
+)
 async def test_a_name_that_cannot_be_has_a_number(client: Any, database: str, collection: str) -> None:
     for command in ({"find": collection}, {"insert": collection, "documents": [{}]}):
         with pytest.raises(OperationFailure) as refused:

@@ -25,6 +25,12 @@ async def test_an_index_works_under_the_name_that_its_driver_has_made(orders: An
     assert set(await orders.index_information()) == {"_id_"}
 
 
-async def test_a_chosen_name_that_could_not_be_listed_again_is_refused(orders: Any) -> None:
-    with pytest.raises(OperationFailure, match="'by name' does not match"):
-        await orders.create_index("name", name="by name")
+async def test_a_chosen_name_is_kept_as_it_is(client: Any) -> None:
+    joins = client["café"]["_Join:users:_Role"]
+    await joins.insert_one({"name": 1})
+    await joins.create_index("name", name="by name")
+    assert set(await joins.index_information()) == {"_id_", "by name"}
+    assert await joins.count_documents({"name": 1}, hint="by name") == 1
+    await joins.drop_index("by name")
+    with pytest.raises(OperationFailure, match="does not correspond to an existing index"):
+        await joins.count_documents({"name": 1}, hint="by name")

@@ -654,8 +654,8 @@ def bulk_into(namespace: str) -> dict[str, Any]:
         ("shop", {"aggregate": "stock", "pipeline": [{"$merge": "copies"}], "cursor": {}}, 263, "merge"),
         ("bank", {"insert": "accounts", "documents": [{}]}, 20, "one database"),
         ("admin", bulk_into("bank.accounts"), 20, "one database"),
-        ("shop", {"insert": "a b", "documents": [{}]}, 73, "Invalid namespace"),
-        ("admin", bulk_into("shop.a b"), 73, "Invalid namespace"),
+        ("shop", {"insert": "a$b", "documents": [{}]}, 73, "Invalid namespace"),
+        ("admin", bulk_into("shop.a$b"), 73, "Invalid namespace"),
     ],
 )
 async def test_a_transaction_is_not_committed_without_a_write_that_it_cannot_have(

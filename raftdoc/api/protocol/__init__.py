@@ -2,6 +2,7 @@
 
     exchange        `Call`, `Response` and `Route`: a request and its response, as handlers see them
     targets         splits and decodes the path and the query
+    names           checks the names of databases and collections
     request_fields  parses request headers
     known_header    caches the parsed header of a connection
     credentials     reads `Authorization`

@@ -13,6 +13,7 @@ import orjson
 
 from raftdoc.api.protocol.exchange import JSON_FIELD, Call, Response
 from raftdoc.document import DocumentId
+from raftdoc.http.urls import NO_SEGMENTS
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.routing.requests import UNKNOWN_AGE_MS, Request
 from raftdoc.statemachine.outcome import Outcome
@@ -69,8 +70,8 @@ def replay_fields(call: Call, outcome: Outcome, retention_ms: int) -> str:
     return fields + "Idempotency-Replayed: true\r\n" if outcome.replayed else fields
 
 
-def location(path: str, id: DocumentId) -> str:
-    """Return the header line that says where a document is, below the path of its collection's documents."""
-    if isinstance(id, str):
+def location(path: str, id: DocumentId, *, parameter: str = "id_type") -> str:
+    """Return the header line that says where a document or an index is, below the path of all of them."""
+    if isinstance(id, str) and id not in NO_SEGMENTS:
         return f"Location: {path}/{quote(id, safe='')}\r\n"
-    return f"Location: {path}/{quote(orjson.dumps(id), safe='')}?id_type=json\r\n"
+    return f"Location: {path}/{quote(orjson.dumps(id), safe='')}?{parameter}=json\r\n"

@@ -82,6 +82,18 @@ def read_query(query: str, allowed: frozenset[str]) -> Mapping[str, str]:
     return parameters
 
 
+def is_json_segment(query: Mapping[str, str], name: str) -> bool:
+    """Return whether a query parameter says that the last segment of the path is JSON.
+
+    Raises:
+        InvalidRequest: it says neither `string` nor `json`.
+    """
+    kind = query.get(name, "string")
+    if kind not in ("string", "json"):
+        raise InvalidRequest(f"{name} must be string or json, not {shown(kind)}")
+    return kind == "json"
+
+
 def read_flag(query: Mapping[str, str], name: str, *, default: bool) -> bool:
     """Return a query parameter that is true or false.
 

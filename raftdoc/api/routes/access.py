@@ -18,10 +18,10 @@ from raftdoc.api.protocol.preconditions import is_create_only
 from raftdoc.api.protocol.responses import json_response
 from raftdoc.api.protocol.sessions import begin_session, end_session, is_of_page
 from raftdoc.api.routes.dependencies import Dependencies
-from raftdoc.api.routes.documents import checked_name
 from raftdoc.api.routes.shapes import TEXT, TIME_MS, Schema, array_of, object_of, ref
 from raftdoc.auth.accounts import AccessChange, UserChange, check_filters, check_may_change, parse_user_name
 from raftdoc.auth.authenticator import SESSION_MS
+from raftdoc.document import parse_name
 from raftdoc.errors import AccessDenied, Conflict, InvalidRequest, NotFound, shown
 from raftdoc.statemachine.catalog.access_records import RoleRecord, TokenRecord, UserRecord
 
@@ -334,7 +334,7 @@ class Users:
         responses=(ResponseSpec(200, "The grants of the role.", "Role"),),
     )
     async def get_role(self, call: Call) -> Response:
-        name = checked_name(call.parameters[0])
+        name = parse_name(call.parameters[0])
         return json_response(
             _built_in(name) if name in BUILT_IN else _role(await self._accounts.role(call.request, name))
         )
@@ -357,7 +357,7 @@ class Users:
         level=2,
     )
     async def put_role(self, call: Call) -> Response:
-        name = checked_name(call.parameters[0])
+        name = parse_name(call.parameters[0])
         check_new_role(name)
         grants, is_new = _grants(members_of(call, ("grants",)).get("grants")), is_create_only(call.fields)
         return _changed(await self._accounts.set_role(call.request, name, grants, must_be_new=is_new))
@@ -373,7 +373,7 @@ class Users:
         level=2,
     )
     async def delete_role(self, call: Call) -> Response:
-        name = checked_name(call.parameters[0])
+        name = parse_name(call.parameters[0])
         check_new_role(name)
         return _changed(await self._accounts.drop_role(call.request, name))
 
@@ -407,7 +407,7 @@ class Users:
         level=2,
     )
     async def create_token(self, call: Call) -> Response:
-        name, caller = checked_name(call.parameters[0]), call.request.caller
+        name, caller = parse_name(call.parameters[0]), call.request.caller
         body = members_of(call, ("user", "roles", "ttl_ms", "hash"))
         user = body.get("user", None if caller is None else caller.name)
         if caller is None and user is None:
@@ -462,7 +462,7 @@ class Users:
         level=2,
     )
     async def delete_token(self, call: Call) -> Response:
-        name, caller = checked_name(call.parameters[0]), call.request.caller
+        name, caller = parse_name(call.parameters[0]), call.request.caller
         hash = None
         if caller is not None and not caller.rights.may(Verb.ADMIN):
             tokens = await self._accounts.tokens(call.request)

@@ -9,9 +9,9 @@ import orjson
 from raftdoc.api.operation import ADMIN, DATABASE, MONITOR, Access, Body, Operation, ResponseSpec
 from raftdoc.api.protocol.bodies import members_of
 from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.protocol.names import checked_database
 from raftdoc.api.protocol.responses import json_response
 from raftdoc.api.routes.dependencies import Dependencies
-from raftdoc.api.routes.documents import checked_name
 from raftdoc.api.routes.shapes import TEXT, Schema, array_of, object_of, options_of, ref
 from raftdoc.database.backups.options import DAY_MS, SECOND_MS, Schedule, check_destination
 from raftdoc.errors import InvalidRequest, shown
@@ -92,7 +92,7 @@ class Backups:
         responses=(ResponseSpec(200, "The schedule, and how far the backups have come.", "Backup"),),
     )
     async def get(self, call: Call) -> Response:
-        return json_response(_shown(await self._schedules.get(call.request, checked_name(call.parameters[0]))))
+        return json_response(_shown(await self._schedules.get(call.request, checked_database(call.parameters[0]))))
 
     @Operation(
         id="put_backup",
@@ -112,7 +112,7 @@ class Backups:
     )
     async def put(self, call: Call) -> Response:
         """`{"to": "s3://bucket/backups", "base": "7d", "keep": "30d"}`."""
-        name, body = checked_name(call.parameters[0]), members_of(call, ("to", *PERIODS))
+        name, body = checked_database(call.parameters[0]), members_of(call, ("to", *PERIODS))
         destination = body.pop("to", None)
         if not isinstance(destination, str):
             raise InvalidRequest(
@@ -140,7 +140,7 @@ class Backups:
         level=2,
     )
     async def delete(self, call: Call) -> Response:
-        await self._schedules.drop(call.request, checked_name(call.parameters[0]))
+        await self._schedules.drop(call.request, checked_database(call.parameters[0]))
         return Response(204, "", b"")
 
 

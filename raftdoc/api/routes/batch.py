@@ -24,11 +24,11 @@ from raftdoc.access.grants import Verb
 from raftdoc.api.operation import DATABASE, NDJSON, Access, Audience, Body, Operation, ResponseSpec
 from raftdoc.api.protocol.errors import describe
 from raftdoc.api.protocol.exchange import NDJSON_FIELD, Call, Reply, Response, Streamed
+from raftdoc.api.protocol.names import checked_collection, checked_database
 from raftdoc.api.protocol.request_fields import accepted_media, check_idempotency_key, is_key_fresh, media_type
 from raftdoc.api.routes.bulk_lines import VERBS, Put, parse_put, parse_write
 from raftdoc.api.routes.bulk_writes import result_line
 from raftdoc.api.routes.dependencies import Dependencies
-from raftdoc.api.routes.documents import checked_name
 from raftdoc.api.routes.ndjson import Lines, identifier_of, read_lines
 from raftdoc.api.routes.shapes import (
     COUNT,
@@ -127,7 +127,7 @@ class Batches:
         accepted_media(call.fields, (NDJSON,))
         if b"idempotency-key" in call.fields:
             raise InvalidRequest(f"a batch has no key for all its lines: give each write its {KEY}")
-        (database,) = map(checked_name, call.parameters)
+        database = checked_database(call.parameters[0])
         lines = await self._receive(call)
         read_count = sum([line.is_read for line in lines])
         self._count_lines(read_count, len(lines) - read_count)
@@ -220,7 +220,7 @@ class Batches:
         collection, key = value["collection"], value.get(KEY)
         if not isinstance(collection, str):
             raise InvalidRequest(f"collection must be a string, not {shown(collection)}", pointer="/collection")
-        checked_name(collection)
+        checked_collection(collection)
         (kind,) = kinds
         if kind == "get":
             if key is not None:

@@ -13,13 +13,14 @@ from raftdoc.api.protocol.bodies import check_length, has_arrived, read_whole, t
 from raftdoc.api.protocol.errors import status_of_code, title_of_code, urn
 from raftdoc.api.protocol.exchange import NDJSON_FIELD, Call, Later, Reply, Response, Streamed
 from raftdoc.api.protocol.idempotency import note_key
+from raftdoc.api.protocol.names import checked_namespace
 from raftdoc.api.protocol.parsing import settle
 from raftdoc.api.protocol.preconditions import tag_of
 from raftdoc.api.protocol.request_fields import accepted_media, media_type
 from raftdoc.api.protocol.responses import replay_fields
 from raftdoc.api.protocol.targets import read_flag
 from raftdoc.api.routes.dependencies import Dependencies
-from raftdoc.api.routes.documents import checked_name, created
+from raftdoc.api.routes.documents import created
 from raftdoc.api.routes.ndjson import (
     PIECE_BYTES,
     Identifier,
@@ -112,7 +113,7 @@ class Bulk:
 
     def _create(self, call: Call, item: Item) -> Later:
         id_, document = item
-        database, collection = map(checked_name, call.parameters)
+        database, collection = checked_namespace(call.parameters)
         outcome = self._database.create_document(call.request, database, collection, id_, document)
 
         def finish(call: Call, outcome: Outcome) -> Response:
@@ -137,7 +138,7 @@ class Bulk:
         lines = Lines(settings, self._reader(identify), self._parser, call.request.deadline_ns, is_atomic=is_atomic)
         call.request.cancellation = None if is_atomic else Cancellation()
         items = await receive_lines(call, lines, identify, settings, self._now_ns)
-        database, collection = map(checked_name, call.parameters)
+        database, collection = checked_namespace(call.parameters)
         write = partial(self._database.create_documents, call.request, database, collection, items, atomic=is_atomic)
         outcomes = await write_lines(call, self._database, identify, items, write, identify.at_other_level)
         assert len(outcomes) == len(items), (len(outcomes), len(items))

@@ -11,13 +11,13 @@ import orjson
 from raftdoc.api.operation import COLLECTION, NDJSON, REPLAY, WRITE, Access, Body, Operation, ResponseSpec
 from raftdoc.api.protocol.errors import describe
 from raftdoc.api.protocol.exchange import NDJSON_FIELD, Call, Reply, Streamed
+from raftdoc.api.protocol.names import checked_namespace
 from raftdoc.api.protocol.preconditions import tag_of
 from raftdoc.api.protocol.request_fields import accepted_media, media_type
 from raftdoc.api.protocol.responses import replay_fields
 from raftdoc.api.protocol.targets import read_flag
 from raftdoc.api.routes.bulk_lines import parse_bulk_line
 from raftdoc.api.routes.dependencies import Dependencies
-from raftdoc.api.routes.documents import checked_name
 from raftdoc.api.routes.ndjson import PIECE_BYTES, LineIdentifier, Lines, Slices, receive_lines, write_lines
 from raftdoc.api.routes.shapes import (
     ARRAY_FILTERS,
@@ -123,7 +123,7 @@ class BulkWrites:
         identify = LineIdentifier(call, self._ids, self._database.level)
         call.request.cancellation = None if mode == Mode.ATOMIC else Cancellation()
         items = await self._receive(call, mode, identify)
-        database, collection = map(checked_name, call.parameters)
+        database, collection = checked_namespace(call.parameters)
         bytes_max = self._settings.document_bytes_max
         write = partial(
             self._database.write_bulk, call.request, database, collection, items, mode=mode, bytes_max=bytes_max

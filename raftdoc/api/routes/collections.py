@@ -17,10 +17,10 @@ from raftdoc.api.operation import (
 )
 from raftdoc.api.protocol.bodies import members_of, parse_object
 from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.protocol.names import checked_collection, checked_database, checked_namespace
 from raftdoc.api.protocol.responses import json_response, replay_fields
 from raftdoc.api.routes.databases import new_name, put_response
 from raftdoc.api.routes.dependencies import Dependencies
-from raftdoc.api.routes.documents import checked_name
 from raftdoc.api.routes.shapes import COUNT, TEXT, TIME_MS, Schema, array_of, object_of, ref
 from raftdoc.auth.permissions import reads_all
 from raftdoc.errors import InvalidRequest, shown
@@ -82,7 +82,7 @@ class Collections:
         responses=(ResponseSpec(200, "The whole list.", "Collections"),),
     )
     async def list_collections(self, call: Call) -> Response:
-        collections = await self._database.collections(call.request, checked_name(call.parameters[0]))
+        collections = await self._database.collections(call.request, checked_database(call.parameters[0]))
         return json_response({"collections": [_shown(call, info) for info in collections]})
 
     @Operation(
@@ -100,7 +100,7 @@ class Collections:
         errors=(409,),
     )
     async def create_collection(self, call: Call) -> Response:
-        database, name = map(checked_name, call.parameters)
+        database, name = checked_namespace(call.parameters)
         outcome, info = await self._database.create_collection(call.request, database, name, parse_object(call.body))
         return put_response(call, _shown(call, info), outcome, self._retention_ms)
 
@@ -114,7 +114,7 @@ class Collections:
         responses=(ResponseSpec(200, "Its current state.", "Collection"),),
     )
     async def get_collection(self, call: Call) -> Response:
-        database, name = map(checked_name, call.parameters)
+        database, name = checked_namespace(call.parameters)
         return json_response(_shown(call, await self._database.collection_info(call.request, database, name)))
 
     @Operation(
@@ -132,7 +132,7 @@ class Collections:
         errors=(409,),
     )
     async def set_collection(self, call: Call) -> Response:
-        database, name = map(checked_name, call.parameters)
+        database, name = checked_namespace(call.parameters)
         outcome, info = await self._database.set_collection(call.request, database, name, parse_object(call.body))
         return json_response(_shown(call, info), fields=replay_fields(call, outcome, self._retention_ms))
 
@@ -151,12 +151,12 @@ class Collections:
     )
     async def rename_collection(self, call: Call) -> Response:
         """`{"to": "orders", "drop_target": true}`."""
-        (database, name), body = map(checked_name, call.parameters), members_of(call, ("to", "drop_target"))
+        (database, name), body = checked_namespace(call.parameters), members_of(call, ("to", "drop_target"))
         drops_target = body.get("drop_target", False)
         if not isinstance(drops_target, bool):
             detail = f"drop_target must be true or false, not {shown(drops_target)}"
             raise InvalidRequest(detail, pointer="/drop_target")
-        to = new_name(body)
+        to = checked_collection(new_name(body))
         call.to = f"{database}.{to}"
         outcome, info = await self._database.rename_collection(
             call.request, database, name, to, drop_target=drops_target
@@ -173,7 +173,7 @@ class Collections:
         responses=(ResponseSpec(204, "It was deleted.", headers=REPLAY),),
     )
     async def delete_collection(self, call: Call) -> Response:
-        database, name = map(checked_name, call.parameters)
+        database, name = checked_namespace(call.parameters)
         outcome = await self._database.drop_collection(call.request, database, name)
         return Response(204, replay_fields(call, outcome, self._retention_ms), b"")
 

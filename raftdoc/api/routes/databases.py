@@ -19,10 +19,10 @@ from raftdoc.api.operation import (
 )
 from raftdoc.api.protocol.bodies import members_of, parse_object
 from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.protocol.names import checked_database
 from raftdoc.api.protocol.responses import json_response, replay_fields
 from raftdoc.api.routes.cluster import shown_load
 from raftdoc.api.routes.dependencies import Dependencies
-from raftdoc.api.routes.documents import checked_name
 from raftdoc.api.routes.shapes import COUNT, LOAD, NODE, NODE_OR_NULL, TEXT, TIME_MS, Schema, array_of, object_of, ref
 from raftdoc.auth.permissions import require_whole
 from raftdoc.database.descriptions import DatabaseInfo
@@ -128,7 +128,7 @@ class Databases:
         errors=(409,),
     )
     async def create_database(self, call: Call) -> Response:
-        name = checked_name(call.parameters[0])
+        name = checked_database(call.parameters[0])
         outcome, info = await self._database.create_database(call.request, name, parse_object(call.body))
         return put_response(call, _shown(info), outcome, self._retention_ms)
 
@@ -142,7 +142,7 @@ class Databases:
         responses=(ResponseSpec(200, "Its current state.", "Database"),),
     )
     async def get_database(self, call: Call) -> Response:
-        info = await self._database.database_info(call.request, checked_name(call.parameters[0]))
+        info = await self._database.database_info(call.request, checked_database(call.parameters[0]))
         return json_response(_shown(info))
 
     @Operation(
@@ -159,7 +159,7 @@ class Databases:
         errors=(409,),
     )
     async def set_database(self, call: Call) -> Response:
-        name, wanted = checked_name(call.parameters[0]), parse_changes(parse_object(call.body))
+        name, wanted = checked_database(call.parameters[0]), parse_changes(parse_object(call.body))
         if wanted is None:
             return json_response(_shown(await self._database.database_info(call.request, name)))
         if wanted.is_on:
@@ -184,7 +184,7 @@ class Databases:
     )
     async def rename_database(self, call: Call) -> Response:
         """`{"to": "shop"}`."""
-        name, to = checked_name(call.parameters[0]), new_name(members_of(call, ("to",)))
+        name, to = checked_database(call.parameters[0]), checked_database(new_name(members_of(call, ("to",))))
         call.to = to
         outcome, info = await self._database.rename_database(call.request, name, to)
         return json_response(_shown(info), fields=replay_fields(call, outcome, self._retention_ms))
@@ -205,7 +205,7 @@ class Databases:
     )
     async def note_restore(self, call: Call) -> Response:
         """`{"above": "4294967296", "note": {"of": "shop"}}`."""
-        name, body = checked_name(call.parameters[0]), members_of(call, ("above", "note"))
+        name, body = checked_database(call.parameters[0]), members_of(call, ("above", "note"))
         note, above = body.get("note"), body.get("above", "0")
         if not isinstance(note, dict):
             raise InvalidRequest(f"note must be an object, not {shown(note)}", pointer="/note")
@@ -228,7 +228,7 @@ class Databases:
         errors=(409,),
     )
     async def get_checksums(self, call: Call) -> Response:
-        name, caller = checked_name(call.parameters[0]), call.request.caller
+        name, caller = checked_database(call.parameters[0]), call.request.caller
         if caller is not None:
             require_whole(caller, Verb.READ, name, "read")
         checksums = await self._database.checksums(call.request, name)
@@ -245,7 +245,7 @@ class Databases:
         responses=(ResponseSpec(204, "It was deleted.", headers=REPLAY),),
     )
     async def delete_database(self, call: Call) -> Response:
-        outcome = await self._database.drop_database(call.request, checked_name(call.parameters[0]))
+        outcome = await self._database.drop_database(call.request, checked_database(call.parameters[0]))
         return Response(204, replay_fields(call, outcome, self._retention_ms), b"")
 
 
@@ -253,7 +253,7 @@ def new_name(body: dict[str, Any]) -> str:
     to = body.get("to")
     if not isinstance(to, str):
         raise InvalidRequest(f"to must be the new name (a string), not {shown(to)}", pointer="/to")
-    return checked_name(to)
+    return to
 
 
 def _shown(info: DatabaseInfo) -> dict[str, Any]:

@@ -3,31 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from functools import lru_cache, partial
+from functools import partial
 from typing import Final
 
 import orjson
 
 from raftdoc.api.operation import DOCUMENT, READ, REPLAY, TAG_HEADERS, WRITE, Access, Body, Operation, ResponseSpec
 from raftdoc.api.protocol.exchange import JSON_FIELD, Call, Later, Reply, Response
+from raftdoc.api.protocol.names import checked_collection, checked_database
 from raftdoc.api.protocol.packing import VARY
 from raftdoc.api.protocol.preconditions import is_create_only, known_tag, revision_to_match
 from raftdoc.api.protocol.responses import http_date, location, replay_fields
+from raftdoc.api.protocol.targets import is_json_segment
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.shapes import TAG, Parameter, Schema, object_of, ref
-from raftdoc.document import DocumentId, id_key, parse_document, parse_id, parse_name, with_id
-from raftdoc.errors import InvalidId, InvalidRequest, NotFound, shown
+from raftdoc.document import DocumentId, id_key, parse_document, parse_id, with_id
+from raftdoc.errors import InvalidId, NotFound
 from raftdoc.limits import PACKED_BYTES_MIN
 from raftdoc.statemachine.outcome import Outcome, StoredDocument
 
-NAMES_KEPT: Final = 4096
 ID_CHARS_SHOWN: Final = 60
 """How much of an id's JSON an error message shows."""
 
 CONDITIONS: Final = frozenset({b"if-match", b"if-none-match"})
-
-checked_name = lru_cache(maxsize=NAMES_KEPT)(parse_name)
-"""`parse_name`, remembering the names that pass."""
 
 
 PARAMETERS: Final[dict[str, Parameter]] = {
@@ -51,10 +49,7 @@ def document_id(call: Call) -> DocumentId:
     text = call.parameters[-1]
     if not call.query:
         return parse_id(text)
-    kind = call.query["id_type"]
-    if kind not in ("string", "json"):
-        raise InvalidRequest(f"id_type must be string or json, not {shown(kind)}")
-    return parse_id(text, is_json=kind == "json")
+    return parse_id(text, is_json=is_json_segment(call.query, "id_type"))
 
 
 class Documents:
@@ -82,7 +77,7 @@ class Documents:
     def get(self, call: Call) -> Response | Later:
         database, collection, _ = call.parameters
         found = self._database.get_document(
-            call.request, checked_name(database), checked_name(collection), document_id(call)
+            call.request, checked_database(database), checked_collection(collection), document_id(call)
         )
         if found is None or isinstance(found, StoredDocument):
             return self._show(call, found)
@@ -140,8 +135,8 @@ class Documents:
         fields = call.fields
         outcome = self._database.put_document(
             call.request,
-            checked_name(database),
-            checked_name(collection),
+            checked_database(database),
+            checked_collection(collection),
             name,
             document,
             if_match=revision_to_match(fields),
@@ -173,8 +168,8 @@ class Documents:
         database, collection, _ = call.parameters
         outcome = self._database.delete_document(
             call.request,
-            checked_name(database),
-            checked_name(collection),
+            checked_database(database),
+            checked_collection(collection),
             document_id(call),
             if_match=revision_to_match(call.fields),
         )

@@ -18,11 +18,11 @@ from raftdoc.access.grants import Verb
 from raftdoc.api.operation import COLLECTION, DATABASE, EVENTS, JSON, NDJSON, READ, Access, Operation, ResponseSpec
 from raftdoc.api.protocol.errors import describe
 from raftdoc.api.protocol.exchange import JSON_FIELD, NDJSON_FIELD, Call, Reply, Response, Streamed
+from raftdoc.api.protocol.names import checked_collection, checked_database
 from raftdoc.api.protocol.request_fields import accepted_media, indexes_of
 from raftdoc.api.protocol.rights import check_rights
 from raftdoc.api.protocol.targets import read_flag
 from raftdoc.api.routes.dependencies import Dependencies
-from raftdoc.api.routes.documents import checked_name
 from raftdoc.api.routes.query_parameters import find_body
 from raftdoc.api.routes.shapes import COUNT, TEXT, Parameter, Schema, array_of, ref
 from raftdoc.auth.permissions import filter_of, require_whole
@@ -225,7 +225,7 @@ class Feeds:
     @_feed("follow_collection", COLLECTION + "/changes", "Follow the changes of a collection.")
     @_feed("follow_database", DATABASE + "/changes", "Follow the changes of all collections in a database.")
     async def follow(self, call: Call) -> Reply:
-        database, *collection = map(checked_name, call.parameters)
+        database, collection = checked_database(call.parameters[0]), [*map(checked_collection, call.parameters[1:])]
         asked = find_body(call.query).get("filter")
         row_filter = self._row_filter(call, database, *collection)
         if row_filter is not None:
@@ -444,9 +444,9 @@ def _line(event: Event, token: bytes, more: bytes = b"") -> Line:
     at = f"{'home' if first_hash is None else first_hash}:{event.reached.position}"
     text = b'{"op":"%b","at":"%b"' % (event.operation.encode(), at.encode())
     if event.collection:
-        text += b',"collection":"%b"' % event.collection.encode()
+        text += b',"collection":%b' % orjson.dumps(event.collection)
     if event.to:
-        text += b',"to":"%b"' % event.to.encode()
+        text += b',"to":%b' % orjson.dumps(event.to)
     if event.id:
         text += b',"_id":%b' % event.id
     if event.time_ms:

@@ -29,12 +29,12 @@ from raftdoc.api.protocol.bodies import read_pieces
 from raftdoc.api.protocol.digests import Digests, digest_text, refuse_trailing_digests, wanted_digests
 from raftdoc.api.protocol.exchange import Call, Reply, Response, Streamed
 from raftdoc.api.protocol.idempotency import begin_fingerprint
+from raftdoc.api.protocol.names import checked_database
 from raftdoc.api.protocol.preconditions import parse_tags
 from raftdoc.api.protocol.ranges import is_of_version, range_of
 from raftdoc.api.protocol.request_fields import idempotency_key, is_key_fresh
 from raftdoc.api.protocol.responses import http_date, json_response, replay_fields
 from raftdoc.api.routes.dependencies import Dependencies
-from raftdoc.api.routes.documents import checked_name
 from raftdoc.api.routes.query_parameters import read_number
 from raftdoc.api.routes.shapes import COUNT, TEXT, Parameter, Schema, array_of, object_of, ref
 from raftdoc.database.files.layout import FILES, StoredFile, guessed_type, is_media_type
@@ -125,7 +125,7 @@ class Files:
         level=2,
     )
     async def list(self, call: Call) -> Reply:
-        (database,) = map(checked_name, call.parameters)
+        database = checked_database(call.parameters[0])
         prefix = call.query.get("prefix", "")
         limit = read_number("limit", call.query.get("limit", str(LIST_LIMIT_DEFAULT)), 1, LIST_LIMIT_MAX)
         scope, cursor = (database, "files", prefix), call.query.get("cursor")
@@ -154,7 +154,7 @@ class Files:
         errors=(409, 412, 416),
     )
     async def get(self, call: Call) -> Reply:
-        database, name = checked_name(call.parameters[0]), call.parameters[1]
+        database, name = checked_database(call.parameters[0]), call.parameters[1]
         file = await self._database.files.get(call.request, database, name)
         tag = _tag(file)
         fields = f"ETag: {tag}\r\n{_modified_field(file)}"
@@ -195,7 +195,7 @@ class Files:
         errors=(409, 412),
     )
     async def put(self, call: Call) -> Reply:
-        database, name = checked_name(call.parameters[0]), call.parameters[1]
+        database, name = checked_database(call.parameters[0]), call.parameters[1]
         call.request.cancellation = Cancellation()
         refuse_trailing_digests(call.message.header.fields)
         wanted = wanted_digests(_own_fields(call))
@@ -231,7 +231,7 @@ class Files:
         errors=(409, 412),
     )
     async def delete(self, call: Call) -> Reply:
-        database, name = checked_name(call.parameters[0]), call.parameters[1]
+        database, name = checked_database(call.parameters[0]), call.parameters[1]
         condition = condition_of(call.fields, is_write=True)
         key = call.request.idempotency
         written = await self._database.files.delete(call.request, database, name, condition=condition, key=key)

@@ -8,12 +8,16 @@ from raftdoc import limits
 from raftdoc.api.operation import COLLECTION, REPLAY, SCHEMA, Access, Audience, Body, Operation, ResponseSpec
 from raftdoc.api.protocol.bodies import parse_object
 from raftdoc.api.protocol.exchange import Call, Response
-from raftdoc.api.protocol.responses import json_response, replay_fields
+from raftdoc.api.protocol.names import checked_namespace
+from raftdoc.api.protocol.responses import json_response, location, replay_fields
+from raftdoc.api.protocol.targets import is_json_segment
 from raftdoc.api.routes.dependencies import Dependencies
-from raftdoc.api.routes.documents import checked_name
-from raftdoc.api.routes.shapes import COUNT, COUNT_OR_NULL, TEXT, TIME_MS, Schema, array_of, object_of, ref
+from raftdoc.api.routes.shapes import COUNT, COUNT_OR_NULL, TEXT, TIME_MS, Parameter, Schema, array_of, object_of, ref
 from raftdoc.auth.permissions import reads_all
 from raftdoc.database.descriptions import IndexStatus
+from raftdoc.document import parse_json
+from raftdoc.document.names import parse_index_name
+from raftdoc.errors import InvalidName, shown
 
 INDEXES: Final = COLLECTION + "/indexes"
 INDEX: Final = INDEXES + "/{index}"
@@ -30,6 +34,13 @@ _INDEX_OPTIONS: Final[Schema] = {
     "sparse": {"type": "boolean", "description": "Whether documents without any of the fields are left out."},
     "partial": {"type": "object", "description": "The index only has documents that match this filter."},
     "expire_after_s": COUNT | {"description": "Documents are deleted when the date in the field is this old."},
+}
+
+PARAMETERS: Final[dict[str, Parameter]] = {
+    "name_type": (
+        "The form of the name in the path: the string itself, or its JSON text. Browsers drop `.` and `..` from paths.",
+        {"enum": ["string", "json"], "default": "string"},
+    ),
 }
 
 SCHEMAS: Final[dict[str, Schema]] = {
@@ -66,7 +77,7 @@ class Indexes:
         responses=(ResponseSpec(200, "All indexes, including those that are not ready.", "Indexes"),),
     )
     async def list(self, call: Call) -> Response:
-        database, collection = map(checked_name, call.parameters)
+        database, collection = checked_namespace(call.parameters)
         found = await self._database.list_indexes(call.request, database, collection)
         return json_response({"indexes": [_shown(call, status) for status in found]})
 
@@ -86,41 +97,52 @@ class Indexes:
         errors=(409,),
     )
     async def create(self, call: Call) -> Response:
-        database, collection = map(checked_name, call.parameters)
+        database, collection = checked_namespace(call.parameters)
         specification = parse_object(call.body)
         outcome, status = await self._database.create_index(call.request, database, collection, specification)
         fields = replay_fields(call, outcome, self._retention_ms)
         if not outcome.created:
             return json_response(_shown(call, status), 200, fields)
-        location = f"Location: {call.path}/{status.info.definition.name}\r\n"
-        return json_response(_shown(call, status), 201, fields + location)
+        fields += location(call.path, status.info.definition.name, parameter="name_type")
+        return json_response(_shown(call, status), 201, fields)
 
     @Operation(
         id="get_index",
         method="GET",
         path=INDEX,
+        query=("name_type",),
         summary="Show an index and the progress of its build.",
         access=Access.READ,
         needs=Audience.SIGHTED,
         responses=(ResponseSpec(200, "The index.", "Index"),),
     )
     async def get(self, call: Call) -> Response:
-        database, collection, name = map(checked_name, call.parameters)
+        (database, collection), name = checked_namespace(call.parameters), _index_name(call)
         return json_response(_shown(call, await self._database.get_index(call.request, database, collection, name)))
 
     @Operation(
         id="delete_index",
         method="DELETE",
         path=INDEX,
+        query=("name_type",),
         summary="Delete an index.",
         access=Access.WRITE,
         needs=SCHEMA,
         responses=(ResponseSpec(204, "The index was deleted.", headers=REPLAY),),
     )
     async def delete(self, call: Call) -> Response:
-        database, collection, name = map(checked_name, call.parameters)
+        (database, collection), name = checked_namespace(call.parameters), _index_name(call)
         outcome = await self._database.drop_index(call.request, database, collection, name)
         return Response(204, replay_fields(call, outcome, self._retention_ms), b"")
+
+
+def _index_name(call: Call) -> str:
+    """Return the name that the last segment of the path has, as `name_type` says."""
+    text = call.parameters[-1]
+    name = parse_json(text.encode()) if is_json_segment(call.query, "name_type") else text
+    if not isinstance(name, str):
+        raise InvalidName(f"the name of an index must be a string, not {shown(name)}")
+    return parse_index_name(name)
 
 
 def _shown(call: Call, status: IndexStatus) -> dict[str, Any]:

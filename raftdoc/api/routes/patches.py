@@ -19,11 +19,12 @@ from raftdoc.api.operation import (
     ResponseSpec,
 )
 from raftdoc.api.protocol.exchange import Call, Later, Reply, Response
+from raftdoc.api.protocol.names import checked_collection, checked_database
 from raftdoc.api.protocol.preconditions import revision_to_match
 from raftdoc.api.protocol.request_fields import media_type
 from raftdoc.api.protocol.responses import replay_fields
 from raftdoc.api.routes.dependencies import Dependencies
-from raftdoc.api.routes.documents import checked_name, document_id, written
+from raftdoc.api.routes.documents import document_id, written
 from raftdoc.api.routes.shapes import UPDATE_VALUE, Schema
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.document import DocumentId, JsonValue, parse_json
@@ -99,8 +100,8 @@ class Patches:
         database, collection, _ = call.parameters
         outcome = self._database.patch_document(
             call.request,
-            checked_name(database),
-            checked_name(collection),
+            checked_database(database),
+            checked_collection(collection),
             id,
             kind=kind,
             body=body,
@@ -114,8 +115,8 @@ class Patches:
         database, collection, _ = call.parameters
         changed = await self._database.change_documents(
             call.request,
-            checked_name(database),
-            checked_name(collection),
+            checked_database(database),
+            checked_collection(collection),
             UpdateSpec(filter={"_id": id}, update=body, named=id, if_match=if_match, bytes_max=self._bytes_max),
         )
         return Outcome("ok", changed.revision, replayed=changed.replayed, time_ms=changed.time_ms)

@@ -28,10 +28,10 @@ from raftdoc.api.operation import (
 from raftdoc.api.protocol.bodies import parse_object
 from raftdoc.api.protocol.errors import describe
 from raftdoc.api.protocol.exchange import JSON_FIELD, NDJSON_FIELD, Call, Reply, Response, Streamed
+from raftdoc.api.protocol.names import checked_collection, checked_database, checked_namespace
 from raftdoc.api.protocol.request_fields import accepted_media
 from raftdoc.api.protocol.responses import replay_fields
 from raftdoc.api.routes.dependencies import Dependencies
-from raftdoc.api.routes.documents import checked_name
 from raftdoc.api.routes.generated_ids import derived_line_id
 from raftdoc.api.routes.page_cursors import Continuation, decode_continuation, rows_expected, rows_wanted
 from raftdoc.api.routes.query_parameters import find_body
@@ -335,7 +335,7 @@ class Queries:
         errors=(409, 413, 422, 507),
     )
     async def aggregate(self, call: Call) -> Reply:
-        database, collection = map(checked_name, call.parameters)
+        database, collection = checked_namespace(call.parameters)
         request, output, limit, cursor = await self._parse(call, partial(self._aggregation, database, collection))
         if output is not None:
             if limit is not None:
@@ -561,8 +561,8 @@ class Queries:
         run = partial(
             self._database.run_query,
             call.request,
-            checked_name(database),
-            checked_name(collection),
+            checked_database(database),
+            checked_collection(collection),
             asked if paging is None else asked.paged(paging, self._database.level),
             max_time_ms=request.max_time_ms,
         )
@@ -572,7 +572,7 @@ class Queries:
         return run()
 
     async def _with_read_set(self, call: Call, request: ReadRequest[Any], run: Callable[[], Awaitable[T]]) -> T:
-        database, collection = map(checked_name, call.parameters)
+        database, collection = checked_namespace(call.parameters)
         read_set = ReadSet(self._database, call.request, database, collection, request)
         answer = await run()
         call.read_set = await read_set.of(answer, request.query.limit if request.kind == "find" else None)
@@ -618,7 +618,7 @@ class Queries:
         database, collection = call.parameters
         asked = encode_json([body.get(name) for name in names])
         digest = hashlib.sha256(asked + (pending or b""))
-        return checked_name(database), checked_name(collection), digest.hexdigest()
+        return checked_database(database), checked_collection(collection), digest.hexdigest()
 
 
 def _knows_costs(call: Call) -> bool:

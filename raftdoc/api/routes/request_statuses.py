@@ -10,11 +10,11 @@ import orjson
 from raftdoc.api.operation import DATABASE, Access, Audience, Operation, ResponseSpec
 from raftdoc.api.protocol.errors import codes, status_of_code
 from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.protocol.names import checked_database
 from raftdoc.api.protocol.preconditions import tag_of
 from raftdoc.api.protocol.request_fields import check_idempotency_key
 from raftdoc.api.protocol.responses import json_response
 from raftdoc.api.routes.dependencies import Dependencies
-from raftdoc.api.routes.documents import checked_name
 from raftdoc.api.routes.shapes import TEXT, TIME_MS, Schema, object_of
 from raftdoc.database.descriptions import RequestStatus
 from raftdoc.database.files.layout import file_of
@@ -71,7 +71,7 @@ class RequestStatuses:
         responses=(ResponseSpec(200, "The stored result.", "RequestRecord"),),
     )
     async def get_request(self, call: Call) -> Response:
-        return await self._request(call, checked_name(call.parameters[0]))
+        return await self._request(call, checked_database(call.parameters[0]))
 
     @Operation(
         id="get_catalog_request",

@@ -56,7 +56,7 @@ RESOURCES: Final = (
     Declaration(transactions.Transactions, transactions.SCHEMAS),
     Declaration(request_statuses.RequestStatuses, request_statuses.SCHEMAS),
     Declaration(queries.Queries, queries.SCHEMAS, queries.PARAMETERS),
-    Declaration(indexes.Indexes, indexes.SCHEMAS),
+    Declaration(indexes.Indexes, indexes.SCHEMAS, indexes.PARAMETERS),
     Declaration(feeds.Feeds, feeds.SCHEMAS, feeds.PARAMETERS),
     Declaration(files.Files, files.SCHEMAS, files.PARAMETERS),
     Declaration(cluster.Cluster, cluster.SCHEMAS),

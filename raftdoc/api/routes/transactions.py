@@ -8,13 +8,13 @@ from typing import Any, Final, NamedTuple
 
 from raftdoc.api.operation import DATABASE, REPLAY, Access, Audience, Body, Operation, ResponseSpec
 from raftdoc.api.protocol.exchange import Call, Later, Reply, Response
+from raftdoc.api.protocol.names import checked_collection, checked_database
 from raftdoc.api.protocol.preconditions import revision_to_match
 from raftdoc.api.protocol.request_fields import indexes_of
 from raftdoc.api.protocol.responses import json_response, replay_fields
 from raftdoc.api.routes.bulk_lines import VERBS, parse_write
 from raftdoc.api.routes.bulk_writes import result_line
 from raftdoc.api.routes.dependencies import Dependencies
-from raftdoc.api.routes.documents import checked_name
 from raftdoc.api.routes.ndjson import Identifier, LineIdentifier
 from raftdoc.api.routes.shapes import (
     ETAG,
@@ -150,7 +150,7 @@ class Transactions:
         return self._parser.then(call, parse, self._commit)
 
     def _commit(self, call: Call, transaction: _Transaction) -> Later:
-        (database,) = map(checked_name, call.parameters)
+        database = checked_database(call.parameters[0])
         done = self._database.commit_transaction(
             call.request,
             database,
@@ -250,7 +250,7 @@ def _collection(value: dict[str, Any]) -> str:
     if not isinstance(name, str):
         raise InvalidRequest(f"collection must be the name of a collection, not {shown(name)}", pointer="/collection")
     try:
-        return checked_name(name)
+        return checked_collection(name)
     except RaftdocError as error:
         error.pointer = "/collection"
         raise

@@ -12,11 +12,11 @@ from raftdoc.api.operation import COLLECTION, READ_WRITE, REPLAY, WRITE, Access,
 from raftdoc.api.protocol.bodies import parse_object
 from raftdoc.api.protocol.errors import describe
 from raftdoc.api.protocol.exchange import JSON_FIELD, Call, Later, Reply, Response
+from raftdoc.api.protocol.names import checked_namespace
 from raftdoc.api.protocol.preconditions import tag_of
 from raftdoc.api.protocol.responses import json_response, replay_fields
 from raftdoc.api.protocol.targets import read_flag
 from raftdoc.api.routes.dependencies import Dependencies
-from raftdoc.api.routes.documents import checked_name
 from raftdoc.api.routes.generated_ids import derived_id
 from raftdoc.api.routes.shapes import (
     ARRAY_FILTERS,
@@ -218,7 +218,7 @@ class Updates:
         return self._change(call, spec, self._found)
 
     def _change(self, call: Call, spec: UpdateSpec, finish: Any) -> Later:
-        database, collection = map(checked_name, call.parameters)
+        database, collection = checked_namespace(call.parameters)
         call.request.cancellation = Cancellation()
         return Later(self._database.change_documents(call.request, database, collection, spec), finish)
 

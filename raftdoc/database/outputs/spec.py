@@ -6,7 +6,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, NamedTuple, cast, get_args
 
 from raftdoc.access.staging import parse_staged
-from raftdoc.document import JsonValue, parse_name
+from raftdoc.document import JsonValue
+from raftdoc.document.names import parse_collection_name, parse_database_name
 from raftdoc.document.path import Path, parse_path
 from raftdoc.errors import InvalidName, InvalidQuery, escaped, shown, unknown_member
 from raftdoc.errors.mongo_codes import BAD_VALUE, INVALID_NAMESPACE
@@ -148,11 +149,11 @@ def _target(stage: str, into: Any, pointer: str, database: str) -> tuple[str, st
     if not isinstance(named, dict) or named.keys() - OUT_MEMBERS or "coll" not in named:
         raise _wrong(f"{stage} must name a collection, or {{db, coll}}, not {shown(into)}", pointer)
     target = named.get("db", database), named["coll"]
-    for name in target:
+    for name, parse in zip(target, (parse_database_name, parse_collection_name), strict=True):
         if not isinstance(name, str):
             raise _wrong(f"{stage} must name a collection by a string, not {shown(name)}", pointer)
         try:
-            parse_name(name)
+            parse(name)
         except InvalidName as error:
             raise _wrong(error.detail, pointer, INVALID_NAMESPACE) from None
     return target

@@ -23,7 +23,7 @@ from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import JsonValue, id_text
 from raftdoc.errors import AccessDenied, InvalidName, RaftdocError, TooLarge, UnfinishedOutput
-from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_BYTES_MAX, NAME_LENGTH_MAX, NS_PER_S
+from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, COLLECTION_NAME_BYTES_MAX, LIST_BYTES_MAX, NS_PER_S
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.paging import KEPT_SINCE
 from raftdoc.query.reads.prepared import PreparedRead
@@ -104,7 +104,7 @@ class Staging:
             await self._progress.note(BEGUN)
             return
         name = Staged(self._output.collection, len(made), self._scope()).name(self._progress.lease.attempt)
-        if len(name) > NAME_LENGTH_MAX:
+        if len(name.encode()) > COLLECTION_NAME_BYTES_MAX:
             raise InvalidName(
                 f"a large $out into its own source saves its result first, and the name {name} is too long for "
                 "that. Write to another collection, and then $out from there"

@@ -40,7 +40,7 @@ from raftdoc.gateway.request.command import Command, Row, flag_of, shown_bson
 from raftdoc.gateway.transactions.open_transactions import Transactions
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
-from raftdoc.query.indexes.kinds import parse_index_definition, stored_name
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.outcome import Outcome
 
@@ -347,11 +347,11 @@ def _names(wanted: object, found: Sequence[IndexDefinition]) -> list[str]:
         raise CommandRefused(f"index must be a name, an array of names, or an object, not {shown_bson(wanted)}")
     if ID_INDEX_NAME in names:
         raise CommandRefused("cannot drop _id index", INVALID_OPTIONS)
-    known = {each.name for each in found}
+    known = {name: each.name for each in found for name in (shown_name(each), each.name)}
     for name in names:
-        if stored_name(name) not in known:
+        if name not in known:
             raise CommandRefused(f"index not found with name [{name}]", INDEX_NOT_FOUND)
-    return [*dict.fromkeys(map(stored_name, names))]
+    return [*dict.fromkeys(known[name] for name in names)]
 
 
 def _specification(given: Any) -> dict[str, Any] | None:

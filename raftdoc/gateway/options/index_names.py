@@ -1,7 +1,7 @@
 """The names that drivers make from the fields of an index, such as `número_1`.
 
-A field can have any name, but an index cannot. Such an index is stored under a substitute, and the driver's name is
-derived from its fields again.
+Such a name can have any length, and below cluster version 3 an index has a plain name. So one that is not plain is
+stored under a substitute, and the driver's name is derived from the fields again.
 """
 
 from __future__ import annotations

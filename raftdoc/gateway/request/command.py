@@ -16,7 +16,8 @@ from bson.code import Code
 from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Verb
 from raftdoc.access.scram import Exchange
-from raftdoc.document import JsonValue, parse_name
+from raftdoc.document import JsonValue
+from raftdoc.document.names import parse_collection_name, parse_database_name
 from raftdoc.errors import InvalidName, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import json_of
@@ -43,6 +44,8 @@ from raftdoc.routing.requests import Request
 WRITES_MAX: Final = 10_000
 """The limit of writes in one command. Drivers split longer lists."""
 INVALID_LENGTH: Final = 16
+NAMESPACE_BYTES_MAX: Final = 255
+"""A database's name, a dot and a collection's name, as in MongoDB."""
 ADMIN_DATABASE: Final = "admin"
 NO_VARIABLES: Final = Variables({}, Context(now=EPOCH))
 
@@ -393,11 +396,14 @@ def checked_namespace(database: str, collection: str | None = None) -> str:
         # Safety: a program that tails the oplog would take an empty collection for a cluster without writes.
         raise CommandRefused("there is no oplog: follow the changes with a change stream", NOT_SUPPORTED)
     try:
-        parse_name(database)
+        parse_database_name(database)
         if collection is not None:
-            parse_name(collection)
+            parse_collection_name(collection)
     except InvalidName as error:
         raise CommandRefused(f"Invalid namespace: {error.detail}", INVALID_NAMESPACE) from None
+    if collection is not None and (size := len(f"{database}.{collection}".encode())) > NAMESPACE_BYTES_MAX:
+        detail = f"Fully qualified namespace is too long: it has {size} bytes, and can have {NAMESPACE_BYTES_MAX}"
+        raise CommandRefused(detail, INVALID_NAMESPACE)
     return collection or ""
 
 

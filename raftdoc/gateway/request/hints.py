@@ -6,13 +6,14 @@ from typing import Any
 
 from raftdoc.database.database import Database
 from raftdoc.document import JsonValue
+from raftdoc.document.names import is_plain_name
 from raftdoc.errors import NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.gateway.options.index_names import shown_name
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.request.command import Command, shown_bson
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
-from raftdoc.query.indexes.kinds import stored_name
 from raftdoc.query.plans.bounds import conjunction_of
 from raftdoc.query.plans.implication import Implication
 
@@ -73,9 +74,9 @@ class Hints:
             return None
         if hint == ID_INDEX_NAME or (isinstance(hint, dict) and hint.keys() <= {NATURAL, "_id"}):
             return ID_INDEX_NAME
-        if isinstance(hint, str):
-            return stored_name(hint)
-        if not isinstance(hint, dict):
+        if isinstance(hint, str) and is_plain_name(hint):
+            return hint
+        if not isinstance(hint, str | dict):
             raise CommandRefused(f"hint must be a string or an object, not {shown_bson(hint)}", BAD_VALUE)
         index = await self._found(command, collection, hint)
         return None if index is None else index.name
@@ -101,6 +102,8 @@ class Hints:
         except NotFound:
             return None
         for definition in [status.info.definition for status in found if status.info.definition.state != "failed"]:
-            if wanted == definition.name or (isinstance(wanted, dict) and definition.fields == tuple(wanted.items())):
+            if isinstance(wanted, dict) and definition.fields == tuple(wanted.items()):
+                return definition
+            if wanted in (definition.name, shown_name(definition)):
                 return definition
         raise UnusableIndex("hint provided does not correspond to an existing index", BAD_VALUE)

@@ -11,8 +11,9 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-from raftdoc.document import JsonValue, parse_name
+from raftdoc.document import JsonValue
 from raftdoc.document.json_writer import encode_json
+from raftdoc.document.names import is_plain_name, parse_index_name
 from raftdoc.errors import InvalidName, UnknownOption, escaped, shown
 from raftdoc.limits import INDEX_DEFINITION_BYTES_MAX, INDEX_FIELDS_MAX, TTL_S_MAX
 from raftdoc.query.filters.ast import And, Compare, Exists, In, Node, Or, TypeIs
@@ -65,12 +66,11 @@ def parse_index_definition(specification: Mapping[str, Any], pointer: str = "") 
 
 
 def stored_name(name: str) -> str:
-    """Return a name if it is valid, else its substitute. Indexes are stored under it, so it must never change."""
-    try:
-        return parse_name(name)
-    except InvalidName:
-        readable = re.sub(r"[^A-Za-z0-9]", "_", name[:64])
-        return f"{readable}-{hashlib.sha256(name.encode()).hexdigest()[:12]}"
+    """Return a name if it is plain, else its substitute. Indexes are stored under it, so it must never change."""
+    if is_plain_name(name):
+        return name
+    readable = re.sub(r"[^A-Za-z0-9]", "_", name[:64])
+    return f"{readable}-{hashlib.sha256(name.encode()).hexdigest()[:12]}"
 
 
 def _check_fields(value: JsonValue, pointer: str) -> None:
@@ -90,9 +90,9 @@ def _name(value: JsonValue, fields: IndexFields, pointer: str) -> str:
     if name == ID_INDEX_NAME:
         raise invalid_index(f"{ID_INDEX_NAME} is reserved: it names the order of the documents by _id", pointer)
     try:
-        return parse_name(name)
+        return parse_index_name(name)
     except InvalidName as error:
-        raise invalid_index(f"the name of an index: {error.detail}", pointer) from None
+        raise invalid_index(error.detail, pointer) from None
 
 
 def _flag(specification: Mapping[str, Any], member: str, pointer: str) -> bool:

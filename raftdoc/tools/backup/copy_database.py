@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from raftdoc.client.call import segment_of
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import RaftdocError
 from raftdoc.client.options import CallOptions
@@ -77,7 +78,7 @@ async def backup_destination(client: AsyncClient, database: str) -> str | None:
     """Return where the scheduled backups of a database go; None: it has none, or its cluster does not say."""
     options = CallOptions(timeout_s=ADVICE_S)
     try:
-        return (await client.call("GET", f"/v1/dbs/{database}/backup", options)).member("to", str)
+        return (await client.call("GET", f"/v1/dbs/{segment_of(database)}/backup", options)).member("to", str)
     except RaftdocError:
         # The copy is done, and this is only for advice.
         return None
@@ -244,7 +245,9 @@ class Copy:
         """
         database, options = self._state.database, CallOptions(timeout_s=LAST_LOOK_S, consistency="linearizable")
         try:
-            response = await self._client.call("GET", f"/v1/dbs/{database}/collections", options, database=database)
+            response = await self._client.call(
+                "GET", f"/v1/dbs/{segment_of(database)}/collections", options, database=database
+            )
         except RaftdocError as error:
             complain(f"the copy is done, but {database} does not say whether it has changed since: {error.detail}")
             return

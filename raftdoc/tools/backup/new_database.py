@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, NoReturn, Self
 
 import orjson
 
-from raftdoc.client.call import NDJSON, Response
+from raftdoc.client.call import NDJSON, Response, segment_of
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import (
     AccessDenied,
@@ -31,8 +31,10 @@ from raftdoc.client.errors import (
     RaftdocError,
     error_of_problem,
 )
+from raftdoc.client.exchange import path_end
 from raftdoc.client.options import CallOptions
 from raftdoc.document import check_id, id_key, is_same_json
+from raftdoc.document.names import cut_name
 from raftdoc.errors import DuplicateKey, TooLarge
 from raftdoc.limits import NAME_LENGTH_MAX
 from raftdoc.query.validation.rules import SPREADING, needs_whole
@@ -83,10 +85,10 @@ class Refused(ArchiveFault):
 
 def name_with(name: str, ending: str) -> str:
     """Return the name of a database with a suffix. If that is too long, a hash replaces the end of the name."""
-    if len(name) + len(ending) <= NAME_LENGTH_MAX:
+    if len(name.encode()) + len(ending) <= NAME_LENGTH_MAX:
         return name + ending
     rest = f"-{hashlib.sha256(name.encode()).hexdigest()[:8]}{ending}"
-    return name[: NAME_LENGTH_MAX - len(rest)] + rest
+    return cut_name(name, NAME_LENGTH_MAX - len(rest)) + rest
 
 
 class NewDatabase:
@@ -98,7 +100,7 @@ class NewDatabase:
         self.name = name
         self.stored_name = name_with(name, RESTORING_SUFFIX)
         """What it is called now: it gets its name at the end."""
-        self._path = f"/v1/dbs/{self.stored_name}"
+        self._path = f"/v1/dbs/{segment_of(self.stored_name)}"
         self._created_ms: int | None = None
         """Known when it was created, or found."""
         self._has_shards = False
@@ -143,7 +145,7 @@ class NewDatabase:
             Conflict: a database of this name exists, or an unrelated one has the temporary name.
         """
         with suppress(NotFound), self._naming_roles():
-            await self._client.call("GET", f"/v1/dbs/{self.name}", self._options)
+            await self._client.call("GET", f"/v1/dbs/{segment_of(self.name)}", self._options)
             raise Conflict(f"there is a database {self.name}: choose another name for the new one")
         self._holder = NO_ATTEMPT
         with suppress(NotFound), self._naming_roles():
@@ -233,7 +235,7 @@ class NewDatabase:
         """Create a collection, if it is missing, with the options that say how it is sharded."""
         spreading = {name: value for name, value in options.items() if name in SPREADING}
         try:
-            await self._send_call("PUT", f"/collections/{collection}", orjson.dumps(spreading))
+            await self._send_call("PUT", f"/collections/{segment_of(collection)}", orjson.dumps(spreading))
         except Conflict as error:
             # It may be there, and have more options already.
             if error.code != "conflict":
@@ -286,11 +288,11 @@ class NewDatabase:
             self._may_have_name = True
             await self._send_call("POST", "/rename", orjson.dumps({"to": self.name}))
         # If a response was lost, it has its name already; if it was deleted, this says so.
-        named = await self._client.call("GET", f"/v1/dbs/{self.name}", self._options)
+        named = await self._client.call("GET", f"/v1/dbs/{segment_of(self.name)}", self._options)
         if self._created_ms is not None and named.member("created_ms", int) != self._created_ms:
             self._give_way()
         self.stored_name = self.name
-        self._path = f"/v1/dbs/{self.name}"
+        self._path = f"/v1/dbs/{segment_of(self.name)}"
         if self._unsharded:
             complain(
                 f"not distributed over the shards of {self.name}, but in one group, because of a unique index: "
@@ -317,7 +319,7 @@ class NewDatabase:
     async def _create(self, collection: str, records: list[Record]) -> None:
         body = b"".join([record.document + b"\n" for record in records if record.document is not None])
         with naming_too_large(collection, records):
-            response = await self._send_call("POST", f"/collections/{collection}/docs", body, media=NDJSON)
+            response = await self._send_call("POST", f"/collections/{segment_of(collection)}/docs", body, media=NDJSON)
         there = []
         for record, text in zip(records, response.splitlines(), strict=True):
             if b'"error":' not in text or "error" not in (line := orjson.loads(text)):
@@ -422,7 +424,7 @@ class NewDatabase:
     async def _write_once(self, collection: str, records: list[Record]) -> list[tuple[Record, dict[str, Any]]]:
         """Send one bulk; return the records that have failed, with their lines of the response."""
         body = b"".join([bulk_line(record) for record in records])
-        path = f"/collections/{collection}/bulk?ordered=false"
+        path = f"/collections/{segment_of(collection)}/bulk?ordered=false"
         with naming_too_large(collection, records):
             response = await self._send_call("POST", path, body, media=NDJSON)
         return [
@@ -449,7 +451,7 @@ class NewDatabase:
         is_more = collection in names
         while is_more:
             body = orjson.dumps({"sort": {"_id": -1}, "projection": {"_id": 1}, "limit": CREATED_AT_ONCE})
-            path = f"{self._path}/collections/{collection}/query"
+            path = f"{self._path}/collections/{segment_of(collection)}/query"
             response = await self._client.call(
                 "POST", path, self._options, body=body, database=self.stored_name, conditions=[RESTORING]
             )
@@ -467,7 +469,7 @@ class NewDatabase:
 
     async def _drop(self, collection: str) -> None:
         self._made.discard(collection)
-        await self._delete(f"/collections/{collection}")
+        await self._delete(f"/collections/{segment_of(collection)}")
 
     async def _delete(self, path: str) -> None:
         with suppress(NotFound):
@@ -483,7 +485,7 @@ class NewDatabase:
         body = orjson.dumps({"to": to, "drop_target": True})
         try:
             with suppress(NotFound):
-                await self._send_call("POST", f"/collections/{collection}/rename", body)
+                await self._send_call("POST", f"/collections/{segment_of(collection)}/rename", body)
         except Conflict as error:
             if error.code != ONE_PART_ONLY:
                 raise
@@ -538,7 +540,7 @@ class NewDatabase:
         differing = []
         for collection in collections:
             await self._make_like(collection)
-            path = f"/collections/{collection.name}"
+            path = f"/collections/{segment_of(collection.name)}"
             found = await self._read(self._path + path)
             there = found.member("options", dict)
             # One may be whole for its unique index: see `_make_like`.
@@ -561,7 +563,7 @@ class NewDatabase:
             kept = {index["name"] for index in collection.indexes if index not in missing}
             if outdated := [name for name in left if name not in kept]:
                 for name in outdated:
-                    await self._delete(f"{path}/indexes/{name}")
+                    await self._delete(f"{path}/indexes/{path_end(name, 'name_type')}")
                 # Safety: a late deletion would delete the next index of this name.
                 await self._shut_out_late_writes()
             try:
@@ -579,9 +581,11 @@ class NewDatabase:
         """Take a schema or an index away, until `align` brings it back."""
         self.has_lifted = True
         if rule.index_name is None:
-            await self._send_call("PATCH", f"/collections/{rule.collection}", b'{"schema":null}')
+            await self._send_call("PATCH", f"/collections/{segment_of(rule.collection)}", b'{"schema":null}')
         else:
-            await self._delete(f"/collections/{rule.collection}/indexes/{rule.index_name}")
+            await self._delete(
+                f"/collections/{segment_of(rule.collection)}/indexes/{path_end(rule.index_name, 'name_type')}"
+            )
 
     async def keep_changes(self, settings: Mapping[str, Any] | None) -> None:
         """Have the change log stay on with these settings; None: it goes on and off with its readers."""
@@ -589,7 +593,7 @@ class NewDatabase:
             await self._send_call("PATCH", "", orjson.dumps({"changes": settings}))
 
     async def _indexes(self, collection: str) -> list[dict[str, Any]]:
-        path = f"{self._path}/collections/{collection}/indexes"
+        path = f"{self._path}/collections/{segment_of(collection)}/indexes"
         response = await self._read(path)
         return response.member("indexes", list)
 

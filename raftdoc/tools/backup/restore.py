@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-from raftdoc.client.call import NDJSON
+from raftdoc.client.call import NDJSON, segment_of
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.options import CallOptions
 from raftdoc.document import check_id, id_key, is_same_json
@@ -267,10 +267,13 @@ def newest_of(backups: Iterable[tuple[Manifest, Iterator[Record]]], names: Seque
     """
     addresses: dict[str, list[tuple[str, bytes]]] = {}
     for name in names:
-        collection, _, id = name.partition("/")
-        addresses[name] = [(collection, id_key(id))]
-        with suppress(ValueError, InvalidId):
-            addresses[name].append((collection, id_key(check_id(orjson.loads(id)))))
+        addresses[name] = []
+        # Both the collection and the id can have slashes.
+        for slash in [position for position, character in enumerate(name) if character == "/"]:
+            collection, id = name[:slash], name[slash + 1 :]
+            addresses[name].append((collection, id_key(id)))
+            with suppress(ValueError, InvalidId):
+                addresses[name].append((collection, id_key(check_id(orjson.loads(id)))))
     wanted = {key for found in addresses.values() for _, key in found}
     # In all collections, because another one may get the name later.
     newest: dict[tuple[str, bytes], Record] = {}
@@ -297,7 +300,7 @@ async def put_back(client: AsyncClient, database: str, record: Record) -> None:
     """Write a document as it was, replacing the current version."""
     assert record.document is not None, record
     options = CallOptions(timeout_s=WRITE_TIMEOUT_S)
-    path = f"/v1/dbs/{database}/collections/{record.collection}/bulk"
+    path = f"/v1/dbs/{segment_of(database)}/collections/{segment_of(record.collection)}/bulk"
     with naming_too_large(record.collection, [record]):
         response = await client.call(
             "POST", path, options, body=bulk_line(record), media=NDJSON, is_write=True, database=database

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 import raftdoc
-from raftdoc.client.call import Response
+from raftdoc.client.call import Response, segment_of
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidRequest, NotFound, RaftdocError, TimedOut, error_of_problem, missing_is_answer
 from raftdoc.client.options import CallOptions, indexes_of_documents
@@ -88,7 +88,9 @@ async def read_checksums(client: AsyncClient, database: str, *, is_live: bool = 
     `is_live`: it is written to, so the checksums of all shards come from a consistent snapshot.
     """
     options = CallOptions(timeout_s=CHECK_TIMEOUT_S, consistency="snapshot" if is_live else "linearizable")
-    return await client.call("GET", f"/v1/dbs/{database}/checksums", options, database=database, conditions=[RESTORING])
+    return await client.call(
+        "GET", f"/v1/dbs/{segment_of(database)}/checksums", options, database=database, conditions=[RESTORING]
+    )
 
 
 def definition_of(index: dict[str, Any]) -> dict[str, Any]:
@@ -184,7 +186,7 @@ class BackupReader:
         self._on_record = on_record
         self._manual_beside = manual_beside
         """Not None: it writes a manual backup, which gets a time that none of these backups has."""
-        self._path = f"/v1/dbs/{database}"
+        self._path = f"/v1/dbs/{segment_of(database)}"
         self._node: str | None = None
         self._is_chosen = False
         self.token = token
@@ -557,7 +559,7 @@ class BackupReader:
     async def options_of(self, collection: str) -> dict[str, Any]:
         """Return the options of the collection that has a name where the feed is; none if it is gone."""
         with missing_is_answer("collection_not_found"):
-            response = await self._get(f"{self._path}/collections/{collection}", self._options)
+            response = await self._get(f"{self._path}/collections/{segment_of(collection)}", self._options)
             return response.member("options", dict)
         return await self._options_of_renamed(collection)
 
@@ -592,7 +594,7 @@ class BackupReader:
 
     async def _indexes(self, collection: str) -> list[dict[str, object]]:
         """Return the cluster's description of the indexes of a collection."""
-        path = f"{self._path}/collections/{collection}/indexes"
+        path = f"{self._path}/collections/{segment_of(collection)}/indexes"
         response = await self._get(path, self._options)
         indexes: list[dict[str, object]] = orjson.loads(response.body)["indexes"]
         return indexes

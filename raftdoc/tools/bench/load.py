@@ -14,6 +14,7 @@ from collections.abc import Callable
 
 import uvloop
 
+from raftdoc.client.call import segment_of
 from raftdoc.client.control import Control, ControlResponse, NodeUnreachable, leader_urls, member_urls
 from raftdoc.client.errors import AccessDenied
 from raftdoc.tools.bench import exposition
@@ -107,7 +108,7 @@ def _beside_scans(
 
 def _create(plan: LoadPlan, control: Control) -> int:
     """Create the database if it does not exist; return how many shards it has."""
-    path = f"/v1/dbs/{plan.database}"
+    path = f"/v1/dbs/{segment_of(plan.database)}"
     if plan.parts is None and (response := control.ask("GET", path)).status == http.HTTPStatus.OK:
         return int(response.json()["options"].get("parts", 1))
     # A node of 0.1.0 refuses this option, also for one shard.

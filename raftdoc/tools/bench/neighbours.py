@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 
 import uvloop
 
+from raftdoc.client.call import segment_of
 from raftdoc.client.control import Control, ControlResponse, NodeUnreachable, leader_url
 from raftdoc.client.options import ClientOptions
 from raftdoc.tools.bench.connection import LoadConnection
@@ -246,7 +247,7 @@ async def _watch(control: Control, url: str, database: str, heavy: Heavy | None,
 
 
 def _send(control: Control, url: str, database: str, heavy: Heavy, body: bytes) -> tuple[int, str]:
-    address = f"{url}/v1/dbs/{database}/collections/{heavy.collection}/{heavy.path}"
+    address = f"{url}/v1/dbs/{segment_of(database)}/collections/{segment_of(heavy.collection)}/{heavy.path}"
     headers = {"content_type": heavy.content_type, "raftdoc_timeout": f"{REQUEST_TIMEOUT_S - 10}s"}
     try:
         response = control.call(heavy.method, address, body, timeout_s=REQUEST_TIMEOUT_S, **headers)
@@ -264,9 +265,9 @@ def _leaders(control: Control, url: str) -> dict[int, tuple[str | None, int]]:
 
 def _check_unused(control: Control, database: str, wanted: Sequence[Fill]) -> None:
     """Raise NeighboursFailed if one of the collections exists before the first run, which leaves other databases."""
-    if control.ask("GET", f"/v1/dbs/{_others(database)[0]}").status == http.HTTPStatus.OK:
+    if control.ask("GET", f"/v1/dbs/{segment_of(_others(database)[0])}").status == http.HTTPStatus.OK:
         return
-    response = control.ask("GET", f"/v1/dbs/{database}/collections")
+    response = control.ask("GET", f"/v1/dbs/{segment_of(database)}/collections")
     if response.status == http.HTTPStatus.NOT_FOUND:
         return
     _expect(response)
@@ -279,7 +280,7 @@ def _check_unused(control: Control, database: str, wanted: Sequence[Fill]) -> No
 
 def _create(control: Control, database: str) -> None:
     """Create a database, unless it exists with any options, such as `parts`."""
-    response = control.ask("PUT", f"/v1/dbs/{database}", {})
+    response = control.ask("PUT", f"/v1/dbs/{segment_of(database)}", {})
     if response.status != http.HTTPStatus.CONFLICT or response.json().get("code") != "conflict":
         _expect(response)
 
@@ -305,7 +306,7 @@ def _find_leader(control: Control, database: str) -> tuple[str, str]:
 
 def _make(control: Control, url: str, database: str, fill: Fill) -> None:
     """Make a collection with its indexes and documents, unless it is there."""
-    address = f"{url}/v1/dbs/{database}/collections/{fill.collection}"
+    address = f"{url}/v1/dbs/{segment_of(database)}/collections/{segment_of(fill.collection)}"
     if control.call("GET", address).status == http.HTTPStatus.OK:
         return
     for index in fill.indexes:

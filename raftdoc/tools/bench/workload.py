@@ -8,6 +8,7 @@ import ssl
 from collections.abc import Awaitable, Callable
 from typing import Literal, NamedTuple
 
+from raftdoc.client.call import segment_of
 from raftdoc.client.collection import AsyncCollection
 from raftdoc.client.values import Document
 from raftdoc.document import id_key
@@ -77,10 +78,12 @@ class Requests:
         self.documents_per_request = batch if workload == "bulk" else 1
         self._batch = batch
         self._random = random.Random(seed)
-        self.collection_path = f"/v1/dbs/{database}/collections/{INDEXED if workload == 'query' else COLLECTION}"
+        self.collection_path = (
+            f"/v1/dbs/{segment_of(database)}/collections/{INDEXED if workload == 'query' else COLLECTION}"
+        )
         self.path = f"{self.collection_path}/docs"
         self._path = self.path.encode()
-        self._txn_path = f"/v1/dbs/{database}/txn".encode()
+        self._txn_path = f"/v1/dbs/{segment_of(database)}/txn".encode()
         self._keys = [b"k%d" % number for number in range(1, key_count + 1)]
         self._value_count = max(1, key_count // FOUND_BY_QUERY)
         self._keys_of: list[list[bytes]] = [self._keys]

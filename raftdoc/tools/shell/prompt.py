@@ -22,7 +22,7 @@ from raftdoc.tools.console import (
 )
 from raftdoc.tools.shell.runner import commands_in, pieces, run_command
 from raftdoc.tools.shell.session import COMMANDS, ENDS, LEVELS, ShellSession
-from raftdoc.tools.shell.words import is_open
+from raftdoc.tools.shell.words import is_open, written
 
 HISTORY: Final = ".raftdoc_history"
 PRIVATE: Final = 0o600
@@ -49,7 +49,7 @@ class ShellCompleter(Completer):
         start = "" if not line or line[-1].isspace() else line.split()[-1]
         for word, meaning in self._offers(line).items():
             if word.startswith(start):
-                yield Completion(word, start_position=-len(start), display_meta=meaning)
+                yield Completion(written(word), start_position=-len(start), display_meta=meaning)
 
     def _offers(self, line: str) -> dict[str, str]:
         kind = wanted(line)
@@ -70,7 +70,7 @@ class ShellCompleter(Completer):
 def converse(session: ShellSession) -> int:
     cluster = session.client.cluster()
     show(f"raftdoc shell, {len(cluster['members'])} nodes; `help` lists the commands, Tab completes, Ctrl-D ends")
-    if session.database_name is not None and not run_command(session, f"use {session.database_name}"):
+    if session.database_name is not None and not run_command(session, f"use {written(session.database_name)}"):
         session.database_name = None
     prompt = _prompt(session)
     while True:

@@ -19,7 +19,7 @@ from raftdoc.tags import TAGS
 from raftdoc.tools.console import table
 from raftdoc.tools.diagnostics import rules_of
 from raftdoc.tools.shell.foreign_commands import OF_SQL
-from raftdoc.tools.shell.words import BadLine, Json, Word
+from raftdoc.tools.shell.words import BadLine, Json, Word, written
 from raftdoc.tools.status import describe
 
 SHOWN_MAX: Final = 20
@@ -107,7 +107,7 @@ def dbs(session: ShellSession) -> str:
     rows = []
     for info in session.client.databases():
         nodes = dict.fromkeys([node for group in (info.replicas, *info.part_replicas) for node in group])
-        rows.append((info.name, info.group, info.options.get("parts", 1), ", ".join(nodes)))
+        rows.append((written(info.name), info.group, info.options.get("parts", 1), ", ".join(nodes)))
     return table(("DATABASE", "GROUP", "PARTS", "REPLICAS"), rows)
 
 
@@ -120,7 +120,7 @@ def create(session: ShellSession, name: str, options: object = None) -> str:
 
 def collections(session: ShellSession) -> str:
     infos = session.database.collections()
-    rows = [(info.name, info.document_count, info.document_bytes) for info in infos]
+    rows = [(written(info.name), info.document_count, info.document_bytes) for info in infos]
     return table(("COLLECTION", "DOCUMENTS", "BYTES"), rows)
 
 
@@ -196,7 +196,13 @@ def update(session: ShellSession, collection: str, filter: object, change: objec
 
 def indexes(session: ShellSession, collection: str) -> str:
     rows = [
-        (index["name"], orjson.dumps(index["fields"]).decode(), index["state"], index["entry_count"], rules_of(index))
+        (
+            written(index["name"]),
+            orjson.dumps(index["fields"]).decode(),
+            index["state"],
+            index["entry_count"],
+            rules_of(index),
+        )
         for index in session.collection(collection).indexes()
     ]
     return table(("INDEX", "FIELDS", "STATE", "ENTRIES", "RULE"), rows)

@@ -51,6 +51,12 @@ def cut(line: str) -> list[str | Json]:
     return parts
 
 
+def written(name: str) -> str:
+    """Return a name as `cut` reads it back: as a word if it can be one, else as a JSON string."""
+    is_word = name.isprintable() and " " not in name and name[0] not in JSON_STARTS
+    return name if is_word else json.dumps(name, ensure_ascii=not name.isprintable())
+
+
 def is_open(line: str) -> bool:
     """Return whether a JSON value of the line is not closed yet, so that another line follows."""
     if _is_comment(line):

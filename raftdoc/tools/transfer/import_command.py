@@ -15,7 +15,7 @@ from typing import NamedTuple
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import RaftdocError, Unreachable
 from raftdoc.client.options import CallOptions
-from raftdoc.document import parse_name
+from raftdoc.document.names import parse_collection_name, parse_database_name
 from raftdoc.errors import InvalidName
 from raftdoc.tools.batches import BATCH_TIMEOUT_S
 from raftdoc.tools.console import EXIT_BAD_NEWS, EXIT_USAGE, complain, require_input, require_output, show, typed_again
@@ -83,8 +83,8 @@ def run_import(job: ImportJob) -> int:
 def _fault_of_names(job: ImportJob) -> str | None:
     """Return why a name is not valid. The cluster would refuse a collection only after it has created the database."""
     try:
-        parse_name(job.database)
-        parse_name(job.collection)
+        parse_database_name(job.database)
+        parse_collection_name(job.collection)
     except InvalidName as error:
         return f"{error.code}: {error}"
     return None

@@ -26,6 +26,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from raftdoc.document.names import cut_name
 from raftdoc.ids import timed_uuid
 
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
 MARK: Final = ".importing-"
 RUN_ID: Final = "run"
 """The id of the document in a mark."""
-NAME_CHARACTERS_MAX: Final = 70
+NAME_BYTES_MAX: Final = 70
 """How much of the target's name goes into the name of a mark."""
 DIGEST_BYTES: Final = 8
 REMEDIES: Final = (
@@ -105,7 +106,7 @@ def _digest(*parts: str | bytes) -> str:
 
 
 def mark_of(target: str, source: Source) -> str:
-    return f"{target[:NAME_CHARACTERS_MAX]}{MARK}{source.place}-{source.content}"
+    return f"{cut_name(target, NAME_BYTES_MAX)}{MARK}{source.place}-{source.content}"
 
 
 def forgotten_marks(
@@ -143,7 +144,7 @@ def open_run(infos: Iterable[CollectionInfo], target: str, source: Source, polic
 
 
 def _related(infos: Iterable[CollectionInfo], target: str, source: Source) -> list[CollectionInfo]:
-    start = f"{target[:NAME_CHARACTERS_MAX]}{MARK}"
+    start = f"{cut_name(target, NAME_BYTES_MAX)}{MARK}"
     return [
         info
         for info in infos

@@ -221,7 +221,7 @@ async def test_a_document_that_the_caller_may_not_write_changes_nothing(world: W
 
 
 async def test_a_name_without_room_for_the_suffix_changes_nothing(world: World) -> None:
-    name = "n" * 110
+    name = "n" * 245
     await write(world, {"$out": name}, OLD)
     with pytest.raises(InvalidName, match="Write to another collection"):
         await write(world, {"$out": name}, NEW, source=name)

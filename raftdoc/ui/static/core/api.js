@@ -397,6 +397,25 @@ export function documentPath(database, collection, id) {
 }
 
 /**
+ * @param {string} database
+ * @param {string} collection
+ * @param {string} name
+ */
+export function indexPath(database, collection, name) {
+  if (isSegment(name)) return collectionPath(database, collection, "indexes", name);
+  return `${collectionPath(database, collection, "indexes", JSON.stringify(name))}?name_type=json`;
+}
+
+/**
+ * Whether a value can stand in a path as it is. A browser resolves `.` and `..`, also with escapes.
+ *
+ * @param {unknown} value
+ */
+export function isSegment(value) {
+  return typeof value === "string" && !["", ".", ".."].includes(value);
+}
+
+/**
  * Write query parameters; null and undefined are left out.
  *
  * @param {Record<string, string | number | boolean | null | undefined>} parameters

@@ -8,7 +8,8 @@ import { go, link } from "../../core/router.js";
 import { confirm, note, noteProblem, openForm } from "../../widgets/dialog.js";
 import { followRename } from "./undo.js";
 
-const NAME = "[A-Za-z0-9_][A-Za-z0-9_.\\-]{0,119}";
+/** The server checks the rest. A browser would take a name such as `..` out of the path. */
+const NAME = { pattern: "[^.$][^$]*", title: "A name cannot begin with a dot, or have a $" };
 
 /**
  * @param {HTMLElement} view
@@ -67,7 +68,7 @@ function nodesOf(database) {
 }
 
 function askForDatabase() {
-  const name = h("input", { id: freshId("name"), required: true, pattern: NAME, autofocus: true, autocapitalize: "none", spellcheck: "false", title: "Letters, digits, _ . and -, up to 120" });
+  const name = h("input", { id: freshId("name"), required: true, ...NAME, autofocus: true, autocapitalize: "none", spellcheck: "false" });
   const parts = h("input", { id: freshId("parts"), type: "number", min: 1, max: 64, value: 1 });
   openForm({
     title: "New database",
@@ -141,7 +142,7 @@ function collectionTable(database, collections) {
 
 /** @param {string} database */
 function askForCollection(database) {
-  const name = h("input", { id: freshId("name"), required: true, pattern: NAME, autofocus: true, autocapitalize: "none", spellcheck: "false", title: "Letters, digits, _ . and -, up to 120" });
+  const name = h("input", { id: freshId("name"), required: true, ...NAME, autofocus: true, autocapitalize: "none", spellcheck: "false" });
   openForm({
     title: `New collection in ${database}`,
     action: "Create",
@@ -160,7 +161,7 @@ function askForCollection(database) {
  * @param {(name: string) => void} [onRenamed]
  */
 export function askForNewName(path, present, linkTo, onRenamed) {
-  const name = h("input", { id: freshId("name"), required: true, pattern: NAME, autofocus: true, autocapitalize: "none", spellcheck: "false" });
+  const name = h("input", { id: freshId("name"), required: true, ...NAME, autofocus: true, autocapitalize: "none", spellcheck: "false" });
   name.value = present;
   // Safety: with a new key, a second attempt would rename whatever has got the old name since the first one.
   const keys = /** @type {Map<string, string>} */ (new Map());

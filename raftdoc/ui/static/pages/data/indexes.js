@@ -97,7 +97,7 @@ function indexRow(index, use, hasUses, namespace, changed) {
 async function dropIndex(index, namespace, changed) {
   const isSure = await confirm({ title: `Delete the index ${index.name}?`, text: h("p", null, whatEndsWith(index) || "Queries that use it read more documents from then on."), action: "Delete the index" });
   if (!isSure) return;
-  await api.change("DELETE", api.collectionPath(namespace.database, namespace.name, "indexes", index.name)).catch(noteProblem);
+  await api.change("DELETE", api.indexPath(namespace.database, namespace.name, index.name)).catch(noteProblem);
   changed();
 }
 

@@ -1,0 +1,22 @@
+"""Names that are not plain wait for the cluster version that has them."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.commands.names import has_later_names
+
+
+@pytest.mark.parametrize("name", ["a b", "é", "x" * 121])
+def test_a_name_that_is_not_plain_is_found_in_any_command(name: str) -> None:
+    put = commands.put(name, "a", b'{"_id":"a"}')
+    for command in (
+        put,
+        commands.guarded(put, lambda _: b'{"a":1}'),
+        commands.rename_collection("a", name, drop_target=False),
+        commands.create_index("a", parse_index_definition({"fields": {"a": 1}, "name": name})),
+    ):
+        assert has_later_names(command)
+    assert not has_later_names(commands.put("a", "a", b'{"_id":"a"}'))

@@ -1,0 +1,37 @@
+"""Names with any characters pass through the client, backups and restores."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftdoc.cli.main import main
+from raftdoc.client.blocking import Client
+from raftdoc.testing.cluster import LocalCluster
+
+pytestmark = [pytest.mark.one_node, pytest.mark.extended]
+
+DATABASE = "é#%41?"
+COLLECTIONS = ["_Join:users:_Role", "a/../b c", "App\\Users\r\n", "%2F#?", "名" * 85]
+INDEXES = [".", "..", "by name/é", "$a#"]
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}])
+def test_odd_names_come_back_from_a_backup(raftdoc_cluster: LocalCluster, tmp_path: Path, options: dict) -> None:
+    url = ["--url", raftdoc_cluster.urls[0]]
+    with Client(raftdoc_cluster.urls) as client:
+        database = client.create_database(DATABASE, options)
+        for name in COLLECTIONS:
+            database[name].put(1, {"of": name})
+        for number, name in enumerate(INDEXES):
+            database[COLLECTIONS[1]].create_index({f"f{number}": 1}, name=name)
+        assert main(["backup", "create", *url, DATABASE, str(tmp_path)]) == 0
+        client.drop_database(DATABASE)
+        assert main(["backup", "restore", *url, DATABASE, str(tmp_path)]) == 0
+
+        assert sorted(database.list_collection_names()) == sorted(COLLECTIONS)
+        assert [database[name].get(1)["of"] for name in COLLECTIONS] == COLLECTIONS
+        assert all(database[COLLECTIONS[1]].drop_index(name) for name in INDEXES)
+        client.drop_database(DATABASE)
+    assert DATABASE in [path.name for path in tmp_path.iterdir()]
