@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from raftdoc.client.operations import DeleteMany, DeleteOne, InsertOne, ReplaceOne, UpdateMany, UpdateOne
     from raftdoc.client.options import CallOptions, ClientOptions, Session
     from raftdoc.client.transaction import AsyncTransaction
+    from raftdoc.client.typed import Long
     from raftdoc.client.watch import Change
 
 __version__ = "0.3.0"
@@ -34,6 +35,7 @@ __all__ = [
     "DeleteMany",
     "DeleteOne",
     "InsertOne",
+    "Long",
     "ReplaceOne",
     "Session",
     "Transaction",
@@ -57,6 +59,7 @@ _HOMES: Final = {
     "DeleteMany": _OPERATIONS,
     "DeleteOne": _OPERATIONS,
     "InsertOne": _OPERATIONS,
+    "Long": "raftdoc.client.typed",
     "ReplaceOne": _OPERATIONS,
     "Session": "raftdoc.client.options",
     "Transaction": "raftdoc.client.blocking",

@@ -35,6 +35,7 @@ from raftdoc.api.protocol.errors import problem_response
 from raftdoc.api.protocol.exchange import Call, Channel, Handler, Later, Reply, Response, Route, Streamed
 from raftdoc.api.protocol.idempotency import note_key
 from raftdoc.api.protocol.known_header import KnownHeader, Terms
+from raftdoc.api.protocol.longs import with_wanted_longs
 from raftdoc.api.protocol.names import checked_database
 from raftdoc.api.protocol.origin_checks import OriginChecks
 from raftdoc.api.protocol.packing import may_be_packed, packed
@@ -252,7 +253,8 @@ class Dispatcher:
             call.channel.watch(task)
 
     def _in_form(self, call: Call, reply: Reply) -> Reply:
-        """Return a response pretty-printed or compressed, as the client asks."""
+        """Return a response with its longs, pretty-printed or compressed, as the client asks."""
+        reply = with_wanted_longs(call, reply)
         if call.is_pretty:
             reply = prettified(reply)
         wish = call.fields.get(b"accept-encoding")

@@ -68,6 +68,10 @@ REQUEST_HEADERS: Final[dict[str, tuple[str, Schema]]] = {
         "A `Raftdoc-Index` of an earlier response. The read includes at least that state.",
         {"type": "string", "pattern": "^[0-9]+:[0-9]+(,[0-9]+:[0-9]+)*$"},
     ),
+    "Prefer": (
+        'With `types=exact`, a 64-bit integer that fits 32 bits is answered as `{"$numberLong": "5"}`.',
+        {"type": "string"},
+    ),
     "Idempotency-Key": (
         "The caller's key for this write. A write with the same key is never done twice.",
         {"type": "string", "minLength": 1, "maxLength": limits.IDEMPOTENCY_KEY_BYTES_MAX},
@@ -144,6 +148,7 @@ _SENT_WITH: Final = {
         "Raftdoc-Consistency",
         "Raftdoc-Max-Staleness",
         "Raftdoc-Min-Index",
+        "Prefer",
         "Raftdoc-Page",
         "X-Request-Id",
     ),
@@ -152,6 +157,7 @@ _SENT_WITH: Final = {
         "Raftdoc-Consistency",
         "Idempotency-Key",
         "Idempotency-Scope",
+        "Prefer",
         "Raftdoc-Page",
         "X-Request-Id",
     ),

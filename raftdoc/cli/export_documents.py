@@ -102,7 +102,7 @@ def _to_file(arguments: argparse.Namespace, kind: str, fields: list[str] | None)
     from raftdoc.tools.transfer.export_file import export_file
 
     forms = {"plain": arguments.plain, "verbatim": arguments.verbatim}
-    with client_of(arguments, CallOptions(timeout_s=BATCH_TIMEOUT_S)) as client:
+    with client_of(arguments, CallOptions(timeout_s=BATCH_TIMEOUT_S, exact=not arguments.plain)) as client:
         collection = client.database(arguments.database).collection(arguments.collection)
         return export_file(collection, arguments.file, kind, arguments.filter, fields, **forms)
 
@@ -115,7 +115,7 @@ def _to_folder(arguments: argparse.Namespace, fields: list[str] | None) -> int:
     selection = Selection(
         urls=urls_of(arguments),
         options=options_of(arguments),
-        call_options=CallOptions(timeout_s=BATCH_TIMEOUT_S),
+        call_options=CallOptions(timeout_s=BATCH_TIMEOUT_S, exact=True),
         database=arguments.database,
         collection=arguments.collection,
         filter=json.loads(arguments.filter or "{}"),

@@ -247,6 +247,8 @@ def make_call(
     fields = f"Content-Type: {media}\r\n" if has_body else ""
     if accept is not None:
         fields += f"Accept: {accept}\r\n"
+    if options.exact:
+        fields += "Prefer: types=exact\r\n"
     for name, value in conditions:
         fields += f"{name}: {_field_value(value)}\r\n"
     may_go_back = options.consistency == "stale" and options.session and options.session.needs_leader(database)

@@ -147,7 +147,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         if if_revision is not None and create_only:
             raise InvalidUse("if_revision cannot be used with create_only: a new document has no revision")
         conditions = [("If-None-Match", "*")] if create_only else if_match(if_revision)
-        path, body = self._document_path(id), self._encode(as_dict(document))
+        path, body = self._document_path(id), self._encode_document(as_dict(document))
         line = None
         if not conditions:
             line = Line(self.name, "replace", b'{"_id":%b,"document":%b,"upsert":true}' % (self._encode(id), body))
@@ -175,7 +175,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
             DuplicateKey: a document with this id, or with the same key in a unique index, exists.
         """
         key = self._key_of(self._options)
-        body = self._encode(_with_id(document, DocumentIds(key), 0))
+        body = self._encode_document(_with_id(document, DocumentIds(key), 0))
         response = await self._post_or_repeat(("docs", body), lambda: ("docs", self._lines([document])), key=key)
         created = response.object()
         if "_id" not in created:
@@ -193,7 +193,9 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         documents = list_of(documents, "insert_many takes a list of documents")
         key = self._key_of(self._options)
         ids = DocumentIds(key)
-        lines = [self._encode(_with_id(document, ids, position)) for position, document in enumerate(documents)]
+        lines = [
+            self._encode_document(_with_id(document, ids, position)) for position, document in enumerate(documents)
+        ]
         if not lines:
             raise InvalidUse("insert_many needs at least one document")
         name = "docs" + query_of({"atomic": True if atomic else None})
@@ -223,7 +225,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
             Conflict: a `test` of the JSON patch failed.
         """
         media, content = patch_content(patch)
-        body = self._encode(content)
+        body = self._encode_document(content)
         conditions = if_match(if_revision)
         path = self._document_path(id)
         response = await self._call("PATCH", path, is_write=True, body=body, media=media, conditions=conditions)
@@ -594,6 +596,9 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     def _encode(self, value: object) -> bytes:
         return encode(value, typed=self._options.typed)
 
+    def _encode_document(self, value: object) -> bytes:
+        return encode(value, typed=self._options.typed, is_document=True)
+
     def _read(self, value: Any) -> Any:
         """Return a value of a response in the form that the caller wants."""
         return read_typed(value) if self._options.typed else value
@@ -638,7 +643,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         return await self._post(*first, self._options_of_shard(1, deadline_s), **details)
 
     def _lines(self, documents: Iterable[object]) -> bytes:
-        return b"\n".join([self._encode(as_dict(document)) for document in documents])
+        return b"\n".join([self._encode_document(as_dict(document)) for document in documents])
 
     async def _call(self, method: str, path: str, **details: Any) -> Response:
         return await self._caller.call(method, path, self._options, database=self.database, **details)

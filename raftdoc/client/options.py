@@ -85,9 +85,15 @@ class CallOptions:
     """
 
     typed: bool = False
-    """Whether to read dates, binary data, decimals and UUIDs as datetime, bytes, Decimal and UUID.
+    """Whether to read dates, binary data, decimals, UUIDs and NaN as datetime, bytes, Decimal, UUID and float.
 
     If False, they arrive as tagged objects such as `{"$date": ...}`, and a UUID is sent as a string.
+    """
+
+    exact: bool = False
+    """Whether a 64-bit integer that fits 32 bits keeps its type: as `{"$numberLong": "5"}`, or with `typed` as `Long`.
+
+    If False, it arrives as a plain int, and a document that is written back has an int there.
     """
 
     compress: bool | None = None
@@ -98,8 +104,9 @@ class CallOptions:
     def __post_init__(self) -> None:
         if self.compress is not None and not isinstance(self.compress, bool):
             raise InvalidUse(f"compress must be True, False or None, not {self.compress!r:.60}")
-        if not isinstance(self.typed, bool):
-            raise InvalidUse(f"typed must be True or False, not {self.typed!r:.60}")
+        for name, flag in (("typed", self.typed), ("exact", self.exact)):
+            if not isinstance(flag, bool):
+                raise InvalidUse(f"{name} must be True or False, not {flag!r:.60}")
         _check_number("timeout_s", self.timeout_s, above=0, most=600)
         if self.consistency not in ("linearizable", "snapshot", "stale"):
             raise InvalidUse(f"consistency must be linearizable, snapshot or stale, not {self.consistency!r}")

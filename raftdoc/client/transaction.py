@@ -122,7 +122,7 @@ class Run:
 
     def plain(self, value: object) -> Any:
         """Return a copy of a value in JSON's types, which the caller's later changes do not affect."""
-        return orjson.loads(encode(value, typed=self.options.typed))
+        return orjson.loads(encode(value, typed=self.options.typed, is_document=True))
 
     def check(self, **members: Json) -> None:
         check = self.plain(members)

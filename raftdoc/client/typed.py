@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import datetime
 import decimal
+import math
 import re
 import uuid
 from collections.abc import Callable, Mapping
@@ -34,7 +35,30 @@ EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 UUID_SUBTYPE: Final = "04"
 PATTERN_FLAGS: Final = {re.IGNORECASE: "i", re.MULTILINE: "m", re.DOTALL: "s", re.VERBOSE: "x"}
 LISTING: Final = frozenset({"$in", "$nin", "$all", "$regex"})
+STORING: Final = frozenset({"update", "replacement", "$eq", "$literal"})
+"""Every pattern below these is a value. Elsewhere it is a `$regex`, the only form that release 0.1.0 has."""
 SEARCHING: Final = frozenset({"$regexMatch", "$regexFind", "$regexFindAll"})
+
+
+class Long(int):
+    """An integer that is stored with 64 bits, however small it is. MongoDB's drivers read it as an int64."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return f"Long({int(self)})"
+
+    def __str__(self) -> str:
+        return str(int(self))
+
+
+def tagged_number(number: float) -> dict[str, Any] | float:
+    """Return the JSON form of a number: a Long, NaN and the infinities have tags."""
+    if isinstance(number, Long):
+        return {LONG_TAG: str(number)}
+    if isinstance(number, int) or math.isfinite(number):
+        return number
+    return {DOUBLE_TAG: "NaN" if math.isnan(number) else "Infinity" if number > 0 else "-Infinity"}
 
 
 def tagged(value: object) -> dict[str, Any] | str:
@@ -55,10 +79,8 @@ def tagged(value: object) -> dict[str, Any] | str:
         # The Binary of pymongo is bytes with a subtype. By default, pymongo returns a UUID as one.
         return _binary(value, f"{getattr(value, 'subtype', 0):02x}")
     if isinstance(value, decimal.Decimal):
-        if value.is_nan():
-            raise TypeError(f"{value!r} is not a number")
         # A subclass may print itself rounded.
-        return {DECIMAL_TAG: decimal.Decimal.__str__(value)}
+        return {DECIMAL_TAG: "NaN" if value.is_nan() else decimal.Decimal.__str__(value)}
     if isinstance(value, uuid.UUID):
         # Only a subclass comes here, such as that of asyncpg. It must find what an equal UUID has stored.
         return str(uuid.UUID(int=value.int))
@@ -81,17 +103,25 @@ def _pattern(pattern: re.Pattern[Any]) -> dict[str, Any]:
     return {"$regex": pattern.pattern, "$options": options} if options else {"$regex": pattern.pattern}
 
 
-def with_listed_patterns(value: Any, *, parent: str = "", is_listed: bool = False) -> Any:
-    """Return a value in which each pattern among the values of an operator is a value: `$regex` is not valid there."""
-    if isinstance(value, re.Pattern) and is_listed:
+def with_listed_patterns(value: Any, *, parent: str = "", is_listed: bool = False, is_stored: bool = False) -> Any:
+    """Return a value in which each pattern among the values of an operator is a value: `$regex` is not valid there.
+
+    `is_stored`: every pattern is a value, as in a document.
+    """
+    if isinstance(value, re.Pattern) and (is_listed or is_stored):
         return {"$regularExpression": {"pattern": value.pattern, "options": _pattern(value).get("$options", "")}}
     if isinstance(value, dict):
         return {
-            name: with_listed_patterns(member, parent=name, is_listed=name in LISTING or parent in SEARCHING)
+            name: with_listed_patterns(
+                member,
+                parent=name,
+                is_listed=name in LISTING or parent in SEARCHING,
+                is_stored=is_stored or name in STORING,
+            )
             for name, member in value.items()
         }
     if isinstance(value, list | tuple):
-        return [with_listed_patterns(element, is_listed=is_listed) for element in value]
+        return [with_listed_patterns(element, is_listed=is_listed, is_stored=is_stored) for element in value]
     return value
 
 
@@ -112,7 +142,7 @@ def stands_for_value(value: object) -> TypeGuard[Enum]:
 
 
 def read_typed(value: Any) -> Any:
-    """Return a JSON value whose tagged objects are replaced by datetimes, bytes, Decimals and UUIDs.
+    """Return a JSON value whose tagged objects are replaced by datetimes, bytes, Decimals, UUIDs, floats and Longs.
 
     What Python cannot hold (a date before the year 1, another kind of binary) stays as it came.
     """
@@ -153,7 +183,7 @@ READERS: Final[Mapping[str, Callable[[Any], Any]]] = {
     BINARY_TAG: _read_binary,
     DECIMAL_TAG: decimal.Decimal,
     DOUBLE_TAG: float,
-    LONG_TAG: int,
+    LONG_TAG: Long,
     # Python has no type for these. A compiled pattern would be sent back as a condition, if Python compiles it at all.
     **dict.fromkeys((CODE_TAG, MAX_KEY_TAG, MIN_KEY_TAG, OBJECT_ID_TAG, REGEX_TAG, TIMESTAMP_TAG), lambda _: None),
 }

@@ -13,7 +13,7 @@ from uuid import UUID
 import orjson
 
 from raftdoc.client.errors import InvalidUse
-from raftdoc.client.typed import stands_for_value, tagged, with_listed_patterns, with_tagged_uuids
+from raftdoc.client.typed import Long, stands_for_value, tagged, tagged_number, with_listed_patterns, with_tagged_uuids
 
 Json: TypeAlias = Any
 """A value of JSON: None, bool, int, float, str, list, dict; tagged scalars are dicts with one member."""
@@ -140,10 +140,10 @@ class DatabaseInfo:
     """The nodes of each shard."""
 
 
-def encode(value: object, *, typed: bool = False) -> bytes:
+def encode(value: object, *, typed: bool = False, is_document: bool = False) -> bytes:
     """Return a value as JSON. A datetime, bytes and a Decimal become the tagged scalars that stand for them.
 
-    A UUID does so with `typed`; else it becomes a string.
+    A UUID does so with `typed`; else it becomes a string. `is_document`: compiled patterns are values.
 
     Raises:
         InvalidUse: it contains something that JSON cannot represent; the message names it.
@@ -152,14 +152,14 @@ def encode(value: object, *, typed: bool = False) -> bytes:
         if typed:
             value = with_tagged_uuids(value)
         data = _written(value)
+        # orjson writes null for NaN and infinities.
+        if b"null" in data and not _is_finite(value):
+            data = _written(value := _plain(value))
         if b'{"$regex":' in data:
-            data = _written(with_listed_patterns(value))
+            data = _written(with_listed_patterns(value, is_stored=is_document))
     except (TypeError, RecursionError) as error:
         cause = error.__cause__ or error
         raise InvalidUse(f"this cannot be sent as JSON: {cause}") from None
-    if b"null" in data:
-        # orjson writes null for NaN and infinities: a value that the caller did not mean.
-        _refuse_no_numbers(value)
     return data
 
 
@@ -174,7 +174,7 @@ def _written(value: object) -> bytes:
 
 
 def _refuse_subclass(value: object) -> None:
-    if isinstance(value, dict | list):
+    if isinstance(value, dict | list | Long):
         raise TypeError
 
 
@@ -183,21 +183,17 @@ def _plain(value: Any) -> Any:
         return {str.__str__(name) if isinstance(name, str) else name: _plain(member) for name, member in value.items()}
     if isinstance(value, list | tuple):
         return [_plain(element) for element in value]
+    if isinstance(value, Long | float):
+        return tagged_number(value)
     return _plain(value.value) if stands_for_value(value) else value
 
 
-def _refuse_no_numbers(value: object) -> None:
+def _is_finite(value: object) -> bool:
     if isinstance(value, float):
-        if not math.isfinite(value):
-            raise InvalidUse(f"this cannot be sent as JSON: {value} is not a JSON number")
-    elif isinstance(value, dict):
-        for member in value.values():
-            _refuse_no_numbers(member)
-    elif isinstance(value, list | tuple):
-        for element in value:
-            _refuse_no_numbers(element)
-    elif stands_for_value(value):
-        _refuse_no_numbers(value.value)
+        return math.isfinite(value)
+    if isinstance(value, dict | list | tuple):
+        return all(map(_is_finite, value.values() if isinstance(value, dict) else value))
+    return not stands_for_value(value) or _is_finite(value.value)
 
 
 def encode_document(document: object) -> bytes:
@@ -206,7 +202,7 @@ def encode_document(document: object) -> bytes:
     Raises:
         InvalidUse: it is not a mapping, or contains something that JSON cannot represent.
     """
-    return encode(as_dict(document))
+    return encode(as_dict(document), is_document=True)
 
 
 def as_dict(document: object) -> dict[str, Any]:

@@ -20,7 +20,7 @@ import orjson
 from raftdoc.document.json_writer import encode_json, encode_to_keep
 from raftdoc.document.key import encode_key
 from raftdoc.document.later_types import RESERVED_NAMES, TYPES_LEVEL, UNTAGGED, tag_at
-from raftdoc.document.number_forms import with_stored_numbers
+from raftdoc.document.number_forms import with_plain_longs, with_stored_numbers
 from raftdoc.document.strict_json import (
     NOT_NORMAL,
     TooDeep,
@@ -229,7 +229,7 @@ def id_key(id: DocumentId) -> bytes:
 
 def id_text(id: DocumentId) -> str:
     """Return an id as messages name it: a string as it is, any other as JSON."""
-    return id if isinstance(id, str) else encode_json(id).decode()
+    return id if isinstance(id, str) else with_plain_longs(encode_json(id)).decode()
 
 
 def check_id(value: JsonValue) -> DocumentId:

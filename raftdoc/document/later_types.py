@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from raftdoc.document.number_forms import with_plain_longs
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.tags import FIRST_TAGS, LATER_TAGS
@@ -44,6 +45,11 @@ def has_later_values(data: bytes) -> bool:
 def as_read_at(level: int, text: bytes) -> bytes:
     """Return the JSON of a filter or an update, such that it means what it meant at a cluster version."""
     return text if level >= TYPES_LEVEL else _LATER.sub(rb"\g<0>" + UNTAGGED.encode(), text)
+
+
+def as_stored_at(level: int, text: bytes) -> bytes:
+    """Return a document that a node has computed, with the longs that a cluster version has."""
+    return text if level >= TYPES_LEVEL else with_plain_longs(text)
 
 
 def tag_at(level: int, value: dict[str, JsonValue]) -> str | None:

@@ -11,6 +11,7 @@ A quotation mark in a string follows a backslash, so the patterns here never mat
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from typing import Final
 
 import orjson
@@ -20,6 +21,7 @@ from raftdoc.document.tagged import double_of, double_value, long_of, long_value
 from raftdoc.tags import LONG_TAG
 
 _LONG_START: Final = b'{"$numberLong":"'
+_LONG_END: Final = b'"}'
 _LONG = re.compile(rb'\{"\$numberLong":"(?<!\{"\$date":\{"\$numberLong":")(0|-?[1-9][0-9]{0,18})"\}')
 """A long. The milliseconds of a date are part of the date."""
 _MAY_BE_PLAIN = re.compile(
@@ -43,7 +45,21 @@ def _stored(found: re.Match[bytes]) -> bytes:
     return encode_json(long_value(long_of(value)) if LONG_TAG in value else double_value(double_of(value)))
 
 
+def has_longs(text: bytes) -> bool:
+    """Return whether JSON may have a tagged long."""
+    # The search for one byte is many times faster.
+    return ord("$") in text and _LONG_START in text
+
+
 def with_plain_longs(text: bytes) -> bytes:
-    """Return JSON with every long as a plain number. Text without a tagged long is returned itself."""
-    # The search for one byte is many times faster. Joining the pieces takes a third of the time of `sub`.
-    return b"".join(_LONG.split(text)) if ord("$") in text and _LONG_START in text else text
+    """Return JSON with every long as a plain number."""
+    return b"".join(_LONG.split(text)) if has_longs(text) else text
+
+
+def slices(text: bytes, size: int) -> Iterator[bytes]:
+    """Yield JSON in parts of at least this size that `with_plain_longs` can take one by one."""
+    start = 0
+    while (end := text.find(_LONG_END, start + size)) >= 0:
+        yield text[start : end + len(_LONG_END)]
+        start = end + len(_LONG_END)
+    yield text[start:]

@@ -256,6 +256,12 @@ def timestamp_value(seconds: int, counter: int) -> dict[str, JsonValue]:
     return {TIMESTAMP_TAG: {"t": seconds, "i": counter}}
 
 
+def timestamp_at(ms: int, position: int = 0) -> dict[str, JsonValue]:
+    """Return the timestamp for a time. Its counter rises with the millisecond, then with a position below a million."""
+    seconds, fraction_ms = divmod(ms, 1000)
+    return timestamp_value(seconds, fraction_ms * 1_000_000 + position + 1)
+
+
 def regex_value(pattern: str, options: str) -> dict[str, JsonValue]:
     """Return the regular expression as a value."""
     return {REGEX_TAG: {"pattern": pattern, "options": options}}

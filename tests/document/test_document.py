@@ -420,9 +420,9 @@ def test_a_value_with_an_integer_outside_64_bits_is_no_document(number) -> None:
         document_of({"_id": 1, "n": number})
 
 
-def test_names_of_types_that_are_not_kept_yet_are_reserved_by_name() -> None:
+def test_names_of_types_that_are_later_are_reserved_at_cluster_version_2() -> None:
     with pytest.raises(InvalidName, match=r"'\$numberDouble' is reserved for NaN and infinite doubles") as caught:
-        parse_document(b'{"a":{"$numberDouble":"NaN"}}')
+        parse_document(b'{"a":{"$numberDouble":"NaN"}}', level=2)
     assert caught.value.pointer == "/a/$numberDouble"
 
 

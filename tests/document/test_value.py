@@ -146,7 +146,7 @@ def test_sort_key_sorts_a_list() -> None:
         for text in (
             1,
             "",
-            "NaN",
+            "-NaN",
             "sNaN",
             "1_0",
             " 1",

@@ -21,8 +21,13 @@ from raftdoc.query.expressions.calendar import tagged_date
 
 longs = st.integers(-(1 << 63), (1 << 63) - 1)
 times = longs | st.integers(-(1 << 48), 1 << 48) | st.integers(-(1 << 35), 1 << 38).map(lambda s: s * 1000)
-REFUSED = [bson.Code("f()"), bson.Regex("a"), bson.MinKey(), bson.Timestamp(1, 2), bson.DBRef("c", 1)]
+REFUSED = [bson.Code("f()", {"x": 1}), {"$ref": "c"}]
 ODD = [
+    bson.Code("f()"),
+    bson.Regex("a"),
+    bson.MinKey(),
+    bson.Timestamp(1, 2),
+    bson.Int64(1),
     float("nan"),
     float("inf"),
     bson.Decimal128("NaN"),

@@ -14,8 +14,10 @@ from bson.regex import Regex
 
 from raftdoc.document import document_of, encode_json
 from raftdoc.errors import RaftdocError
+from raftdoc.gateway.codec.references import decode_documents
 from raftdoc.gateway.codec.values import bson_document, json_of
 from raftdoc.gateway.protocol.framing import AS_SENT
+from raftdoc.tags import TAGS
 
 OID = bson.ObjectId("65f0c0ffee65f0c0ffee65f0")
 
@@ -38,6 +40,15 @@ OID = bson.ObjectId("65f0c0ffee65f0c0ffee65f0")
         (bson.Binary(UUID(int=1).bytes, 4), b'{"$binary":{"base64":"AAAAAAAAAAAAAAAAAAAAAQ==","subType":"04"}}'),
         (bson.Decimal128("1.50"), b'{"$numberDecimal":"1.50"}'),
         (bson.Decimal128("-Infinity"), b'{"$numberDecimal":"-Infinity"}'),
+        (bson.Int64(5), b'{"$numberLong":"5"}'),
+        (float("nan"), b'{"$numberDouble":"NaN"}'),
+        (float("-inf"), b'{"$numberDouble":"-Infinity"}'),
+        (bson.Decimal128("NaN"), b'{"$numberDecimal":"NaN"}'),
+        (bson.Timestamp(1, 2), b'{"$timestamp":{"t":1,"i":2}}'),
+        (Regex("(", "ilmsux"), b'{"$regularExpression":{"pattern":"(","options":"ilmsux"}}'),
+        (bson.MinKey(), b'{"$minKey":1}'),
+        (bson.MaxKey(), b'{"$maxKey":1}'),
+        (bson.Code("f()"), b'{"$code":"f()"}'),
         ([1, [OID], {"a": {"b": OID}}], None),
         ({}, b"{}"),
     ],
@@ -58,14 +69,7 @@ def test_a_date_of_http_clients_is_one_for_drivers() -> None:
 @pytest.mark.parametrize(
     ("value", "name"),
     [
-        (float("nan"), "double nan"),
-        (float("-inf"), "double -inf"),
-        (bson.Decimal128("NaN"), "decimal NaN"),
-        (bson.Timestamp(1, 2), "Timestamp"),
-        (bson.MinKey(), "MinKey"),
-        (bson.MaxKey(), "MaxKey"),
-        (bson.Code("f()"), "JavaScript"),
-        (bson.DBRef("c", 1), "DBRef"),
+        (bson.Code("f()", {"x": 1}), "scope"),
         ({"$oid": "65f0c0ffee65f0c0ffee65f0"}, r"\$oid"),
         ({"$date": 1, "b": 2}, r"\$date"),
     ],
@@ -74,6 +78,12 @@ def test_a_type_that_cannot_be_kept_is_refused_by_name(value: Any, name: str) ->
     with pytest.raises(RaftdocError, match=name) as refused:
         json_of(bson.decode(bson.encode({"a": [0, {"b/c": value}]}), AS_SENT))
     assert str(refused.value.pointer).startswith("/a/1/b~1c")
+
+
+def test_a_reference_is_an_object_whose_members_keep_their_order() -> None:
+    sent = {"a": [{"title": "t", "$id": bson.Int64(1), "$ref": "c"}]}
+    (decoded,) = decode_documents(bson.encode(sent), AS_SENT)
+    assert encode_json(json_of(decoded)) == b'{"a":[{"title":"t","$id":{"$numberLong":"1"},"$ref":"c"}]}'
 
 
 def test_a_pattern_is_a_condition() -> None:
@@ -93,7 +103,7 @@ def test_levels_without_end_are_refused() -> None:
         json_of(value)
 
 
-@pytest.mark.parametrize("tag", ["$oid", "$numberDecimal", "$date", "$binary"])
+@pytest.mark.parametrize("tag", sorted(TAGS - {"$code"}))
 @pytest.mark.parametrize("content", ["z", None, [1, 2]])
 def test_a_tag_with_a_wrong_value_is_refused(tag: str, content: Any) -> None:
     """No document has one, but `$arrayToObject` can put one into an answer."""

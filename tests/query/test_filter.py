@@ -20,7 +20,7 @@ from tests.long import examples
 
 DATE: JsonValue = {"$date": "2024-05-01T12:00:00Z"}
 SAME_DATE: JsonValue = {"$date": {"$numberLong": "1714564800000"}}
-WITH_LONG: JsonValue = {"n": {"$numberLong": "5"}}
+WITH_INT: JsonValue = {"n": {"$numberLong": "5"}}
 
 HOLDS: list[tuple[Any, Any]] = [
     ({}, {"a": 1}),
@@ -120,16 +120,15 @@ def test_a_request_cannot_compare_with_a_pattern_which_would_be_true_for_all(ope
     [
         ("$ne", {"$regex": "^a"}, '{"$not": {"$regex"'),
         ("$gt", {"$options": "i", "$regex": "^a"}, '{"$not": {"$regex"'),
-        ("$ne", {"$numberLong": "5"}, "plain number"),
+        ("$ne", {"$numberInt": "5"}, "plain number"),
         ("$gte", {"$numberInt": "5"}, "plain number"),
-        ("$lt", {"$numberDouble": "5.5"}, "plain number"),
         ("$eq", {"$uuid": "00000000-0000-0000-0000-000000000001"}, "$binary"),
-        ("$ne", {"day": [{"$numberLong": "5"}]}, "plain number"),
+        ("$ne", {"day": [{"$numberInt": "5"}]}, "plain number"),
         ("$in", [1, {"day": {"$numberInt": "5"}}], "plain number"),
         ("$ne", {"$in": [5]}, "$not"),
         ("$ne", {"$gt": 1, "$lt": 9}, "$not"),
         ("$lt", {"$subtract": [9, 1]}, "$expr"),
-        ("$gt", {"$minKey": 1}, "no document has"),
+        ("$gt", {"$undefined": True}, "no document has"),
     ],
 )
 def test_a_request_cannot_compare_with_extended_json_that_no_document_has(operator: str, value: Any, hint: str) -> None:
@@ -141,7 +140,7 @@ def test_a_request_cannot_compare_with_extended_json_that_no_document_has(operat
     assert hint in refused.value.detail
 
 
-@pytest.mark.parametrize("condition", [WITH_LONG, {"$nin": [WITH_LONG]}, {"$all": [WITH_LONG]}], ids=str)
+@pytest.mark.parametrize("condition", [WITH_INT, {"$nin": [WITH_INT]}, {"$all": [WITH_INT]}], ids=str)
 def test_a_compound_id_with_extended_json_is_refused(condition: Any) -> None:
     with pytest.raises(InvalidQuery, match="plain number"):
         parse_filter({"_id": condition}).checked()

@@ -175,10 +175,10 @@ def test_elements_are_not_compared_with_a_pattern_from_cluster_version_2_on() ->
     "update",
     [
         {"$min": {"n": {"$numberInt": "0"}}},
-        {"$max": {"a": {"$numberLong": "9"}}},
-        {"$pullAll": {"a": [{"$numberLong": "5"}]}},
-        {"$pullAll": {"a": [{"x": {"$numberLong": "5"}}]}},
-        {"$pull": {"a": [{"$numberLong": "5"}]}},
+        {"$max": {"a": {"$numberInt": "9"}}},
+        {"$pullAll": {"a": [{"$numberInt": "5"}]}},
+        {"$pullAll": {"a": [{"x": {"$numberInt": "5"}}]}},
+        {"$pull": {"a": [{"$numberInt": "5"}]}},
     ],
 )
 def test_an_update_does_not_compare_with_what_no_document_has_from_cluster_version_2_on(update: Any) -> None:

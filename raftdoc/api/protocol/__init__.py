@@ -19,6 +19,7 @@
     responses       builds header lines and JSON responses
     errors          turns an error into a status and problem details
     refusals        logs refused requests
+    longs           `Prefer: types=exact`, and the plain form of small longs
     pretty          indents JSON
     packing         compresses responses
     heads           caches the first lines of a response

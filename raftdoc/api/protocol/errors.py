@@ -9,8 +9,10 @@ import orjson
 from raftdoc import errors
 from raftdoc.api.protocol.credentials import CHALLENGE, PAGE_CHALLENGE
 from raftdoc.api.protocol.exchange import Response
+from raftdoc.document.number_forms import with_plain_longs
 from raftdoc.errors import CATALOGUE, MISSING, RaftdocError
 from raftdoc.ids import NodeId
+from raftdoc.tags import LONG_TAG
 
 STATUS: Final[dict[type[RaftdocError], int]] = {
     RaftdocError: 500,
@@ -75,7 +77,7 @@ def describe(error: RaftdocError) -> dict[str, Any]:
         "type": urn(error.code),
         "title": error.title,
         "status": status_of(type(error)),
-        "detail": error.detail,
+        "detail": _plain(error.detail),
         "code": error.code,
         "retryable": error.retryable,
         "outcome": error.outcome,
@@ -84,6 +86,11 @@ def describe(error: RaftdocError) -> dict[str, Any]:
     if places:
         problem["errors"] = places
     return problem | _data(error)
+
+
+def _plain(text: str) -> str:
+    """Return a text that may quote JSON, with its longs as plain numbers."""
+    return with_plain_longs(text.encode(errors="replace")).decode() if LONG_TAG in text else text
 
 
 def urn(code: str) -> str:
@@ -122,7 +129,7 @@ def _data(error: RaftdocError) -> dict[str, Any]:
     if isinstance(error, errors.NotIndexable):
         return {"mongo_code": error.mongo_code, "index": error.index}
     if isinstance(error, errors.DuplicateKey):
-        key = {} if error.key is None else {"key": error.key}
+        key = {} if error.key is None else {"key": _plain(error.key)}
         return {"mongo_code": error.mongo_code, "index": error.index} | key
     return {}
 

@@ -29,8 +29,8 @@ ANY_ORIGIN: Final = "*"
 READING: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 ALLOWED_HEADERS: Final = (
     "Accept, Authorization, Content-Digest, Content-Encoding, Content-Type, Idempotency-Key, Idempotency-Scope, "
-    "If-Match, If-None-Match, If-Range, Last-Event-ID, Raftdoc-Consistency, Raftdoc-Max-Staleness, Raftdoc-Min-Index, "
-    "Raftdoc-Timeout, Range, Repr-Digest, X-Request-Id"
+    "If-Match, If-None-Match, If-Range, Last-Event-ID, Prefer, Raftdoc-Consistency, Raftdoc-Max-Staleness, "
+    "Raftdoc-Min-Index, Raftdoc-Timeout, Range, Repr-Digest, X-Request-Id"
 )
 SHOWN_HEADERS: Final = (
     "Accept-Ranges, Content-Disposition, Content-Range, ETag, Idempotency-Expires, Idempotency-Replayed, Location, "

@@ -18,6 +18,7 @@ from raftdoc.api.protocol.targets import is_json_segment
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.shapes import TAG, Parameter, Schema, object_of, ref
 from raftdoc.document import DocumentId, id_key, parse_document, parse_id, with_id
+from raftdoc.document.number_forms import has_longs
 from raftdoc.errors import InvalidId, NotFound
 from raftdoc.limits import PACKED_BYTES_MIN
 from raftdoc.statemachine.outcome import Outcome, StoredDocument
@@ -128,6 +129,9 @@ class Documents:
         if parsed.id is not None and id_key(parsed.id) != id_key(name):
             in_body, in_path = (orjson.dumps(id).decode()[:ID_CHARS_SHOWN] for id in (parsed.id, name))
             raise InvalidId(f"_id in the body is {in_body}, but the path says {in_path}", pointer="/_id")
+        # A path made from a plain response does not say that the id is a long.
+        if isinstance(parsed.id, dict) and has_longs(orjson.dumps(parsed.id)):
+            name = parsed.id
         return with_id(parsed.normal, name)
 
     def _put(self, name: DocumentId, call: Call, document: bytes) -> Later:

@@ -28,6 +28,7 @@ from raftdoc.document.tagged import binary_of, date_ms_of
 from raftdoc.errors import InvalidDocument, InvalidName, shown
 from raftdoc.limits import FILE_NAME_BYTES_MAX, INTEGER_MAX, KIB
 from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.query.values.literals import as_whole_number
 from raftdoc.tags import BINARY_TAG, DATE_TAG, OBJECT_ID_TAG
 
 FILES, CHUNKS, UPKEEP = FILE_COLLECTIONS
@@ -135,9 +136,9 @@ def _sha256_of(value: object) -> str:
 
 
 def _whole(document: dict[str, Any], name: str) -> int:
-    """Return a number, which may be stored as a double; -1: it is not a number."""
-    value = document.get(name)
-    return int(value) if isinstance(value, int | float) and value == int(value) else -1
+    """Return a whole number of any type; -1: it is not one."""
+    number = as_whole_number(document.get(name))
+    return -1 if number is None else number
 
 
 def guessed_type(name: str) -> str:
@@ -205,7 +206,7 @@ def chunk_data(file: DocumentId, n: int, document: bytes) -> bytes | None:
         if document.startswith(head) and document[document.find(b'"', len(head)) :] == _END:
             return binascii.a2b_base64(document[len(head) : -len(_END)])
     members = orjson.loads(document)
-    if members.get("n") != n or id_key(members.get("files_id")) != id_key(file):
+    if _whole(members, "n") != n or id_key(members.get("files_id")) != id_key(file):
         return None
     data = members.get("data")
     return binary_of(data)[1] if isinstance(data, dict) and BINARY_TAG in data else None

@@ -17,6 +17,7 @@ from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, JsonValue, check_id, document_of, encode_json, id_key
+from raftdoc.document.later_types import as_stored_at
 from raftdoc.document.path import MISSING, Path, is_index, values_at
 from raftdoc.errors import DuplicateKey, InvalidQuery, NotFound, PreconditionFailed, UpdateRefused
 from raftdoc.errors.mongo_codes import IMMUTABLE_FIELD
@@ -287,8 +288,8 @@ class Merging:
         # The stored id comes first, and keeps its type: 7.0 also finds the id 7.
         new = document_of({"_id": id} | merged | {"_id": id}, bytes_max=self._bytes_max)
         store = update_steps.replace if output.matched == "replace" else update_steps.updated
-        step = store(id_key(id), new.normal, expected=stored.revision)
-        return BulkItem(id, step, None, len(new.normal))
+        text = as_stored_at(self._store.level, new.normal)
+        return BulkItem(id, store(id_key(id), text, expected=stored.revision), None, len(text))
 
     def _merged(self, old: dict[str, Any], made: Made) -> dict[str, Any]:
         """Return what a document becomes that is there."""

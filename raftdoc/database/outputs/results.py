@@ -20,6 +20,7 @@ from raftdoc.database.outputs.merging import Made, key_of
 from raftdoc.database.outputs.spec import Output
 from raftdoc.database.store import Store
 from raftdoc.document import DocumentId, document_of, encode_json, encode_key, id_key, id_text, with_id
+from raftdoc.document.later_types import as_stored_at
 from raftdoc.errors import DuplicateKey
 from raftdoc.limits import MIB
 from raftdoc.query.context import Budget, Context
@@ -67,7 +68,7 @@ class MadeDocuments:
         """
         store, output, slice_bytes = self._store, self._output, 0
         for text in documents:
-            value = await store.aside_if_large(len(text), partial(orjson.loads, text))
+            value = await store.aside_if_large(len(text), partial(orjson.loads, as_stored_at(store.level, text)))
             parsed = await store.aside_if_large(len(text), partial(document_of, value, bytes_max=bytes_max))
             id = new_id(self._count) if parsed.id is None else parsed.id
             if not output.is_by_id:

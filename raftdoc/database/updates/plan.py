@@ -22,9 +22,11 @@ import orjson
 
 from raftdoc.document import DocumentId, JsonValue, can_be_id, check_id, document_of, id_key
 from raftdoc.document.json_writer import encode_json
+from raftdoc.document.later_types import as_stored_at
 from raftdoc.document.path import is_object
 from raftdoc.errors import InvalidQuery, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE
+from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import DOCUMENT_BYTES_MAX
 from raftdoc.query.context import PAUSE_STEPS, Context
 from raftdoc.query.expressions.calendar import tagged_now
@@ -36,7 +38,7 @@ from raftdoc.query.plans.inline_cost import is_brief
 from raftdoc.query.projections.projection import parse_projection
 from raftdoc.query.sort import Sort, parse_sort
 from raftdoc.query.spec_size import PORTABLE, fits
-from raftdoc.query.updates.update import Update, parse_encoded_update
+from raftdoc.query.updates.update import CHECKED_LEVEL, Update, parse_encoded_update
 from raftdoc.query.updates.upsert import document_from
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange, ReturnDocument, Step
@@ -113,13 +115,15 @@ class Found(NamedTuple):
 
 
 class Plan:
-    def __init__(self, spec: UpdateSpec, now_ms: int, seed: int = 0) -> None:
+    def __init__(self, spec: UpdateSpec, now_ms: int, seed: int = 0, level: int = LEVEL_MAX) -> None:
         """Parse and check the request. `seed` is for `$rand`: requests with the same seed draw the same numbers.
+        `level` is the cluster version, for a plan that may change documents here.
 
         Raises:
             InvalidQuery: the filter, the update, the array filters or the sort is not valid.
         """
         self.spec = spec
+        self._level = level
         self.context = Context(now=tagged_now(now_ms), seed=seed)
         self._rested_at = self.context.budget.steps_left
         # First, so that an error points into the request.
@@ -136,7 +140,7 @@ class Plan:
         self._change_size = 0
         if not spec.is_delete:
             text = encode_json(spec.update)
-            self._update = parse_encoded_update(spec.update, text, spec.array_filters)
+            self._update = parse_encoded_update(spec.update, text, spec.array_filters, max(level, CHECKED_LEVEL))
             self._change_size = len(text)
             if spec.multi and self._update.is_replacement:
                 detail = (
@@ -392,7 +396,7 @@ class Plan:
         return check_id(made["_id"]), self._stored(made)
 
     def _stored(self, document: dict[str, JsonValue]) -> bytes:
-        return document_of(document, bytes_max=self.spec.bytes_max).normal
+        return as_stored_at(self._level, document_of(document, bytes_max=self.spec.bytes_max).normal)
 
     def _applied(self, document: dict[str, JsonValue], *, is_insert: bool) -> dict[str, JsonValue]:
         assert self._update is not None

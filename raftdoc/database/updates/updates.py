@@ -141,7 +141,7 @@ class Updates:
         """Do a statement and some of those that follow it by one command. None: the statement has to be done alone."""
         now_ms, seed = self._time_and_seed(request)
         following = (
-            Plan(_permitted(request, database, collection, spec), now_ms, seed + number)
+            Plan(_permitted(request, database, collection, spec), now_ms, seed + number, self._writes.level)
             for number, spec in enumerate(first.spec.following, 1)
         )
         work = partial(statement_batch.decide, chain([first], following))
@@ -202,8 +202,8 @@ class Updates:
         spec = _permitted(request, database, collection, spec)
         now_ms, seed = self._time_and_seed(request)
         if _is_long(spec):
-            return await self._queries.aside(Plan, spec, now_ms, seed)
-        return Plan(spec, now_ms, seed)
+            return await self._queries.aside(Plan, spec, now_ms, seed, self._writes.level)
+        return Plan(spec, now_ms, seed, self._writes.level)
 
     def _time_and_seed(self, request: Request) -> tuple[int, int]:
         """Return the time and the seed for a plan of a request."""

@@ -21,6 +21,7 @@ from raftdoc.gateway.reads.cursors import Batch, Cursors
 from raftdoc.gateway.request.command import Command, Row, flag_of, integer_of, parse_namespace, shown_bson
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import Transactions
+from raftdoc.gateway.writes.empty_timestamps import BYPASS
 from raftdoc.gateway.writes.inserts import Inserts
 from raftdoc.gateway.writes.statements import Result, Statements, as_error_of_each, describe_failure, error_in
 from raftdoc.limits import PARSED_AT_ONCE_BYTES_MAX
@@ -65,7 +66,7 @@ class BulkWrites:
         self._statements = Statements(database, settings, parser, transactions)
 
     def rows(self) -> Mapping[str, Row]:
-        fields = frozenset({"ops", "nsInfo", "ordered", "errorsOnly", "let", "cursor"})
+        fields = frozenset({"ops", "nsInfo", "ordered", "errorsOnly", BYPASS, "let", "cursor"})
         return {"bulkWrite": Row(self.write, fields, does=(Verb.WRITE,))}
 
     async def write(self, command: Command) -> Body:
@@ -103,7 +104,7 @@ class BulkWrites:
         variables = command.variables(self._database.wall_ms())
         want = partial(deletion_spec, variables)
         if first.kind == "update":
-            want = partial(update_spec, command, self._bytes_max, variables)
+            want = partial(update_spec, command, self._bytes_max, variables, now_ms=self._database.wall_ms())
         return await self._statements.run(
             command, first.collection, given, want, is_ordered=is_ordered, first=first.position
         )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from math import isfinite
 from typing import Any, Final
 
 from raftdoc.access.grants import Verb
@@ -27,6 +28,7 @@ from raftdoc.errors.mongo_codes import BAD_VALUE, CANNOT_CREATE_INDEX, INVALID_O
 from raftdoc.gateway.codec.values import bson_of, json_of
 from raftdoc.gateway.commands.catalog import ID_INDEX, create_collection, in_one_batch
 from raftdoc.gateway.options.collations import Collation
+from raftdoc.gateway.options.field_types import number_in
 from raftdoc.gateway.options.index_names import shown_name, with_stored_name
 from raftdoc.gateway.protocol.failures import (
     INDEX_NOT_FOUND,
@@ -399,7 +401,8 @@ def _expiry(given: Any) -> Any:
     """
     if given is None:
         raise CommandRefused("expireAfterSeconds must be a number, not null", CANNOT_CREATE_INDEX)
-    return int(given) if isinstance(given, float) else given
+    seconds = number_in(given)
+    return int(seconds) if seconds is not None and isfinite(seconds) else given
 
 
 def _partial_filter(given: Any) -> Any:

@@ -28,6 +28,7 @@ from raftdoc.gateway.request.hints import in_order
 from raftdoc.gateway.request.retries import keyed_request, object_id, timed_id
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import Transactions
+from raftdoc.gateway.writes.empty_timestamps import BYPASS, filled
 from raftdoc.gateway.writes.inserts import Inserts
 from raftdoc.gateway.writes.statements import Result, Statements, Want, describe_failure, error_in
 from raftdoc.limits import QUERY_PARSED_AT_ONCE_BYTES_MAX
@@ -58,10 +59,10 @@ class Writes:
 
     def rows(self) -> Mapping[str, Row]:
         write = (Verb.WRITE,)
-        modify = Row(self.find_and_modify, MODIFY_FIELDS, (Verb.READ, Verb.WRITE))
+        modify = Row(self.find_and_modify, MODIFY_FIELDS | {BYPASS}, (Verb.READ, Verb.WRITE))
         return {
-            "insert": Row(self.insert, frozenset({"documents", "ordered"}), write),
-            "update": Row(self.update, frozenset({"updates", "ordered", "let"}), write),
+            "insert": Row(self.insert, frozenset({"documents", "ordered", BYPASS}), write),
+            "update": Row(self.update, frozenset({"updates", "ordered", "let", BYPASS}), write),
             "delete": Row(self.delete, frozenset({"deletes", "ordered", "let"}), write),
             "findAndModify": modify,
             "findandmodify": modify,
@@ -79,7 +80,8 @@ class Writes:
     # update and delete ----------------------------------------------------------------------------
 
     async def update(self, command: Command) -> Body:
-        want = partial(update_spec, command, self._bytes_max, command.variables(self._database.wall_ms()))
+        now_ms = self._database.wall_ms()
+        want = partial(update_spec, command, self._bytes_max, command.variables(now_ms), now_ms=now_ms)
         results = await self._run(command, "updates", want)
         done = {position: result for position, result in enumerate(results) if isinstance(result, Changed)}
         upserted = [
@@ -133,7 +135,7 @@ class Writes:
         asked = asked_to_modify(command)
         wanted = UpdateSpec(
             filter={} if asked.get("query") is None else asked["query"],
-            update=asked.get("update"),
+            update=filled(command, asked.get("update"), now_ms),
             array_filters=asked.get("arrayFilters"),
             is_delete=is_delete,
             upsert=command.flag("upsert"),
@@ -181,7 +183,9 @@ def _collated(wanted: UpdateSpec, collation: Collation) -> UpdateSpec:
     return replace(wanted, filter=collation.filter(wanted.filter), sort=sort)
 
 
-def update_spec(command: Command, bytes_max: int, variables: Variables, asked: Body, position: int) -> UpdateSpec:
+def update_spec(
+    command: Command, bytes_max: int, variables: Variables, asked: Body, position: int, *, now_ms: int
+) -> UpdateSpec:
     """Return what a statement of an update asks for.
 
     Raises:
@@ -193,7 +197,7 @@ def update_spec(command: Command, bytes_max: int, variables: Variables, asked: B
         raise CommandRefused("Cannot specify sort with multi=true", FAILED_TO_PARSE)
     wanted = UpdateSpec(
         filter=asked["q"],
-        update=asked["u"],
+        update=filled(command, asked["u"], now_ms, position),
         array_filters=asked.get("arrayFilters"),
         sort=None if is_multi else in_order(asked.get("sort"), asked.get("hint")),
         upsert=is_upsert,

@@ -15,6 +15,7 @@ from raftdoc.errors import shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, TYPE_MISMATCH
 from raftdoc.gateway.protocol.failures import UNKNOWN_FIELD, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
+from raftdoc.query.values.literals import is_number, number_of
 
 
 class Kind(NamedTuple):
@@ -98,7 +99,10 @@ def check_hint(hint: object) -> None:
 
 
 def number_in(value: object) -> int | float | None:
-    """Return a number of any BSON type, or None if the value is not a number."""
+    """Return a number of any type, in BSON or in JSON, or None if the value is not a number."""
+    if isinstance(value, dict) and is_number(value):
+        number = number_of(value)
+        return number if isinstance(number, int) else float(number)
     if isinstance(value, Decimal128):
         decimal = value.to_decimal()
         return float("nan") if decimal.is_nan() else float(decimal)

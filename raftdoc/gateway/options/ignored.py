@@ -28,9 +28,6 @@ HARMLESS: Final[Mapping[str, Harmless]] = MappingProxyType(
         "authorizedCollections": Harmless(("listCollections",), "you see what you may read"),
         "authorizedDatabases": Harmless(("listDatabases",), "likewise"),
         "bypassDocumentValidation": Harmless((), "the schema of a collection applies to every write"),
-        "bypassEmptyTsReplacement": Harmless(
-            ("insert", "update", "findAndModify", "bulkWrite"), "no document can have a Timestamp"
-        ),
         "autoIndexId": Harmless(("create",), "every collection is in the order of its `_id`"),
         "changeStreamPreAndPostImages": Harmless(("create", "collMod"), "a change stream has both if it asks for them"),
         "comment": Harmless((), "nothing is done with it"),

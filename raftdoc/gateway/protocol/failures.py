@@ -323,7 +323,7 @@ def _shell_text(value: Any) -> str:
             return f"ObjectId('{digits}')"
         case {"$date": _}:
             return f"new Date({date_ms_of(value)})"
-        case {"$numberDecimal": digits}:
+        case {"$numberDecimal": digits} | {"$numberLong": digits} | {"$numberDouble": digits}:
             return str(digits)
         case dict() if value:
             return "{ " + ", ".join([f"{name}: {_shell_text(member)}" for name, member in value.items()]) + " }"

@@ -9,6 +9,7 @@ from raftdoc.document import JsonValue
 from raftdoc.document.names import is_plain_name
 from raftdoc.errors import NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.gateway.options.field_types import number_in
 from raftdoc.gateway.options.index_names import shown_name
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.request.command import Command, shown_bson
@@ -33,7 +34,7 @@ def in_order(sort: JsonValue, hint: object = None) -> JsonValue:
         return {"_id": sort[NATURAL]}
     if not sort and isinstance(hint, dict) and len(hint) == 1 and next(iter(hint)) in (NATURAL, "_id"):
         (direction,) = hint.values()
-        return {"_id": -1} if direction == -1 else sort
+        return {"_id": -1} if number_in(direction) == -1 else sort
     return sort
 
 
@@ -57,6 +58,10 @@ def check_has_all(index: IndexDefinition, filter_: JsonValue) -> None:
             "add the condition of the index to the filter",
             BAD_VALUE,
         )
+
+
+def _fields_of(hint: dict[str, Any]) -> tuple[tuple[str, Any], ...]:
+    return tuple([(path, number_in(direction) or direction) for path, direction in hint.items()])
 
 
 class Hints:
@@ -102,7 +107,7 @@ class Hints:
         except NotFound:
             return None
         for definition in [status.info.definition for status in found if status.info.definition.state != "failed"]:
-            if isinstance(wanted, dict) and definition.fields == tuple(wanted.items()):
+            if isinstance(wanted, dict) and definition.fields == _fields_of(wanted):
                 return definition
             if wanted in (definition.name, shown_name(definition)):
                 return definition

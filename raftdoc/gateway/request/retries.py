@@ -12,6 +12,7 @@ from typing import Final
 from bson.objectid import ObjectId
 
 from raftdoc.document import DocumentId, encode_json
+from raftdoc.document.number_forms import with_plain_longs
 from raftdoc.errors import Cancelled, RaftdocError
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.protocol.failures import CommandRefused, is_for_all
@@ -72,7 +73,8 @@ def keyed_request(command: Command, content: object, position: int = 0) -> Reque
     key = key_of(command, position)
     if key is not None:
         fingerprint = Fingerprint([command.name.encode(), command.database.encode()], request.caller)
-        fingerprint.update(content if isinstance(content, bytes) else encode_json(content))
+        # An earlier attempt may have come at a cluster version whose longs have no tags.
+        fingerprint.update(with_plain_longs(content if isinstance(content, bytes) else encode_json(content)))
         request.idempotency = Idempotency(key, fingerprint.digest(), RETENTION_MS)
         request.is_key_fresh = True
     return request

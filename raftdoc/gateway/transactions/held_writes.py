@@ -22,6 +22,7 @@ from raftdoc.database.updates.plan import Plan, UpdateSpec
 from raftdoc.database.updates.results import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key, with_id
+from raftdoc.document.tagged import timestamp_at
 from raftdoc.errors import Conflict, DuplicateKey, InvalidCursor, NotFound, RaftdocError, TooLarge
 from raftdoc.gateway.request.command import Command
 from raftdoc.gateway.settings import GatewaySettings
@@ -39,6 +40,7 @@ from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import ReadRequest
+from raftdoc.query.updates.numbers import AS_TIMESTAMP
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import EncodedChange, ReturnDocument
@@ -91,7 +93,13 @@ class HeldWrites:
         """
         await self._begin(transaction, command)
         filter_ = narrowed(command.request, command.database, collection, wanted.filter, reveals=wanted.reveals)
-        parse = partial(_plan, wanted.narrowed_to(filter_), self._database.wall_ms(), seed=self._database.now_ns())
+        parse = partial(
+            _plan,
+            wanted.narrowed_to(filter_),
+            self._database.wall_ms(),
+            self._database.level,
+            seed=self._database.now_ns(),
+        )
         plan = await self._parsed(parse, [filter_, wanted.update, wanted.array_filters, wanted.projection])
         request = command.step()
         found = await self._found_by_id(transaction, request, collection, plan)
@@ -311,7 +319,7 @@ def _matches(plan: Plan, text: bytes) -> bool:
     return plan.matches(orjson.loads(text))
 
 
-def _plan(wanted: UpdateSpec, now_ms: int, *, seed: int) -> Plan:
+def _plan(wanted: UpdateSpec, now_ms: int, level: int, *, seed: int) -> Plan:
     """Return the plan of a change, in which `$currentDate` has become the date of now.
 
     The commit may do the change again, and would have a date of its own.
@@ -319,13 +327,16 @@ def _plan(wanted: UpdateSpec, now_ms: int, *, seed: int) -> Plan:
     Raises:
         InvalidQuery: the change is not valid.
     """
-    plan = Plan(wanted, now_ms, seed)
+    plan = Plan(wanted, now_ms, seed, level)
     if not isinstance(wanted.update, dict) or CURRENT_DATE not in wanted.update:
         return plan
     update: dict[str, Any] = dict(wanted.update)
-    dates = dict.fromkeys(update.pop(CURRENT_DATE), plan.context.now)
+    dates = {
+        path: timestamp_at(now_ms) if form == AS_TIMESTAMP else plan.context.now
+        for path, form in update.pop(CURRENT_DATE).items()
+    }
     update["$set"] = update.get("$set", {}) | dates
-    return Plan(replace(wanted, update=update), now_ms, seed)
+    return Plan(replace(wanted, update=update), now_ms, seed, level)
 
 
 def _changed(

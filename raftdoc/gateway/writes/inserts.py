@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from raftdoc.database.database import Database
 from raftdoc.database.files.layout import CHUNKS
 from raftdoc.database.writes.bulk_writes import BulkItem
-from raftdoc.document import encode_json, id_text
+from raftdoc.document import DocumentId, encode_json, id_text
 from raftdoc.errors import DuplicateKey, NotFound, RaftdocError
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.codec.documents import stored_document
@@ -20,6 +20,7 @@ from raftdoc.gateway.request.retries import ends_command, keyed_request, object_
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.held_writes import HeldWrites
 from raftdoc.gateway.transactions.open_transactions import Transactions
+from raftdoc.gateway.writes.empty_timestamps import filled_text, may_have_empty
 from raftdoc.gateway.writes.sharded_chunks import taken_chunks
 from raftdoc.node.parser import Parser
 from raftdoc.routing.outcomes import error_of
@@ -69,11 +70,16 @@ class Inserts:
     ) -> dict[int, RaftdocError]:
         """Create documents; return the errors by their positions."""
         command.request.check_not_cancelled()
+        # A retry has another time, so the key goes by the documents as they were sent.
+        sent = b"".join([item.step[2] for item in items.values()])
+        if may_have_empty(sent):
+            fill = partial(_filled, command, items, self._database.wall_ms(), first)
+            items = await self._parser.run(fill, len(sent), command.request.deadline_ns)
         transaction = self._transactions.around(command)
         if transaction is not None:
             refused = await self._held.create(transaction, command, collection, items)
         else:
-            request = keyed_request(command, b"".join([item.step[2] for item in items.values()]), first)
+            request = keyed_request(command, sent, first)
             create = self._create_one if len(items) == 1 else partial(self._create_many, command, is_ordered=is_ordered)
             target = _Target(request, command.database, collection)
             refused = await in_database(self._database, command, partial(create, target, items))
@@ -122,6 +128,15 @@ class _Items(NamedTuple):
     failed: dict[int, RaftdocError]
 
 
+def _filled(command: Command, items: Mapping[int, BulkItem], now_ms: int, first: int) -> dict[int, BulkItem]:
+    texts = {position: filled_text(command, item.step[2], now_ms, first + position) for position, item in items.items()}
+    return {position: _item(items[position].id, text) for position, text in texts.items()}
+
+
+def _item(id: DocumentId, text: bytes) -> BulkItem:
+    return BulkItem(id, update_steps.insert(id, text), None, len(text))
+
+
 def _items(command: Command, documents: Sequence[Any], bytes_max: int, first: int, *, is_ordered: bool) -> _Items:
     """Return what to insert, and what cannot be inserted, by their positions; if ordered, nothing behind an error."""
     found = _Items({}, {})
@@ -135,5 +150,5 @@ def _items(command: Command, documents: Sequence[Any], bytes_max: int, first: in
             if is_ordered:
                 break
             continue
-        found.items[position] = BulkItem(id, update_steps.insert(id, text), None, len(text))
+        found.items[position] = _item(id, text)
     return found

@@ -169,6 +169,8 @@ class Bits:
     path: Path
     op: BitsOp
     mask: int
+    far_positions: tuple[int, ...] = ()
+    """All positions, if one is beyond those of a number. Binary data has bits of its own there."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,6 +43,9 @@ PATTERN_HINT: Final = 'a pattern among values is written {"$regularExpression": 
 _REFUSED_CODES: Final = {"$near": 5626500, "$nearSphere": 5626500, "$geoNear": 5626500}
 """MongoDB's error numbers for operators that raftdoc does not have, if they have their own."""
 
+SIGN_POSITION: Final = 63
+"""A number has 64 bits. The last one also stands for all higher ones."""
+
 Read = Callable[[Path, JsonValue, str], Node]
 
 
@@ -175,8 +178,10 @@ def _whole_part(value: JsonValue, pointer: str) -> int:
 def _bits(op: BitsOp) -> Read:
     def read(path: Path, value: JsonValue, pointer: str) -> Node:
         if isinstance(value, list):
-            mask = _mask_of_positions(value, pointer)
-        elif isinstance(value, dict) and tag_of(value) == BINARY_TAG:
+            positions = _positions(value, pointer)
+            mask = sum({1 << min(position, SIGN_POSITION) for position in positions})
+            return Bits(path, op, mask, tuple(positions) if max(positions, default=0) > SIGN_POSITION else ())
+        if isinstance(value, dict) and tag_of(value) == BINARY_TAG:
             check_literal(value, pointer)
             mask = int.from_bytes(binary_of(value)[1], "little")
         elif is_number(value):
@@ -195,8 +200,8 @@ def _bits(op: BitsOp) -> Read:
     return read
 
 
-def _mask_of_positions(positions: list[JsonValue], pointer: str) -> int:
-    mask = 0
+def _positions(positions: list[JsonValue], pointer: str) -> list[int]:
+    found = []
     for offset, value in enumerate(positions):
         position = as_whole_number(value)
         if position is None or position < 0 or position > INT32_MAX:
@@ -204,9 +209,8 @@ def _mask_of_positions(positions: list[JsonValue], pointer: str) -> int:
                 f"the position of a bit must be an integer of at least 0, not {shown(value)}",
                 child_pointer(pointer, str(offset)),
             )
-        # A value has 64 bits. The last one also stands for all higher ones.
-        mask |= 1 << min(position, 63)
-    return mask
+        found.append(position)
+    return found
 
 
 def _pattern(path: Path, value: dict[str, JsonValue], pointer: str) -> Node:

@@ -47,7 +47,10 @@ def is_portable(node: Node) -> bool:
     """Return whether a filter consists of comparisons and logic only."""
     if isinstance(node, Regex | ExprMatch | SchemaMatch):
         return False
-    if isinstance(node, Always | Compare | In | Exists | TypeIs | Size | Mod | Bits):
+    if isinstance(node, Bits):
+        # Apply takes the last bit of a number for these, also in binary data.
+        return not node.far_positions
+    if isinstance(node, Always | Compare | In | Exists | TypeIs | Size | Mod):
         return True
     if isinstance(node, Not | ElemMatch):
         return is_portable(node.child)

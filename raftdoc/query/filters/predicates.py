@@ -17,7 +17,7 @@ from typing import Any, Final, TypeAlias
 
 from raftdoc.document.order import rank_of, sort_key
 from raftdoc.document.path import MISSING, Reached
-from raftdoc.document.tagged import regex_of, tag_of, tagged_number_of
+from raftdoc.document.tagged import binary_of, regex_of, tag_of, tagged_number_of
 from raftdoc.document.types import (
     FORMS_BY_TAG,
     NAN_SORT_KEY,
@@ -222,8 +222,14 @@ def bits_test(node: Bits, allowance: Allowance) -> Test:
         "$bitsAnyClear": lambda bits: bits & mask != mask,
     }
     holds = wanted[node.op]
+    far_positions = () if allowance.is_at_apply else node.far_positions
 
     def test(reached: Reached) -> bool:
+        if far_positions and isinstance(reached, dict) and tag_of(reached) == BINARY_TAG:
+            data = binary_of(reached)[1]
+            allowance.spend(len(far_positions) + len(data) // COMPARED_BYTES_PER_TEST)
+            are_set = [at < 8 * len(data) and bool(data[at // 8] >> at % 8 & 1) for at in far_positions]
+            return (all if "All" in node.op else any)(is_set == node.op.endswith("Set") for is_set in are_set)
         bits = _bits_of(reached, allowance)
         return bits is not None and holds(bits)
 

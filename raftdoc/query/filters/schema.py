@@ -75,7 +75,7 @@ def parse_schema(spec: JsonValue, pointer: str) -> Schema:
     Raises:
         InvalidQuery: a keyword is unknown, is refused, or has a value that is not valid.
     """
-    _need(isinstance(spec, dict), f"a schema must be an object, not {type_name(spec)}", pointer)
+    _need(_is_plain_object(spec), f"a schema must be an object, not {type_name(spec)}", pointer)
     assert isinstance(spec, dict), type(spec)
     schema = Schema()
     for keyword, value in spec.items():
@@ -195,7 +195,7 @@ def _is_plain_object(value: JsonValue) -> bool:
 
 
 def _members(value: JsonValue, pointer: str) -> dict[str, JsonValue]:
-    _need(isinstance(value, dict), f"this keyword needs an object, not {type_name(value)}", pointer)
+    _need(_is_plain_object(value), f"this keyword needs an object, not {type_name(value)}", pointer)
     assert isinstance(value, dict), type(value)
     return value
 
@@ -234,7 +234,7 @@ def _dependencies(schema: Schema, value: JsonValue, pointer: str) -> None:
     for name, wanted in _members(value, pointer).items():
         at = child_pointer(pointer, name)
         _need(
-            isinstance(wanted, list | dict),
+            isinstance(wanted, list) or _is_plain_object(wanted),
             f"a dependency must be an array of names or a schema, not {type_name(wanted)}",
             at,
         )

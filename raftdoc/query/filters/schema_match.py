@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from decimal import Decimal
 
 from raftdoc.document.path import is_object
 from raftdoc.document.value import JsonValue
 from raftdoc.query.filters.schema import Dependency, Schema
-from raftdoc.query.values.literals import exact_number, is_multiple, is_number
+from raftdoc.query.values.literals import exact_number, is_multiple, is_nan, is_number
 from raftdoc.query.values.order import unordered_key
 from raftdoc.query.values.type_names import NUMBER_TYPES, type_name
 
@@ -42,15 +43,17 @@ def _is_listed(schema: Schema, value: JsonValue) -> bool:
 
 def _meets_number(schema: Schema, value: JsonValue) -> bool:
     number = exact_number(value)
-    if schema.minimum is not None:
-        minimum = exact_number(schema.minimum)
-        if number < minimum or (schema.minimum_is_exclusive and number == minimum):
-            return False
-    if schema.maximum is not None:
-        maximum = exact_number(schema.maximum)
-        if number > maximum or (schema.maximum_is_exclusive and number == maximum):
-            return False
+    if schema.minimum is not None and not _is_beyond(number, exact_number(schema.minimum), schema.minimum_is_exclusive):
+        return False
+    if schema.maximum is not None and not _is_beyond(exact_number(schema.maximum), number, schema.maximum_is_exclusive):
+        return False
     return schema.multiple_of is None or is_multiple(number, exact_number(schema.multiple_of))
+
+
+def _is_beyond(high: Decimal | int, low: Decimal | int, is_exclusive: bool) -> bool:
+    if is_nan(high) or is_nan(low):
+        return is_nan(high) and is_nan(low) and not is_exclusive
+    return high > low if is_exclusive else high >= low
 
 
 def _is_within(count: int, bounds: tuple[int | None, int | None]) -> bool:

@@ -12,7 +12,9 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftdoc.document import encode_key
+from raftdoc.document.order import rank_of
 from raftdoc.document.path import MISSING, Path
+from raftdoc.document.types import RANK_MIN_KEY
 from raftdoc.errors import InvalidQuery
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.expression import evaluate, parse_expression
@@ -69,6 +71,9 @@ def _one_of(path: Path, values: list[Any]) -> Condition | None:
 
 def _beyond(path: Path, op: str, value: Any) -> Condition | None:
     if value is None or value is MISSING or value is _VARIES or not is_scalar(value):
+        return None
+    if rank_of(value) == RANK_MIN_KEY:
+        # A missing field is above it, and an index may lack that.
         return None
     edge = Edge(encode_key(value), op in ("$gt", "$lte"))
     is_above = op in ("$gt", "$gte")

@@ -193,6 +193,8 @@ def _slice_of(value: JsonValue) -> SliceOf | None:
 
 def _clamped(value: JsonValue) -> int:
     number = number_of(value)
-    if not math.isfinite(number):
+    if math.isnan(number):
+        return 0
+    if math.isinf(number):
         return INT32_MAX if number > 0 else -INT32_MAX
     return max(-INT32_MAX, min(INT32_MAX, int(number)))

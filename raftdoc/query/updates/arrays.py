@@ -8,6 +8,7 @@ from typing import Final
 
 from raftdoc.document.order import sort_key
 from raftdoc.document.path import MISSING, Reached, get_path, is_object
+from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, UpdateRefused, shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, TYPE_MISMATCH
@@ -18,6 +19,7 @@ from raftdoc.query.spec_size import SizeLimits
 from raftdoc.query.updates.context import UpdateContext
 from raftdoc.query.updates.numbers import is_identical
 from raftdoc.query.updates.tree import Act
+from raftdoc.query.values.literals import as_whole_number
 from raftdoc.query.values.order import member_key, sorting_key
 from raftdoc.query.values.regex import is_pattern
 from raftdoc.query.values.type_names import type_name
@@ -50,10 +52,21 @@ def _array(operator: str, value: Reached, pointer: str, mongo_code: int = BAD_VA
 
 
 def _integer(value: JsonValue) -> int | None:
-    """Return a whole number, which may be written as a float."""
+    """Return a whole number of any type."""
+    if isinstance(value, dict):
+        return as_whole_number(value)
     if isinstance(value, bool) or not isinstance(value, int | float) or value != int(value):
         return None
     return int(value)
+
+
+def has_decimal_option(operator: str, argument: JsonValue) -> bool:
+    """Return whether a decimal stands for a count or a direction. Earlier releases refuse that at apply."""
+    options = [argument] if operator == "$pop" else []
+    if operator == "$push" and isinstance(argument, dict) and "$each" in argument:
+        sort = argument.get("$sort")
+        options = [*argument.values(), *(sort.values() if isinstance(sort, dict) else ())]
+    return any(type_name(option) == "decimal" for option in options)
 
 
 # $push --------------------------------------------------------------------------------------------
@@ -115,7 +128,7 @@ def _is_same(left: JsonValue, right: JsonValue) -> bool:
 
 def _parse_sort(argument: JsonValue, pointer: str) -> Rearrange:
     """Return the function for `$sort`: by whole elements (1, -1), or by paths in them."""
-    if not isinstance(argument, dict):
+    if not isinstance(argument, dict) or tag_of(argument) is not None:
         direction = _direction(argument, pointer)
         return lambda array, _application: sorted(array, key=sorting_key, reverse=direction < 0)
     if not argument:
@@ -204,7 +217,7 @@ def parse_pop(argument: JsonValue, pointer: str) -> Act:
     """
     if _integer(argument) not in (1, -1):
         raise _fault(f"$pop needs 1 or -1, not {shown(argument)}", pointer, FAILED_TO_PARSE)
-    takes_last = argument == 1
+    takes_last = _integer(argument) == 1
 
     def act(value: Reached, application: UpdateContext) -> Reached:
         if value is MISSING:

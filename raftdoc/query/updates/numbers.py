@@ -1,7 +1,8 @@
 """Operators on one value: `$inc $mul $min $max $bit $currentDate`.
 
-Types are kept: an integer with an integer gives an integer, with a float a float, and a decimal with any number a
-decimal. If JSON has no number for a result (outside int64, infinite), it is refused, and never rounded.
+A result has the wider of the two types, in the order int, long, double, decimal. An int that overflows becomes a long.
+A long that overflows is refused, and never rounded. Below `TYPES_LEVEL`, a small long is an int, and a result that is
+NaN or an infinite double is refused.
 """
 
 from __future__ import annotations
@@ -12,23 +13,36 @@ from decimal import Context, Decimal
 from typing import Final, TypeAlias
 
 from raftdoc.document.json_writer import encode_json
+from raftdoc.document.later_types import TYPES_LEVEL
 from raftdoc.document.order import compare
 from raftdoc.document.path import MISSING, Reached
 from raftdoc.document.tagged import (
     DECIMAL_DIGITS_MAX,
     DECIMAL_EXPONENT_MAX,
-    decimal_of,
+    INT32_MAX,
+    INT32_MIN,
+    UINT32_MAX,
+    date_ms_of,
+    double_value,
+    long_value,
     tag_of,
+    timestamp_at,
+    timestamp_of,
+    timestamp_value,
 )
+from raftdoc.document.types import FORMS_BY_TAG, NUMBER_TAGS
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, UpdateRefused, shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.updates.context import UpdateContext
 from raftdoc.query.updates.tree import Act
-from raftdoc.tags import DECIMAL_TAG
+from raftdoc.tags import DECIMAL_TAG, LONG_TAG, TIMESTAMP_TAG
 
 Number: TypeAlias = "int | float | Decimal"
+
+AS_TIMESTAMP: Final = {"$type": "timestamp"}
+"""An argument of `$currentDate`. Earlier releases lack it, so it does not run at apply."""
 
 _BIT_ACTS: Final[dict[str, Callable[[int, int], int]]] = {
     "and": lambda left, right: left & right,
@@ -57,9 +71,14 @@ def number_of(value: Reached) -> Number | None:
         return None
     if isinstance(value, int | float):
         return value
-    if isinstance(value, dict) and tag_of(value) == DECIMAL_TAG:
-        return decimal_of(value)
+    if isinstance(value, dict) and (tag := tag_of(value) or "") in NUMBER_TAGS:
+        number: Number = FORMS_BY_TAG[tag].read(value)
+        return number
     return None
+
+
+def _is_long(value: Reached) -> bool:
+    return not INT32_MIN <= value <= INT32_MAX if type(value) is int else type(value) is dict and LONG_TAG in value
 
 
 def parse_arithmetic(operator: str, argument: JsonValue, pointer: str) -> Act:
@@ -75,24 +94,30 @@ def parse_arithmetic(operator: str, argument: JsonValue, pointer: str) -> Act:
         )
     is_sum = operator == "$inc"
 
+    has_long = _is_long(argument)
+
     def act(value: Reached, application: UpdateContext) -> Reached:
-        if value is MISSING:
-            return argument if is_sum else _stored(_calculated(operand, 0, is_sum=False), pointer)
-        number = number_of(value)
+        if value is MISSING and is_sum:
+            return argument
+        number = 0 if value is MISSING else number_of(value)
         if number is None:
             detail = f"{operator} needs a number, and another value stands there"
             raise UpdateRefused(detail, pointer=pointer, mongo_code=TYPE_MISMATCH)
-        result = _calculated(number, operand, is_sum=is_sum)
+        result = _calculated(number, operand, application.level, is_sum=is_sum)
+        is_long = _is_long(value)
         # Zero times minus zero changes nothing.
-        return value if type(result) is type(number) and result == number else _stored(result, pointer)
+        is_same = type(result) is type(number) and result == number and value is not MISSING
+        if is_same and (is_long or not has_long or type(result) is not int):
+            return value
+        return kept(value, _stored(result, pointer, application.level, is_long=is_long or has_long))
 
     return act
 
 
-def _calculated(left: Number, right: Number, *, is_sum: bool) -> Number:
+def _calculated(left: Number, right: Number, level: int, *, is_sum: bool) -> Number:
     if isinstance(left, Decimal) or isinstance(right, Decimal):
         context = _decimal_context()
-        pair = _decimal(left), _decimal(right)
+        pair = _decimal(left, level), _decimal(right, level)
         return context.add(*pair) if is_sum else context.multiply(*pair)
     return left + right if is_sum else left * right
 
@@ -102,23 +127,30 @@ def _decimal_context() -> Context:
     return Context(prec=DECIMAL_DIGITS_MAX, Emin=-6143, Emax=DECIMAL_EXPONENT_MAX, clamp=1, traps=[])
 
 
-def _decimal(number: Number) -> Decimal:
-    # The shortest text of a float is the one that the user wrote.
-    return Decimal(repr(number)) if isinstance(number, float) else Decimal(number)
+def _decimal(number: Number, level: int) -> Decimal:
+    if not isinstance(number, float) or not math.isfinite(number):
+        return Decimal(number)
+    if level < TYPES_LEVEL:
+        return Decimal(repr(number))
+    # As in MongoDB, a double has 15 digits, also if they end with zeros.
+    return Decimal(f"{number:.14e}" if number else number)
 
 
-def _stored(number: Number, pointer: str) -> JsonValue:
+def _stored(number: Number, pointer: str, level: int, *, is_long: bool) -> JsonValue:
     """Return a result as it is stored.
 
     Raises:
         UpdateRefused: there is no such value.
     """
-    if isinstance(number, Decimal) and not number.is_nan():
-        return {DECIMAL_TAG: str(number)}
-    if isinstance(number, int) and INTEGER_MIN <= number <= INTEGER_MAX:
-        return number
-    if isinstance(number, float) and math.isfinite(number):
-        return number
+    has_all = level >= TYPES_LEVEL
+    if isinstance(number, int):
+        if INTEGER_MIN <= number <= INTEGER_MAX:
+            return long_value(number) if is_long and has_all else number
+    elif isinstance(number, float):
+        if has_all or math.isfinite(number):
+            return double_value(number)
+    elif has_all or not number.is_nan():
+        return {DECIMAL_TAG: "NaN" if number.is_nan() else str(number)}
     raise UpdateRefused("the result is no number that can be stored", pointer=pointer, mongo_code=BAD_VALUE)
 
 
@@ -146,23 +178,25 @@ def parse_bit(argument: JsonValue, pointer: str) -> Act:
             f'$bit needs an object such as {{"and": 5}}, not {shown(argument)}', pointer=pointer, mongo_code=BAD_VALUE
         )
     steps: list[tuple[Callable[[int, int], int], int]] = []
-    for name, operand in argument.items():
+    for name, given in argument.items():
+        operand = number_of(given)
         if name not in _BIT_ACTS:
             raise InvalidQuery(f"$bit can do and, or, xor, not {shown(name)}", pointer=pointer, mongo_code=BAD_VALUE)
-        if isinstance(operand, bool) or not isinstance(operand, int):
+        if not isinstance(operand, int):
             raise InvalidQuery(
-                f"{name} of $bit needs an integer, not {shown(operand)}", pointer=pointer, mongo_code=BAD_VALUE
+                f"{name} of $bit needs an integer, not {shown(given)}", pointer=pointer, mongo_code=BAD_VALUE
             )
         steps.append((_BIT_ACTS[name], operand))
+    has_long = any(map(_is_long, argument.values()))
 
     def act(value: Reached, application: UpdateContext) -> Reached:
-        number: Reached = 0 if value is MISSING else value
-        if isinstance(number, bool) or not isinstance(number, int):
+        number = 0 if value is MISSING else number_of(value)
+        if not isinstance(number, int):
             detail = "$bit needs an integer, and another value stands there"
             raise UpdateRefused(detail, pointer=pointer, mongo_code=BAD_VALUE)
         for step, operand in steps:
             number = step(number, operand)
-        return kept(value, number)
+        return kept(value, _stored(number, pointer, application.level, is_long=has_long or _is_long(value)))
 
     return act
 
@@ -171,14 +205,28 @@ def parse_current_date(argument: JsonValue, pointer: str) -> Act:
     """Return the change for `$currentDate`. The time is that of the log entry.
 
     Raises:
-        InvalidQuery: the argument is not true, false or {"$type": "date"}. JSON documents have no timestamps.
+        InvalidQuery: the argument is not true, false, {"$type": "date"} or {"$type": "timestamp"}.
     """
+    if argument == AS_TIMESTAMP:
+        return _next_timestamp
     is_date = isinstance(argument, bool) or argument == {"$type": "date"}
     if not is_date:
-        detail = f'$currentDate needs true or {{"$type": "date"}}, not {shown(argument)}'
+        detail = f'$currentDate needs true, {{"$type": "date"}} or {{"$type": "timestamp"}}, not {shown(argument)}'
         raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
 
     def act(value: Reached, application: UpdateContext) -> Reached:
         return kept(value, application.context.now)
 
     return act
+
+
+def _next_timestamp(value: Reached, application: UpdateContext) -> Reached:
+    """Return the time as a timestamp. Within one second, it is above the one that it replaces."""
+    now = application.context.now
+    assert isinstance(now, dict), type(now)
+    seconds, counter = timestamp_of(timestamp_at(date_ms_of(now)))
+    if isinstance(value, dict) and tag_of(value) == TIMESTAMP_TAG:
+        old_seconds, old_counter = timestamp_of(value)
+        if old_seconds == seconds and counter <= old_counter < UINT32_MAX:
+            counter = old_counter + 1
+    return timestamp_value(seconds, counter)

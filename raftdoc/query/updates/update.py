@@ -31,9 +31,17 @@ from raftdoc.query.filters.allowance import value_count
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.portable import is_portable
 from raftdoc.query.spec_size import LONG, PORTABLE, SizeLimits, SpecSize
-from raftdoc.query.updates.arrays import parse_add_to_set, parse_pop, parse_pull, parse_pull_all, parse_push
+from raftdoc.query.updates.arrays import (
+    has_decimal_option,
+    parse_add_to_set,
+    parse_pop,
+    parse_pull,
+    parse_pull_all,
+    parse_push,
+)
 from raftdoc.query.updates.context import UpdateContext
 from raftdoc.query.updates.numbers import (
+    AS_TIMESTAMP,
     is_identical,
     kept,
     parse_arithmetic,
@@ -44,6 +52,7 @@ from raftdoc.query.updates.numbers import (
 from raftdoc.query.updates.paths import check_all_used, is_dynamic, parse_array_filters, parse_update_path
 from raftdoc.query.updates.pipeline import parse_update_pipeline, run_update_pipeline
 from raftdoc.query.updates.tree import DOLLAR_NAME, Act, Effect, Leaf, ObjectNode, add_leaf, apply_node, value_at_source
+from raftdoc.query.values.type_names import type_name
 
 CHECKED_LEVEL: Final = 2
 """From this cluster version on, an update cannot compare with a value that no document has, such as a pattern."""
@@ -218,21 +227,23 @@ def _parse_operators(
         if operator not in OPERATORS:
             detail = f"there is no update operator {shown(operator)}; there are {', '.join(sorted(OPERATORS))}"
             raise InvalidQuery(detail, pointer=operator_pointer, mongo_code=FAILED_TO_PARSE)
-        if not isinstance(arguments, dict):
-            detail = f"{operator} needs an object of paths, not {shown(arguments)}"
+        if not isinstance(arguments, dict) or tag_of(arguments) is not None:
+            came = type_name(arguments) if isinstance(arguments, dict) else shown(arguments)
+            detail = f"{operator} needs an object of paths, not {came}"
             raise InvalidQuery(detail, pointer=operator_pointer, mongo_code=FAILED_TO_PARSE)
         for text, argument in arguments.items():
             at = f"{operator_pointer}/{escaped(text)}"
             parser.add(operator, text, argument, at)
             if level >= CHECKED_LEVEL and (operator in _EXTREMES or (operator in _READ and isinstance(argument, list))):
-                # A value such as `{"$numberLong": "5"}` would be compared as an object, and silently change nothing.
+                # A value such as `{"$numberInt": "5"}` would be compared as an object, and silently change nothing.
                 check_storable(argument, at)
     check_all_used(filters, parser.used, filters_pointer)
     conditions = [*filters.values(), *parser.conditions]
     if level >= CHECKED_LEVEL:
         for condition in conditions:
             condition.checked()
-    portable = limits is PORTABLE and all(is_portable(condition.root) for condition in conditions)
+    portable = limits is PORTABLE and not parser.has_later_form
+    portable = portable and all(is_portable(condition.root) for condition in conditions)
     return Update(parser.root, portable=portable, level=level)
 
 
@@ -245,6 +256,8 @@ class _Parser:
         self.used: set[str] = set()
         """The identifiers of array filters."""
         self.conditions: list[Filter] = []
+        self.has_later_form = False
+        """Whether an argument has a form that earlier releases refuse at apply."""
         self._filters = filters
 
     def add(self, operator: str, text: str, argument: JsonValue, pointer: str) -> None:
@@ -252,6 +265,8 @@ class _Parser:
         if operator == "$rename":
             self._add_rename(path, argument, pointer)
             return
+        self.has_later_form |= has_decimal_option(operator, argument)
+        self.has_later_form |= operator == "$currentDate" and argument == AS_TIMESTAMP
         act, effect = self._act(operator, argument, pointer), _EFFECTS.get(operator, Effect.CREATES)
         weight = value_count(argument) if operator in _COMPARED else 1
         add_leaf(self.root, path, Leaf(operator, pointer, act, effect, weight=weight), self._filters)

@@ -14,7 +14,7 @@ from raftdoc.errors import InvalidRequest
 from raftdoc.query.validation.fault import Check, Fault, Meter, as_text
 from raftdoc.query.validation.formats import FORMATS
 from raftdoc.query.validation.patterns import compile_rule_pattern
-from raftdoc.query.values.literals import as_whole_number, check_literal, exact_number, is_multiple, is_number
+from raftdoc.query.values.literals import as_whole_number, check_literal, exact_number, is_multiple, is_nan, is_number
 from raftdoc.query.values.order import unordered_key
 from raftdoc.query.values.type_names import NUMBER_TYPES, TYPE_NAMES, type_name
 
@@ -82,7 +82,7 @@ def bson_type_check(value: JsonValue, at: str) -> Check:
             refuse(f"there is no bsonType {name[:60]!r}; there is: {', '.join(sorted(TYPE_NAMES))}", at)
     accepted = frozenset(names) | (NUMBER_TYPES if "number" in names else frozenset())
     if "long" in names:
-        # A document does not keep whether a small integer was written as a long.
+        # Over HTTP and before cluster version 3, a small long is written as an int.
         accepted |= {"int"}
     return _type_check([f"of the type {name}" for name in names], accepted, frozenset(), at, takes_whole=False)
 
@@ -144,7 +144,9 @@ def _number(value: JsonValue, at: str) -> Any:
         hint = "; it takes the place of the bound, as in every draft since 6" if isinstance(value, bool) else ""
         refuse(f"a number is needed, not {as_text(value)}{hint}", at)
     check_literal(value, at)
-    return exact_number(value)
+    if is_nan(number := exact_number(value)):
+        refuse("a number is needed, not NaN", at)
+    return number
 
 
 def bound_check(is_met: Callable[[Any, Any], bool], wanted: str) -> Callable[[JsonValue, str], Check]:
@@ -154,7 +156,9 @@ def bound_check(is_met: Callable[[Any, Any], bool], wanted: str) -> Callable[[Js
         bound, text = _number(value, at), f"{wanted} {as_text(value)}"
 
         def check(value: JsonValue, meter: Meter) -> Fault | None:
-            return None if is_met(exact_number(value), bound) else Fault(f"must be {text}, not {as_text(value)}", at)
+            if not is_nan(number := exact_number(value)) and is_met(number, bound):
+                return None
+            return Fault(f"must be {text}, not {as_text(value)}", at)
 
         return check
 

@@ -66,6 +66,11 @@ def exact_number(value: JsonValue) -> Decimal | int:
     return Decimal(repr(number)) if isinstance(number, float) else number
 
 
+def is_nan(number: Decimal | int) -> bool:
+    """Return whether an exact number is NaN. Python raises if it is compared for order."""
+    return isinstance(number, Decimal) and number.is_nan()
+
+
 def is_multiple(number: Decimal | int, divisor: Decimal | int) -> bool:
     """Return whether one number is a multiple of the other. Uses integers: the quotient may have too many digits."""
     if not Decimal(number).is_finite():

@@ -96,7 +96,7 @@ class NewDatabase:
 
     def __init__(self, client: AsyncClient, name: str) -> None:
         self._client = client
-        self._options = CallOptions(timeout_s=WRITE_TIMEOUT_S)
+        self._options = CallOptions(timeout_s=WRITE_TIMEOUT_S, exact=True)
         self.name = name
         self.stored_name = name_with(name, RESTORING_SUFFIX)
         """What it is called now: it gets its name at the end."""

@@ -180,8 +180,8 @@ class BackupReader:
     ) -> None:
         """`on_record` is called with the number of records so far. With `token`, the feed continues behind that."""
         self._client = client
-        self._options = CallOptions(timeout_s=BATCH_TIMEOUT_S)
-        self._options_of_end = CallOptions(timeout_s=END_TIMEOUT_S, consistency="snapshot")
+        self._options = CallOptions(timeout_s=BATCH_TIMEOUT_S, exact=True)
+        self._options_of_end = CallOptions(timeout_s=END_TIMEOUT_S, consistency="snapshot", exact=True)
         self._database = database
         self._on_record = on_record
         self._manual_beside = manual_beside
@@ -218,7 +218,7 @@ class BackupReader:
             RaftdocError, OSError: see `take`.
         """
         # A schedule shows no fault while it waits. It has read nothing yet, so it loses nothing if it asks again.
-        self._options_of_end = CallOptions(timeout_s=BATCH_TIMEOUT_S, consistency="snapshot")
+        self._options_of_end = CallOptions(timeout_s=BATCH_TIMEOUT_S, consistency="snapshot", exact=True)
         end = await self.end(follows)
         # A database that was deleted and created again may by chance have come as far, and so may one that has lost the
         # end of its log. The feed knows.

@@ -5,7 +5,7 @@
     encodings       guesses the encoding of a text
     json_documents  NDJSON, JSON arrays, objects one after the other
     extended_json   the tags of mongoexport that the server does not know
-    substitutes     what replaces NaN, infinite doubles, and names with `$`
+    substitutes     what replaces the words NaN and Infinity, and names with `$`
     text_tables     splits CSV and similar text into rows; `dialects` finds the delimiter
     spreadsheets    Excel and OpenDocument, with the extra `excel`; `formulas`, `open_document` and `binary_workbook`
                     fill its gaps

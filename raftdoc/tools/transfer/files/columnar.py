@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import datetime
 import io
-import json
-import math
 import tempfile
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -353,9 +351,6 @@ def _plain(value: Any, *, ignore_blanks: bool) -> Any:
             return {name: each for name, each in members.items() if each is not None} if ignore_blanks else members
         case list() | tuple():
             return [_plain(each, ignore_blanks=ignore_blanks) for each in value]
-        case float() if not math.isfinite(value):
-            # As mongoexport writes it: `record_of` puts a substitute in its place, and tells of that.
-            return {"$numberDouble": json.dumps(value)}
         case datetime.datetime():
             return _date(value if value.tzinfo is not None else value.replace(tzinfo=datetime.UTC))
         case datetime.date():

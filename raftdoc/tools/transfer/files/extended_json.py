@@ -1,14 +1,12 @@
 """Converts the tags that mongoexport uses for types that JSON lacks into what raftdoc stores.
 
-Dates, object ids, binary data and decimals are tagged scalars here as well. Numbers are numbers: `{"$numberLong": "5"}`
-is 5. What has no counterpart is left as it is, for `substitutes`.
+Most are tagged scalars here as well. This converts the others: `{"$numberInt": "5"}` is 5.
 
-Source: MongoDB Extended JSON v2, and the legacy forms of `$date` and `$binary`.
+Source: MongoDB Extended JSON v2, and the legacy forms of `$date`, `$binary` and regular expressions.
 """
 
 from __future__ import annotations
 
-import math
 import re
 import uuid
 from collections.abc import Callable
@@ -18,14 +16,13 @@ import orjson
 
 from raftdoc.client.typed import with_tagged_uuids
 from raftdoc.document import parse_json
+from raftdoc.document.tagged import regex_value
 from raftdoc.errors import InvalidDocument, shown
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.tags import TAGS
 
 _INTEGER: Final = re.compile(r"-?[0-9]{1,19}")
-_MARKS: Final = re.compile(
-    rb'"\$(?:number(?:Long|Int|Double)|uuid|symbol|undefined|date"\s*:\s*[-0-9]|binary"\s*:\s*")'
-)
+_MARKS: Final = re.compile(rb'"\$(?:numberInt|uuid|symbol|undefined|regex"|date"\s*:\s*[-0-9]|binary"\s*:\s*")')
 
 
 def plain(text: bytes) -> bytes:
@@ -44,6 +41,8 @@ def _plain(value: Any) -> Any:
         return [_plain(element) for element in value]
     if not isinstance(value, dict):
         return value
+    if value.keys() == {"$regex", "$options"} and all(isinstance(text, str) for text in value.values()):
+        return regex_value(value["$regex"], value["$options"])
     tag = next((name for name in value if name in _READERS), None)
     if tag is not None and (len(value) == 1 or value.keys() == {"$binary", "$type"}):
         return _READERS[tag](value)
@@ -55,16 +54,6 @@ def _integer(value: dict[str, Any]) -> int:
     if isinstance(text, str) and _INTEGER.fullmatch(text) and INTEGER_MIN <= int(text) <= INTEGER_MAX:
         return int(text)
     raise InvalidDocument(f"{tag} must be a whole number of 64 bits as a string, not {shown(text)}")
-
-
-def _double(value: dict[str, Any]) -> float:
-    text = value["$numberDouble"]
-    try:
-        if isinstance(text, str) and math.isfinite(number := float(text)):
-            return number
-    except ValueError:
-        pass
-    raise InvalidDocument(f"$numberDouble must be a finite number as a string, not {shown(text)}")
 
 
 def _date(value: dict[str, Any]) -> dict[str, Any]:
@@ -85,9 +74,7 @@ def _uuid(value: dict[str, Any]) -> Any:
 
 
 _READERS: Final[dict[str, Callable[[dict[str, Any]], Any]]] = {
-    "$numberLong": _integer,
     "$numberInt": _integer,
-    "$numberDouble": _double,
     "$date": _date,
     "$binary": _binary,
     "$uuid": _uuid,

@@ -19,7 +19,7 @@ from raftdoc.limits import DOCUMENT_BYTES_CEILING
 from raftdoc.tools.transfer.files.bad_file import BadFile, Question, Record, Unclear
 from raftdoc.tools.transfer.files.extended_json import plain
 from raftdoc.tools.transfer.files.notes import Notes
-from raftdoc.tools.transfer.files.substitutes import RENAMED, with_storable_numbers, without_dollars
+from raftdoc.tools.transfer.files.substitutes import RENAMED, with_tagged_doubles, without_dollars
 
 READ_BYTES: Final = 1024 * 1024
 TEXT_BYTES_MAX: Final = DOCUMENT_BYTES_CEILING + text_room(DOCUMENT_BYTES_CEILING)
@@ -57,9 +57,8 @@ def record_of(text: bytes, line: int, notes: Notes) -> Record:
     Raises:
         BadFile: the server would refuse it.
     """
-    storable, substitutions = with_storable_numbers(text)
     try:
-        parsed = _parse(plain(storable), line, notes)
+        parsed = _parse(plain(with_tagged_doubles(text)), line, notes)
     except InvalidRequest as error:
         if place := _PLACE.match(error.detail):
             # Of the document, which may begin far down in the file.
@@ -67,8 +66,6 @@ def record_of(text: bytes, line: int, notes: Notes) -> Record:
             raise BadFile(f"line {line + int(place[1]) - 1}, column {place[2]}: {detail}") from None
         where = f" (at {error.pointer})" if error.pointer else ""
         raise BadFile(f"line {line}: {error.detail}{where}") from None
-    for substitution in substitutions:
-        notes.substitute(substitution, line)
     return Record(parsed.normal, parsed.id, line)
 
 

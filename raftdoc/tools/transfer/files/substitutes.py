@@ -1,7 +1,6 @@
 """Replaces what files have and documents cannot have.
 
-These are NaN, infinite doubles, and names that begin with `$`. A type of MongoDB that raftdoc lacks, such as
-`{"$regex": "^a"}`, is an object with such a name, so all of its content is kept.
+These are the words NaN and Infinity, which are not JSON, and names that begin with `$`.
 """
 
 from __future__ import annotations
@@ -14,30 +13,15 @@ from raftdoc.document.document import encode_value
 from raftdoc.errors import InvalidName, shown
 from raftdoc.tools.transfer.files.extended_json import TYPE_NAMES
 
-NULL_FOR_NAN: Final = "NaN cannot be stored, so it was read as null"
-DECIMAL_FOR_INFINITY: Final = "an infinite double cannot be stored, so it was read as an infinite decimal"
 RENAMED: Final = "a name cannot begin with $, so such names were read with _ in front ($ref as _$ref)"
-_STRING_OR_NO_NUMBER: Final = re.compile(
-    rb'(-?\bInfinity\b|\bNaN\b)|\{\s*"\$numberDouble"\s*:\s*"(-?Infinity|NaN)"\s*\}'
-    rb'|\{\s*"\$numberDecimal"\s*:\s*"(NaN)"\s*\}|"(?:[^"\\]|\\.)*+"',
-    re.DOTALL,
-)
+_STRING_OR_NO_NUMBER: Final = re.compile(rb'(-?\bInfinity\b|\bNaN\b)|"(?:[^"\\]|\\.)*+"', re.DOTALL)
 
 
-def with_storable_numbers(text: bytes) -> tuple[bytes, list[str]]:
-    """Return a JSON text without NaN and infinite doubles, as Python or mongoexport write them, and what was done."""
+def with_tagged_doubles(text: bytes) -> bytes:
+    """Return a JSON text in which NaN and the infinities, as Python writes them, have their tags."""
     if b"NaN" not in text and b"Infinity" not in text:
-        return text, []
-    done: set[str] = set()
-
-    def substitute(found: re.Match[bytes]) -> bytes:
-        word = found[1] or found[2] or found[3]
-        if word is None:
-            return found[0]
-        done.add(NULL_FOR_NAN if word == b"NaN" else DECIMAL_FOR_INFINITY)
-        return b"null" if word == b"NaN" else b'{"$numberDecimal":"%s"}' % word
-
-    return _STRING_OR_NO_NUMBER.sub(substitute, text), sorted(done)
+        return text
+    return _STRING_OR_NO_NUMBER.sub(lambda found: b'{"$numberDouble":"%s"}' % found[1] if found[1] else found[0], text)
 
 
 def without_dollars(text: bytes) -> bytes:

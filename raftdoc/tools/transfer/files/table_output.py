@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import IO, Any, Final
 
 from raftdoc.document.path import is_index
+from raftdoc.tags import DOUBLE_TAG, LONG_TAG
 from raftdoc.tools.transfer.files.bad_file import BadFile
 from raftdoc.tools.transfer.files.column_types import JSON, NAMES_MAX, Kind
 from raftdoc.tools.transfer.files.formula_guard import guarded, needs_quotes
@@ -30,7 +31,7 @@ def write_table(
 ) -> int:
     """Write documents under a line of names; return how many. A column is the path to its values.
 
-    `plain`: dates, decimals and ObjectIds are text. Otherwise they are JSON, which keeps their types.
+    `plain`: dates, numbers and ObjectIds have no tags. Otherwise they are JSON, which keeps their types.
     `verbatim`: a text that a spreadsheet would run as a formula gets no apostrophe.
     """
     as_cell = _plain_cell if plain else _cell
@@ -120,7 +121,7 @@ def _plain_cell(value: Any) -> str | None:
         ((tag, content),) = value.items()
         if tag == "$date" and isinstance(content, dict):
             content = _moment(int(content["$numberLong"]))
-        if tag in PLAIN_TAGS and isinstance(content, str):
+        if tag in (*PLAIN_TAGS, DOUBLE_TAG, LONG_TAG) and isinstance(content, str):
             return content
     return _cell(value)
 

@@ -96,7 +96,8 @@ export function onLoginRequired(ask) {
  * @returns {Promise<Response>}
  */
 export async function send(method, path, options = {}) {
-  const headers = /** @type {Record<string, string>} */ ({ "Raftdoc-Page": "1", ...options.headers });
+  // With exact types, a document that is edited, exported or put back keeps its longs.
+  const headers = /** @type {Record<string, string>} */ ({ "Raftdoc-Page": "1", Prefer: "types=exact", ...options.headers });
   let body = options.body;
   if (body !== undefined) {
     headers["Content-Type"] = options.type ?? "application/json";

@@ -18,7 +18,10 @@ export function brief(value) {
   const tag = tagOf(value);
   if (tag === "$date") return dateText(value.get(tag));
   if (tag === "$binary") return uuidText(value.get(tag)) ?? "binary";
-  if (tag) return String(value.get(tag));
+  if (tag === "$minKey" || tag === "$maxKey") return tag === "$minKey" ? "MinKey" : "MaxKey";
+  if (tag === "$timestamp") return `Timestamp(${value.get(tag).get("t")}, ${value.get(tag).get("i")})`;
+  if (tag === "$regularExpression") return brief(`/${value.get(tag).get("pattern")}/${value.get(tag).get("options")}`);
+  if (tag) return brief(String(value.get(tag)));
   if (Array.isArray(value)) return `[${value.length}] ${value.slice(0, 6).map(brief).join(", ")}`.slice(0, SHOWN_MAX);
   if (value instanceof Map) return [...value].slice(0, 8).map(([name, each]) => `${name}: ${brief(each)}`).join(", ").slice(0, SHOWN_MAX);
   return write(value);

@@ -52,7 +52,7 @@ function python(value) {
   return literal(value, scalar, (tag, inner) => `{${write(tag)}: ${python(inner)}}`);
 }
 
-const SHELL = /** @type {Record<string, string>} */ ({ $date: "ISODate", $oid: "ObjectId", $numberDecimal: "NumberDecimal" });
+const SHELL = /** @type {Record<string, string>} */ ({ $date: "ISODate", $oid: "ObjectId", $numberDecimal: "NumberDecimal", $numberLong: "NumberLong", $code: "Code" });
 
 /** @param {any} value @returns {string} */
 function mongo(value) {

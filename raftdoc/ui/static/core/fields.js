@@ -2,7 +2,7 @@
  * The shape of documents: the paths of their fields, with types and frequent values. Completion, columns and suggested
  * schemas come from it.
  *
- * @typedef {"string" | "number" | "boolean" | "null" | "object" | "array" | "$date" | "$oid" | "$binary" | "$numberDecimal"} Type
+ * @typedef {"string" | "number" | "boolean" | "null" | "object" | "array" | import("./json.js").Tag} Type
  * @typedef {object} Field
  * @property {string} path
  * @property {number} depth 1 at the top level, where a name may have a dot too
@@ -27,7 +27,9 @@ export function typeOf(value) {
   if (value === null) return "null";
   if (Array.isArray(value)) return "array";
   if (value instanceof Exact) return "number";
-  if (value instanceof Map) return tagOf(value) ?? "object";
+  const tag = tagOf(value);
+  if (tag === "$numberLong" || tag === "$numberDouble") return "number";
+  if (value instanceof Map) return tag ?? "object";
   return /** @type {Type} */ (typeof value);
 }
 

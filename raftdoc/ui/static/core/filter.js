@@ -269,13 +269,18 @@ function fieldOffers(fields) {
 
 /** @param {string} type */
 function typeName(type) {
-  return /** @type {Record<string, string>} */ ({ $date: "date", $numberDecimal: "decimal", $oid: "object id", $binary: "binary", string: "text" })[type] ?? type;
+  return /** @type {Record<string, string>} */ ({ $date: "date", $numberDecimal: "decimal", $oid: "object id", $binary: "binary", $timestamp: "timestamp", $regularExpression: "regular expression", $code: "code", string: "text" })[type] ?? type;
 }
 
 /** @param {string} path @param {import("./fields.js").Fields} fields */
 function valueOffers(path, fields) {
   const field = fields.all.get(path.replace(/^["']|["']$/g, ""));
-  return [...(field?.values.values() ?? [])].map((value) => ({ text: typedValue(value), note: "" })).sort((one, other) => (one.text < other.text ? -1 : 1));
+  return [...(field?.values.values() ?? [])].filter(canBeTyped).map((value) => ({ text: typedValue(value), note: "" })).sort((one, other) => (one.text < other.text ? -1 : 1));
+}
+
+/** @param {any} value */
+function canBeTyped(value) {
+  return !["$numberDouble", "$timestamp", "$regularExpression", "$code", "$minKey", "$maxKey"].includes(tagOf(value) ?? "");
 }
 
 /** Write a value as it is typed in a filter. @param {any} value */

@@ -50,11 +50,13 @@ const WORDS = /** @type {Record<string, null | boolean>} */ ({ null: null, true:
 const CALL = /^(?:new +)?([\w.]+)\(/;
 const DATE_FORM = '{"$date": "2026-05-01T00:00:00Z"}';
 const DECIMAL_FORM = '{"$numberDecimal": "…"}';
+const LONG_FORM = '{"$numberLong": "…"}';
 /** What mongosh and Python print, and how JSON has it. */
 const FORMS = new Map(Object.entries({
   ObjectId: '{"$oid": "…"}', True: "true", False: "false", None: "null",
   Date: DATE_FORM, ISODate: DATE_FORM, "datetime.datetime": DATE_FORM,
   Decimal: DECIMAL_FORM, Decimal128: DECIMAL_FORM, NumberDecimal: DECIMAL_FORM,
+  Long: LONG_FORM, Int64: LONG_FORM, NumberLong: LONG_FORM, Timestamp: '{"$timestamp": {"t": 0, "i": 0}}',
 }));
 const LEVELS_MAX = 200;
 
@@ -348,16 +350,21 @@ function folded(value, width, indent, isOpen) {
   return `${isArray ? "[" : "{"}\n${parts.join(",\n")}\n${indent}${isArray ? "]" : "}"}`;
 }
 
+const TAGS = /** @type {const} */ ([
+  "$date", "$oid", "$binary", "$numberDecimal", "$numberLong", "$numberDouble", "$timestamp", "$regularExpression", "$code", "$minKey", "$maxKey",
+]);
+/** @typedef {(typeof TAGS)[number]} Tag */
+
 /**
  * Return the tag of a tagged scalar (`{"$date": ...}` and its like), null for all else.
  *
  * @param {any} value
- * @returns {"$date" | "$oid" | "$binary" | "$numberDecimal" | null}
+ * @returns {Tag | null}
  */
 export function tagOf(value) {
   if (!(value instanceof Map) || value.size !== 1) return null;
   const [name] = value.keys();
-  return name === "$date" || name === "$oid" || name === "$binary" || name === "$numberDecimal" ? name : null;
+  return TAGS.find((tag) => tag === name) ?? null;
 }
 
 /**

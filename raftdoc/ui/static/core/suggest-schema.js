@@ -2,7 +2,7 @@
 
 import { typeOf } from "./fields.js";
 
-const BSON = /** @type {Record<string, string>} */ ({ $date: "date", $oid: "objectId", $binary: "binData" });
+const BSON = /** @type {Record<string, string>} */ ({ $date: "date", $oid: "objectId", $binary: "binData", $timestamp: "timestamp", $regularExpression: "regex", $code: "javascript", $minKey: "minKey", $maxKey: "maxKey" });
 const NAMES = /** @type {Record<string, string>} */ ({ $numberDecimal: "number" });
 const ENUM_MAX = 8;
 /** How often each value must occur on average before the values are suggested as an enum. */

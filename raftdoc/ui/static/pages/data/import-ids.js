@@ -182,7 +182,7 @@ function keyOf(value) {
   if (!(value instanceof Map)) return write(value);
   const tag = tagOf(value);
   const inner = value.get(tag);
-  if (tag === "$numberDecimal") return numberKey(String(inner), false);
+  if (tag === "$numberDecimal" || tag === "$numberLong") return numberKey(String(inner), false);
   if (tag === "$oid") return write(value).toLowerCase();
   if (tag === "$binary" && inner instanceof Map) return `${tag}${inner.get("base64")}`;
   // JavaScript reads no zone without minutes.

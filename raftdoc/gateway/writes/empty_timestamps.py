@@ -1,0 +1,35 @@
+"""MongoDB's rule for `Timestamp(0, 0)`: in a top-level field of a new or replaced document, it becomes the time."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import orjson
+
+from raftdoc.document import encode_json, encode_value
+from raftdoc.document.tagged import timestamp_at, timestamp_value
+from raftdoc.gateway.request.command import Command
+
+BYPASS: Final = "bypassEmptyTsReplacement"
+"""The option of a command that keeps empty timestamps. `mongorestore` sets it."""
+_EMPTY: Final = timestamp_value(0, 0)
+_EMPTY_TEXT: Final = encode_json(_EMPTY)
+
+
+def filled(command: Command, document: Any, now_ms: int, position: int = 0) -> Any:
+    """Return a document with the time for its empty timestamps. Operators and pipelines are returned as they are."""
+    if not isinstance(document, dict) or _EMPTY not in document.values() or command.flag(BYPASS):
+        return document
+    now = timestamp_at(now_ms, position)
+    is_kept = next(iter(document)).startswith("$")
+    return {name: value if is_kept or name == "_id" or value != _EMPTY else now for name, value in document.items()}
+
+
+def may_have_empty(text: bytes) -> bool:
+    """Return whether the JSON of one or more documents has an empty timestamp at any depth."""
+    return _EMPTY_TEXT in text
+
+
+def filled_text(command: Command, text: bytes, now_ms: int, position: int) -> bytes:
+    """Return what `filled` does, for the bytes of a document."""
+    return encode_value(filled(command, orjson.loads(text), now_ms, position)) if may_have_empty(text) else text
