@@ -33,18 +33,26 @@ UNTAGGED: Final = " (no tag)"
 """Behind a tag, this makes it an ordinary name that sorts as before among the names that documents could have."""
 
 _NAMES: Final = "|".join(sorted(tag[1:] for tag in LATER_TAGS)).encode()
-_LATER = re.compile(rb'\{"\$(?:(?<!\{"\$date":\{"\$)(?:%b)(?=":)|numberDecimal":"NaN(?="))' % _NAMES)
+_TAG = re.compile(rb'\{"\$(?<!\{"\$date":\{"\$)(?:%b)(?=":)' % _NAMES)
+_DECIMAL_NAN: Final = b'{"$numberDecimal":"NaN'
 
 
 def has_later_values(data: bytes) -> bool:
     """Return whether one of the values is in JSON without white space, or in a message that contains such JSON."""
     # The search for one byte is many times faster.
-    return ord("$") in data and _LATER.search(data) is not None
+    return ord("$") in data and (_TAG.search(data) is not None or _DECIMAL_NAN in data)
 
 
 def as_read_at(level: int, text: bytes) -> bytes:
     """Return the JSON of a filter or an update, such that it means what it meant at a cluster version."""
-    return text if level >= TYPES_LEVEL else _LATER.sub(rb"\g<0>" + UNTAGGED.encode(), text)
+    if level >= TYPES_LEVEL:
+        return text
+    return without_later_tags(text).replace(_DECIMAL_NAN, _DECIMAL_NAN + UNTAGGED.encode())
+
+
+def without_later_tags(text: bytes) -> bytes:
+    """Return JSON in which each value with a later tag is an ordinary object."""
+    return _TAG.sub(rb"\g<0>" + UNTAGGED.encode(), text)
 
 
 def as_stored_at(level: int, text: bytes) -> bytes:

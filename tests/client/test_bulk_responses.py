@@ -249,7 +249,7 @@ async def test_the_error_of_a_bulk_has_its_key_although_the_first_request_was_no
         writer.write(answer(200, b'{"matched":1,"modified":1}'))
 
     server, key = ScriptedServer(act), None
-    operations = [UpdateOne({"x": 1}, {"$inc": {"n": step}}) for step in (float("nan"), 1)]
+    operations = [UpdateOne({"x": 1}, {"$inc": {"n": step}}) for step in (object(), 1)]
     async with running(server) as urls, AsyncClient(urls) as client:
         for _ in range(2):
             with pytest.raises(errors.BulkWriteError) as caught:

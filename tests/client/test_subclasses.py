@@ -47,8 +47,7 @@ def test_an_infinite_number_in_an_enum_does_not_become_null(value: object) -> No
     class Limit(Enum):
         NONE = value
 
-    with pytest.raises(InvalidUse, match="is not a JSON number"):
-        encode({"limit": Limit.NONE})
+    assert b'{"$numberDouble":' in encode({"limit": Limit.NONE})
 
 
 @pytest.mark.parametrize("typed", [False, True])

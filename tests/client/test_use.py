@@ -6,7 +6,6 @@ import asyncio
 import copy
 import datetime
 import decimal
-import math
 import threading
 from concurrent.futures import CancelledError
 from typing import Any, TypedDict, assert_type
@@ -148,7 +147,7 @@ async def test_the_thread_of_a_blocking_client_is_refused_what_it_would_wait_for
 # Values -------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("value", [math.nan, math.inf, {1: 2}, {"a": {1}}, object(), 2**64, "\ud800", b"".join])
+@pytest.mark.parametrize("value", [{1: 2}, {"a": {1}}, object(), 2**64, "\ud800", b"".join])
 def test_what_json_has_not_is_refused_before_it_is_sent(value: object) -> None:
     with pytest.raises(errors.InvalidUse):
         encode({"a": [value]})

@@ -653,15 +653,14 @@ async def test_a_name_that_cannot_be_has_a_number(client: Any, database: str, co
 
 
 async def test_documents_that_cannot_be_stored_are_named(orders: Any) -> None:
-    with pytest.raises(WriteError, match="Timestamp"):
-        await orders.insert_one({"a": {"b": bson.Timestamp(1, 1)}})
-    with pytest.raises(WriteError, match=r"a regular expression cannot be stored \(at /a/0\)"):
-        await orders.insert_one({"a": [bson.Regex("x")]})
+    scoped = bson.Code("f()", {"x": 1})
+    with pytest.raises(WriteError, match=r"with a scope cannot be stored \(at /a/0\)"):
+        await orders.insert_one({"a": [scoped]})
     with pytest.raises(BulkWriteError) as refused:
-        await orders.insert_many([{"_id": 1}, {"_id": 2, "a": float("nan")}, {"_id": 3}])
+        await orders.insert_many([{"_id": 1}, {"_id": 2, "a": scoped}, {"_id": 3}])
     assert (refused.value.details["nInserted"], refused.value.details["writeErrors"][0]["index"]) == (1, 1)
     with pytest.raises(BulkWriteError) as refused:
-        await orders.insert_many([{"_id": 1}, {"_id": 2, "a": float("nan")}, {"_id": 3}], ordered=False)
+        await orders.insert_many([{"_id": 1}, {"_id": 2, "a": scoped}, {"_id": 3}], ordered=False)
     assert refused.value.details["nInserted"] == 1
     assert [error["index"] for error in refused.value.details["writeErrors"]] == [0, 1]
 

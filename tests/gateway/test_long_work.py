@@ -8,7 +8,7 @@ from itertools import groupby
 from typing import Any
 
 import pytest
-from bson import ObjectId
+from bson import Code, ObjectId
 from pymongo import DeleteMany
 from pymongo.errors import OperationFailure
 
@@ -92,8 +92,8 @@ async def test_the_loop_converts_only_a_short_filter(
     await orders.insert_one({"_id": ids[-1]})
     places = namespaces_of(monkeypatch, "json_of", command)
     assert await orders.find({"_id": {"$in": ids}}).to_list() == [{"_id": ids[-1]}]
-    with pytest.raises(OperationFailure, match=f"nan cannot be stored.*/n/\\$in/{count * 2}"):
-        await orders.find_one({"n": {"$in": [0.5] * count * 2 + [float("nan")]}})
+    with pytest.raises(OperationFailure, match=f"scope cannot be stored.*/n/\\$in/{count * 2}"):
+        await orders.find_one({"n": {"$in": [0.5] * count * 2 + [Code("f()", {"x": 1})]}})
     assert places == {place}
 
 

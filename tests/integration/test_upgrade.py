@@ -6,6 +6,7 @@ import asyncio
 import os
 import subprocess
 import sys
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -15,8 +16,9 @@ from raftdoc.client.errors import RaftdocError
 from raftdoc.client.generated_ids import KeySource
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN, LEVELS
 from raftdoc.testing import LocalCluster
+from tests.document.later_values import LATER
 from tests.integration.processes import FAST, PATIENT, Cluster
-from tests.integration.upgrades import Run
+from tests.integration.upgrades import COLLECTION, Run
 from tests.releases import ROOT, release_or_skip
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
@@ -34,6 +36,8 @@ async def test_nothing_is_lost_or_done_twice_while_a_cluster_changes_its_release
         await run.load.more(50)
         await run.restart("n1", is_new=True)
         await run.load.more(50)
+        for name, value in LATER.items():
+            assert (await run.put(name, {"t": value}, on="n1"))["code"] == "upgrade_unfinished"
         refusal = await run.finish(expected=409)
         assert f"node n2 runs raftdoc {old.release}; node n3 runs raftdoc {old.release}" in refusal["detail"]
         # The way back: what the new release wrote is opened by the older one.
@@ -43,6 +47,14 @@ async def test_nothing_is_lost_or_done_twice_while_a_cluster_changes_its_release
         await run.load.more(50)
         assert (await run.status("n2"))["level"] == level
         assert await run.finish() == {"level": LEVEL_MAX, "raised": True}
+        for name, value in LATER.items():
+            await run.put(name, {"v": value}, on="n1")
+            await run.load.send(
+                "POST", f"{COLLECTION}/update", {"filter": {"_id": name}, "update": {"$set": {"w": value}}}
+            )
+        await run.load.send("POST", f"{COLLECTION}/indexes", {"fields": {"v": 1, "w": -1}})
+        for node, (name, value) in product(run.cluster.nodes, LATER.items()):
+            assert await run.exact(name, on=node.id) == {"_id": name, "v": value, "w": value}
         await run.load.more(50)
         # The first release does not know levels, so the cluster refuses it. Later ones refuse the cluster.
         told = f"node n4 has to run raftdoc {new.release} or later" if level == 1 else f"knows levels up to {level}"

@@ -198,6 +198,23 @@ class Run:
         shown: dict[str, Any] = await self._request("GET", "/v1/cluster", node=self.cluster.node(id))
         return shown
 
+    async def put(self, id: str, document: dict[str, Any], *, on: str) -> dict[str, Any]:
+        """Send a document to one node, and return its answer as soon as that is not a passing failure."""
+        url = f"{self.cluster.node(on).url}{COLLECTION}/docs/{id}"
+
+        async def ask() -> dict[str, Any] | None:
+            async with self.cluster.session.put(url, json=document) as answer:
+                return await answer.json() if answer.status < 500 else None
+
+        answered: dict[str, Any] = await wait_until("the write is answered", ask)
+        return answered
+
+    async def exact(self, id: str, *, on: str) -> Any:
+        """Return a document with its exact types."""
+        url = f"{self.cluster.node(on).url}{COLLECTION}/docs/{id}"
+        async with self.cluster.session.get(url, headers={"Prefer": "types=exact"}) as answer:
+            return await answer.json()
+
     async def outcome(self) -> Outcome:
         """End the load and return what is in the documents."""
         await self.load.end()

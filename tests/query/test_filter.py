@@ -20,7 +20,7 @@ from tests.long import examples
 
 DATE: JsonValue = {"$date": "2024-05-01T12:00:00Z"}
 SAME_DATE: JsonValue = {"$date": {"$numberLong": "1714564800000"}}
-WITH_INT: JsonValue = {"n": {"$numberLong": "5"}}
+WITH_INT: JsonValue = {"n": {"$numberInt": "5"}}
 
 HOLDS: list[tuple[Any, Any]] = [
     ({}, {"a": 1}),

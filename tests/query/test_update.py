@@ -75,8 +75,6 @@ def test_operator_does_what_it_says(document: Any, update: Any, result: Any) -> 
 REFUSED = [
     ({"n": "x"}, {"$inc": {"n": 1}}, 14, "/update/$inc/n"),
     ({"n": INTEGER_MAX}, {"$inc": {"n": 1}}, 2, "/update/$inc/n"),
-    ({"n": 1e308}, {"$mul": {"n": 10}}, 2, "/update/$mul/n"),
-    ({"n": {"$numberDecimal": "Infinity"}}, {"$mul": {"n": 0}}, 2, "/update/$mul/n"),
     ({"a": 1}, {"$push": {"a": 1}}, 2, "/update/$push/a"),
     ({"a": 1}, {"$pop": {"a": 1}}, 14, "/update/$pop/a"),
     ({"a": 1}, {"$set": {"a.b": 1}}, 28, "/update/$set/a.b"),
@@ -120,7 +118,7 @@ INVALID = [
     ({"$push": {"a": {"$each": 1}}}, None, 2, "/update/$push/a/$each"),
     ({"$push": {"a": {"$each": [], "$nope": 1}}}, None, 2, "/update/$push/a/$nope"),
     ({"$push": {"a": {"$each": [], "$sort": {f"p{n}": 1 for n in range(33)}}}}, None, 2, "/update/$push/a/$sort"),
-    ({"$currentDate": {"a": {"$type": "timestamp"}}}, None, 2, "/update/$currentDate/a"),
+    ({"$currentDate": {"a": {"$type": "time"}}}, None, 2, "/update/$currentDate/a"),
 ]
 
 

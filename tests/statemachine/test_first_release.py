@@ -33,12 +33,17 @@ VALUES: list[Any] = [
     {"$ref": "#/a"},
     {"$timestamp": {"t": 1, "i": 1}},
     {"$numberLong": "5"},
+    {"$numberDecimal": "NaN"},
+    {"$code": "f()"},
+    {"$minKey": None},
     {"$other": 1},
     {"$date": "bad"},
     {"a": {**DATE, "x": 1}},
     {"": {"a.b": [None]}},
     "x" * 900,
 ]
+LATER_VALUES: list[Any] = [{"$numberLong": "1"}, {"$maxKey": 1}, {"$timestamp": 5}]
+"""Earlier releases have compared them as objects."""
 
 
 def changes() -> Iterator[tuple[ChangeKind, Any]]:
@@ -50,6 +55,11 @@ def changes() -> Iterator[tuple[ChangeKind, Any]]:
         yield ChangeKind.UPDATE, {"$set": {"o.p": value}}
         yield ChangeKind.JSON_PATCH, [{"op": "add", "path": "/list/-", "value": value}]
         yield ChangeKind.MERGE_PATCH, {"o": {"p": value}}
+    for value in LATER_VALUES:
+        yield ChangeKind.UPDATE, {"$max": {"large": value}}
+        yield ChangeKind.UPDATE, {"$pullAll": {"list": [value]}}
+        yield ChangeKind.UPDATE, {"$pull": {"list": {"$lte": value}}}
+        yield ChangeKind.JSON_PATCH, [{"op": "test", "path": "/list/0", "value": value}]
 
 
 def asked_changes(level: int) -> tuple[bytes, list[tuple[str, bytes]]]:

@@ -253,7 +253,6 @@ def test_the_page_does_not_create_a_renamed_collection_again(
 @pytest.mark.parametrize(
     ("line", "told"),
     [
-        ('{"price": {"$numberDouble": "1.5"}}', "does not convert $numberDouble"),
         ('{"_id": {"$numberInt": "1"}}', "does not convert $numberInt"),
         ('{"_id": "00000000-0000-0000-0000-000000000000"}', "with another type"),
     ],

@@ -43,6 +43,7 @@ from raftdoc.gateway.transactions.open_transactions import Transactions
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
 from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.query.indexes.partial_filters import with_earlier_numbers
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.outcome import Outcome
 
@@ -413,13 +414,13 @@ def _partial_filter(given: Any) -> Any:
     """
     if given is None:
         raise CommandRefused("partialFilterExpression must be an object, not null", TYPE_MISMATCH)
-    return _with_small_longs(given)
+    return _with_small_longs(with_earlier_numbers(given))
 
 
 def _with_small_longs(part: Any) -> Any:
     """Return a partial filter, or a part of one, in which each `$type` that takes a long takes an int too.
 
-    A document does not keep that a small integer was written as a long. A unique index would leave it out.
+    Over HTTP and before cluster version 3, a small long is written as an int. A unique index would leave it out.
     """
     if isinstance(part, list):
         return [*map(_with_small_longs, part)]

@@ -1,15 +1,16 @@
 """The kinds of indexes, the definition of an index, and the entries that a document has in it.
 
-    definition   `IndexDefinition`, and the interface `IndexKind`
-    kinds        the table of kinds, and the parser of specifications; start here to add a kind
-    ordered      the ordered kind, with the options unique, sparse, partial and time-to-live
-    columns      its fast path for many documents
-    hashed       the kind that stores the hash of one field
-    wildcard     the kind that stores all values under their paths; `coverage` says which
-    searches     what the planner and these two tell each other
-    membership   the partial filter, and fields that cannot have arrays
-    keys         the format of an entry
-    work         limits the work and the entries of one document in all its indexes
+    definition       `IndexDefinition`, and the interface `IndexKind`
+    kinds            the table of kinds, and the parser of specifications; start here to add a kind
+    ordered          the ordered kind, with the options unique, sparse, partial and time-to-live
+    columns          its fast path for many documents
+    hashed           the kind that stores the hash of one field
+    wildcard         the kind that stores all values under their paths; `coverage` says which
+    searches         what the planner and these two tell each other
+    partial_filters  reads the filter of a partial index
+    membership       the partial filter, and fields that cannot have arrays
+    keys             the format of an entry
+    work             limits the work and the entries of one document in all its indexes
 
 The state machine stores and maintains the entries, and `plans` reads them. Both know a kind only by its interface.
 

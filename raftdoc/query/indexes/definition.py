@@ -15,7 +15,7 @@ from raftdoc.document import JsonValue
 from raftdoc.errors import InvalidQuery, shown
 from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
 from raftdoc.query.filters.ast import Node
-from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.indexes.partial_filters import check_new_partial
 from raftdoc.query.indexes.searches import Restrictions, Search
 from raftdoc.query.indexes.work import DocumentWork
 
@@ -163,7 +163,7 @@ class IndexDefinition(NamedTuple):
             InvalidQuery: its partial filter compares with a value that no document has.
         """
         if self.partial is not None:
-            parse_filter(self.partial, "/partial").checked()
+            check_new_partial(self.partial, "/partial")
         return self
 
     def is_same_index(self, other: IndexDefinition) -> bool:

@@ -17,10 +17,10 @@ from raftdoc.document.names import is_plain_name, parse_index_name
 from raftdoc.errors import InvalidName, UnknownOption, escaped, shown
 from raftdoc.limits import INDEX_DEFINITION_BYTES_MAX, INDEX_FIELDS_MAX, TTL_S_MAX
 from raftdoc.query.filters.ast import And, Compare, Exists, In, Node, Or, TypeIs
-from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, IndexFields, IndexKind, invalid_index
 from raftdoc.query.indexes.hashed import HASHED
 from raftdoc.query.indexes.ordered import ORDERED
+from raftdoc.query.indexes.partial_filters import parse_partial
 from raftdoc.query.indexes.wildcard import WILDCARD
 from raftdoc.query.spec_size import PORTABLE
 
@@ -115,7 +115,7 @@ def _partial_root(value: JsonValue, pointer: str) -> Node | None:
         return None
     if not isinstance(value, dict):
         raise invalid_index(f"partial must be a filter (an object), not {shown(value)}", pointer)
-    root = parse_filter(value, pointer, limits=PORTABLE).root
+    root = parse_partial(value, pointer, PORTABLE).root
     _check_partial(root, pointer)
     return root
 

@@ -9,8 +9,9 @@ from raftdoc.document import JsonValue
 from raftdoc.document.path import MISSING, Path
 from raftdoc.errors import NotIndexable, QueryOverBudget
 from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
-from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.partial_filters import parse_partial
 from raftdoc.query.indexes.work import TESTS_PER_STEP, DocumentWork
 from raftdoc.query.spec_size import SHORT
 
@@ -27,7 +28,7 @@ class Membership:
     @classmethod
     def of(cls, index: IndexDefinition) -> Membership | None:
         """Return that of an index. None: the index is not partial."""
-        return None if index.partial is None else cls(index.name, parse_filter(index.partial, limits=SHORT))
+        return None if index.partial is None else cls(index.name, parse_partial(index.partial, "", SHORT))
 
     def has(self, document: dict[str, JsonValue], work: DocumentWork) -> bool:
         """Return whether a document belongs in the index. This begins the index's share of the work.

@@ -36,7 +36,7 @@ def without_dollars(text: bytes) -> bytes:
 def _renamed(value: Any) -> Any:
     if isinstance(value, list):
         return [_renamed(element) for element in value]
-    if not isinstance(value, dict) or not TYPE_NAMES.isdisjoint(value):
+    if not isinstance(value, dict) or not (TYPE_NAMES.isdisjoint(value) or "$scope" in value):
         return value
     for name in value:
         if name.startswith("$") and f"_{name}" in value:

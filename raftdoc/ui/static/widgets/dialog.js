@@ -173,10 +173,10 @@ export function problemBox(error) {
   );
 }
 
-/** A node says what it keeps a name of Extended JSON for, such as NaN. Most files mean an ordinary value by it. @param {string} detail */
+/** A node refuses these names of Extended JSON. A file means an ordinary value by them. @param {string} detail */
 export function inPageWords(detail) {
-  const tag = /'(\$(?:number(?:Int|Long|Double)|uuid))' is reserved/.exec(detail)?.[1];
-  return tag ? `This page does not convert ${tag} of Extended JSON. Write ${tag === "$uuid" ? "$binary" : "a plain, finite number"}, or use raftdoc import.` : detail;
+  const tag = /'(\$(?:numberInt|uuid))' is reserved/.exec(detail)?.[1];
+  return tag ? `This page does not convert ${tag} of Extended JSON. Write ${tag === "$uuid" ? "$binary" : "a plain number"}, or use raftdoc import.` : detail;
 }
 
 const MAY_BE_DONE = "It may have been done all the same: look before you try again.";

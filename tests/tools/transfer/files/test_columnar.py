@@ -172,19 +172,16 @@ def test_what_no_document_can_have_is_refused_by_its_place(
         read(tmp_path / "a.parquet")
 
 
-def test_nan_and_infinity_get_substitutes_and_the_import_tells_of_them(tmp_path: Path) -> None:
+def test_nan_and_infinity_are_kept(tmp_path: Path) -> None:
     import pyarrow
     import pyarrow.parquet
 
     numbers = [1.5, float("nan"), float("inf"), float("-inf")]
     columns = {"a": pyarrow.array(numbers, pyarrow.float32()), "b": [{"c": [number]} for number in numbers]}
     pyarrow.parquet.write_table(pyarrow.table(columns), path := tmp_path / "a.parquet")
-    stored = [1.5, None, {"$numberDecimal": "Infinity"}, {"$numberDecimal": "-Infinity"}]
+    stored = [1.5, *({"$numberDouble": word} for word in ("NaN", "Infinity", "-Infinity"))]
     assert read(path) == [{"a": value, "b": {"c": [value]}} for value in stored]
-    assert noted(path).substituted() == [
-        "NaN cannot be stored, so it was read as null: in line 2",
-        "an infinite double cannot be stored, so it was read as an infinite decimal: in 2 documents, from line 3 on",
-    ]
+    assert noted(path).substituted() == []
 
 
 def test_a_damaged_file_is_said(tmp_path: Path) -> None:

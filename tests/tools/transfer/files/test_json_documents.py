@@ -188,6 +188,9 @@ def test_a_file_without_documents_has_none(tmp_path: Path, text: str) -> None:
     [
         ('{"$numberLong":"9007199254740993"}', 9007199254740993),
         ('{"$numberInt":"-5"}', -5),
+        ('{"$numberLong":"5"}', {"$numberLong": "5"}),
+        ('{"$timestamp":{"t":1,"i":2}}', {"$timestamp": {"t": 1, "i": 2}}),
+        ('{"$regex":"^a","$options":"i"}', {"$regularExpression": {"pattern": "^a", "options": "i"}}),
         ('{"$numberDouble":"3.0"}', 3.0),
         ('{"$numberDecimal":"19.99"}', {"$numberDecimal": "19.99"}),
         ('{"$date":{"$numberLong":"1714564800000"}}', {"$date": {"$numberLong": "1714564800000"}}),
@@ -224,7 +227,7 @@ def test_a_tag_with_a_wrong_content_is_refused_by_its_name(tmp_path: Path, value
 
 def test_what_python_programs_write_is_read(tmp_path: Path) -> None:
     text = '[\n{"a": NaN, "NaN": "NaN \\" NaN"},\n{"b": [NaN, 1]},\n]\n'
-    documents = [{"a": None, "NaN": 'NaN " NaN'}, {"b": [None, 1]}]
+    documents = [{"a": {"$numberDouble": "NaN"}, "NaN": 'NaN " NaN'}, {"b": [{"$numberDouble": "NaN"}, 1]}]
     assert read(written(tmp_path, "a.json", text)) == documents
     assert read(written(tmp_path, "a.ndjson", "\n".join(text.split(",\n")).strip("[]\n"))) == documents
 

@@ -7,45 +7,24 @@ from pathlib import Path
 
 import pytest
 
-from raftdoc.cli.main import main
 from raftdoc.tools.transfer.files.bad_file import BadFile
 from tests.tools.transfer.files.reading_files import noted, read, written
 
 
-@pytest.mark.parametrize("nan", ["NaN", '{"$numberDouble": "NaN"}', '{"$numberDecimal":"NaN"}'])
-@pytest.mark.parametrize("more", [[], ["--drop"]], ids=["read once", "read twice"])
-def test_nan_becomes_null_with_a_word(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str], nan: str, more: list[str]
-) -> None:
-    path = written(tmp_path, "a.ndjson", f'{{"p":"NaN"}}\n{{"p":{nan}}}\n{{"p":[{nan},{nan}]}}\n')
-    assert main(["import", "db", "c", str(path), "--dry-run", *more]) == 0
-    out, err = capfd.readouterr()
-    assert out.split() == ['{"p":"NaN"}', '{"p":null}', '{"p":[null,null]}']
-    assert err == "raftdoc: NaN cannot be stored, so it was read as null: in 2 documents, from line 2 on\n"
-
-
-@pytest.mark.parametrize("word", ["Infinity", "-Infinity"])
+@pytest.mark.parametrize("word", ["NaN", "Infinity", "-Infinity"])
 @pytest.mark.parametrize("form", ["%s", '{"$numberDouble": "%s"}'])
 @pytest.mark.parametrize("file", ["%s\n%s\n", "[%s,\n%s]"], ids=["lines", "array"])
-def test_an_infinite_double_becomes_an_infinite_decimal(tmp_path: Path, word: str, form: str, file: str) -> None:
+def test_a_double_that_is_not_finite_needs_no_substitute(tmp_path: Path, word: str, form: str, file: str) -> None:
     unchanged = {"text": word, "decimal": {"$numberDecimal": word}}
-    path = written(tmp_path, "a.json", file % (json.dumps(unchanged), f'{{"p":[{form % word},NaN]}}'))
-    assert read(path) == [unchanged, {"p": [{"$numberDecimal": word}, None]}]
-    assert noted(path).substituted() == [
-        "NaN cannot be stored, so it was read as null: in line 2",
-        "an infinite double cannot be stored, so it was read as an infinite decimal: in line 2",
-    ]
+    path = written(tmp_path, "a.json", file % (json.dumps(unchanged), f'{{"p":[{form % word}]}}'))
+    assert read(path) == [unchanged, {"p": [{"$numberDouble": word}]}]
+    assert noted(path).substituted() == []
 
 
 @pytest.mark.parametrize(
     ("exported", "stored"),
     [
-        ({"$regex": "^a", "$options": "i"}, {"_$regex": "^a", "_$options": "i"}),
-        ({"$regularExpression": {"pattern": "^a"}}, {"_$regularExpression": {"pattern": "^a"}}),
-        ({"$timestamp": {"t": 1, "i": 2}}, {"_$timestamp": {"t": 1, "i": 2}}),
         ({"$code": "f()", "$scope": {"n": {"$numberInt": "1"}}}, {"_$code": "f()", "_$scope": {"n": 1}}),
-        ({"$minKey": 1}, {"_$minKey": 1}),
-        ({"$maxKey": 1}, {"_$maxKey": 1}),
         ({"$dbPointer": {"$ref": "c", "$id": 1}}, {"_$dbPointer": {"_$ref": "c", "_$id": 1}}),
     ],
 )

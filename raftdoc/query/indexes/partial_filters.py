@@ -1,0 +1,56 @@
+"""Reads the filter of a partial index. Its entries are stored, so the filter has to mean the same for ever.
+
+Earlier releases took an object such as `{"$numberLong": "5"}` for an object, and have stored indexes with it. So a
+partial filter has none of the later tags. Every number has another form that compares alike.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import orjson
+
+from raftdoc.document.json_writer import encode_json
+from raftdoc.document.later_types import without_later_tags
+from raftdoc.document.tagged import tag_of, tagged_number_of
+from raftdoc.document.value import JsonValue
+from raftdoc.errors import InvalidQuery
+from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.spec_size import SizeLimits
+from raftdoc.tags import DECIMAL_TAG, DOUBLE_TAG, LONG_TAG
+
+
+def parse_partial(spec: JsonValue, pointer: str, limits: SizeLimits) -> Filter:
+    """Return the filter of an index, as every release reads it. Raises as `parse_filter`."""
+    return parse_filter(orjson.loads(without_later_tags(encode_json(spec))), pointer, limits=limits)
+
+
+def check_new_partial(spec: JsonValue, pointer: str) -> None:
+    """Check the filter of a new index.
+
+    Raises:
+        InvalidQuery: it has a later tag, or compares with a value that no document has.
+    """
+    text = encode_json(spec)
+    if without_later_tags(text) != text:
+        detail = (
+            "a partial filter cannot compare with a timestamp, a regular expression, code, MinKey or MaxKey. For "
+            f"{LONG_TAG} and {DOUBLE_TAG}, write a plain number or a decimal"
+        )
+        raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
+    parse_filter(spec, pointer).checked()
+
+
+def with_earlier_numbers(spec: Any) -> Any:
+    """Return a filter whose tagged longs and doubles, which are valid, are equal numbers without these tags."""
+    if isinstance(spec, list):
+        return [*map(with_earlier_numbers, spec)]
+    if not isinstance(spec, dict):
+        return spec
+    tag = tag_of(spec)
+    if tag in (LONG_TAG, DOUBLE_TAG):
+        number = tagged_number_of(spec)
+        return number if math.isfinite(number) else {DECIMAL_TAG: spec[DOUBLE_TAG]}
+    return spec if tag else {name: with_earlier_numbers(member) for name, member in spec.items()}

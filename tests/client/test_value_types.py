@@ -1,0 +1,81 @@
+"""Over HTTP a long is a plain number unless the client asks; backups, copies and exports keep every type."""
+
+from __future__ import annotations
+
+import math
+import re
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftdoc import Long
+from raftdoc.cli.main import main
+from raftdoc.client.blocking import Client, Database
+from raftdoc.client.errors import DuplicateKey
+from raftdoc.testing.cluster import LocalCluster
+from tests.document.later_values import LATER
+
+pytestmark = pytest.mark.one_node
+FIVE = {"$numberLong": "5"}
+
+
+def test_a_long_is_plain_in_every_answer_unless_exact_types_are_asked_for(raftdoc_database: Database) -> None:
+    plain = raftdoc_database["orders"]
+    plain.create_index({"n": 1}, unique=True)
+    with plain.watch() as changes:
+        plain.insert_one({"_id": Long(5), "n": Long(5)})
+        assert next(iter(changes)).document == {"_id": 5, "n": 5}
+    for orders, five in ((plain, 5), (plain.with_options(exact=True), FIVE)):
+        document = {"_id": five, "n": five}
+        assert [orders.find_one({"_id": 5})] == [*orders.find()] == [*orders.aggregate([])] == [document]
+        assert orders.distinct("n") == [five]
+        assert orders.find_one_and_update({}, {"$inc": {"n": 0}}) == document
+    for taken in ({"_id": Long(5)}, {"n": Long(5)}):
+        with pytest.raises(DuplicateKey) as refused:
+            plain.insert_one(taken)
+        assert "numberLong" not in f"{refused.value} {vars(refused.value)}"
+
+
+def test_a_long_answer_is_made_plain_too(raftdoc_database: Database) -> None:
+    orders = raftdoc_database["orders"]
+    orders.insert_one({"_id": 1, "a": [FIVE] * 20_000})
+    assert orders.find_one({"_id": 1}) == {"_id": 1, "a": [5] * 20_000}
+
+
+def test_python_values_are_sent_with_their_tags_and_written_back_as_they_came(raftdoc_database: Database) -> None:
+    exact = raftdoc_database["orders"].with_options(exact=True)
+    values = {"nan": math.nan, "decimal": Decimal("NaN"), "low": -math.inf, "regex": re.compile("^a", re.IGNORECASE)}
+    exact.insert_one({"_id": Long(5), **LATER, **values})
+    typed = exact.with_options(typed=True)
+    read: Any = typed.find_one({})
+    assert (type(read["long"]), read["high"], read["stamp"]) == (Long, math.inf, LATER["stamp"])
+    typed.replace_one({"_id": 5}, read)
+    assert exact.find_one({}) == {"_id": FIVE, **LATER}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("way", ["backup", "copy", "ndjson", "csv"])
+def test_the_tools_keep_every_type(
+    raftdoc_cluster: LocalCluster, raftdoc_database: Database, tmp_path: Path, way: str
+) -> None:
+    url, name, other = ["--url", raftdoc_cluster.urls[0]], raftdoc_database.name, f"{raftdoc_database.name}-again"
+    documents = [{"_id": {"$numberLong": str(number)}, **LATER} for number in range(2)]
+    orders, path = raftdoc_database["orders"], str(tmp_path / f"orders.{way}")
+    orders.insert_one(documents[0])
+    if way == "backup":
+        raftdoc_database.keep_changes("1d")
+        assert main(["backup", "create", *url, name, path]) == 0
+    orders.insert_one(documents[1])
+    commands = {
+        "backup": [["backup", "create", *url, name, path], ["backup", "restore", *url, name, path, "--as", other]],
+        "copy": [["copy", *url, name, other]],
+    }
+    transfer = [["export", *url, name, "orders", path], ["import", *url, other, "orders", path]]
+    if way == "csv":
+        transfer[1].append("--infer")
+    assert [main(command) for command in commands.get(way, transfer)] == [0] * len(commands.get(way, transfer))
+    with Client(raftdoc_cluster.urls) as client:
+        assert [*client[other]["orders"].with_options(exact=True).find()] == documents
+        client.drop_database(other)

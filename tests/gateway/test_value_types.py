@@ -1,0 +1,69 @@
+"""Through a driver, each value comes back in its type; before the upgrade is finished, as in release 0.2.0."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import bson
+import pytest
+from bson import Int64, Timestamp
+from pymongo import AsyncMongoClient
+from pymongo.errors import BulkWriteError, OperationFailure
+
+from raftdoc.gateway.codec.values import bson_of
+from raftdoc.gateway.server import GatewayServer
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.telemetry.metrics import Registry
+from tests.database.world import World
+from tests.document.later_values import LATER
+
+
+async def test_values_keep_their_types_in_documents_indexes_and_change_streams(orders: Any) -> None:
+    documents = [{"_id": Int64(number), "v": bson_of(value)} for number, value in enumerate(LATER.values())]
+    await orders.create_index([("v", 1), ("_id", 1)], partialFilterExpression={"_id": {"$gte": Int64(0)}})
+    async with await orders.watch() as stream:
+        await orders.insert_many(documents)
+        changed = [(await stream.next())["fullDocument"] for _ in documents]
+    covered = await orders.find({"_id": {"$gte": 0}}, {"v": 1}, sort=[("v", 1), ("_id", 1)]).to_list()
+    assert [*map(bson.encode, changed)] == [*map(bson.encode, covered)] == [*map(bson.encode, documents)]
+
+
+async def test_an_option_can_be_a_long(orders: Any) -> None:
+    one, db = Int64(1), orders.database
+    await orders.create_index([("a", one)], expireAfterSeconds=Int64(60))
+    await orders.insert_many([{"_id": number, "a": [1, 2]} for number in range(3)])
+    await db.command("delete", "orders", deletes=[{"q": {}, "limit": one, "hint": {"a": one}}])
+    await db.command("update", "orders", updates=[{"q": {}, "u": {"$set": {"b": 1}}, "multi": one}])
+    stages = [{"$sort": {"_id": one}}, {"$skip": one}, {"$limit": one}, {"$project": {"b": one}}]
+    assert await (await orders.aggregate(stages)).to_list() == [{"_id": 2, "b": 1}]
+
+
+async def test_an_empty_timestamp_at_the_top_becomes_the_time_unless_that_is_bypassed(orders: Any) -> None:
+    empty = Timestamp(0, 0)
+    await orders.insert_many([{"_id": number, "at": empty, "inner": [empty]} for number in range(2)])
+    await orders.replace_one({"_id": 2}, {"at": empty}, upsert=True)
+    await orders.database.command(
+        "insert", "orders", documents=[{"_id": 3, "at": empty}], bypassEmptyTsReplacement=True
+    )
+    first, second, replaced, kept = await orders.find().to_list()
+    assert first["inner"] == [kept["at"]] == [empty]
+    assert empty < first["at"] < second["at"]
+    assert replaced["at"] > empty
+
+
+async def test_below_cluster_version_3_a_long_is_an_int_and_other_values_are_refused() -> None:
+    async with World(1, old=["n1"], old_level=2) as world:
+        server = GatewayServer(world.database("n1"), GatewaySettings(), Registry(), Random(1), pytest.fail)
+        await server.start("127.0.0.1", 0)
+        async with AsyncMongoClient[Any]("127.0.0.1", server.port) as client:
+            orders = client.shop.orders
+            with pytest.raises(BulkWriteError, match="finish-upgrade") as refused:
+                await orders.insert_many([{"v": bson_of(value)} for value in LATER.values()], ordered=False)
+            assert refused.value.details["nInserted"] == 1
+            await orders.update_one({}, [{"$set": {"v": {"$toLong": "$v"}}}])
+            for update in ({"$set": {"v": bson.Regex("a")}}, {"$currentDate": {"v": {"$type": "timestamp"}}}):
+                with pytest.raises(OperationFailure, match="finish-upgrade"):
+                    await orders.update_one({}, update)
+            assert type((await orders.find_one())["v"]) is int
+        await server.close(drain_s=5)
