@@ -138,6 +138,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "transactions: short ones share an entry, which leaves them to later ones when it has changed much",
                 "transactions: many checks of queries are looked up by the values that they ask for",
                 "documents: longs that fit 32 bits, NaN, infinite doubles, timestamps, patterns, code, MinKey, MaxKey",
+                "updates: `$inc`, `$mul` and `$bit` keep longs, may give NaN, and give a double 15 digits in a decimal",
                 "indexes: a document may have long keys, and as many entries as a long array has elements",
                 "indexes: the kinds hashed and wildcard, and the options hidden and prepare_unique",
                 "indexes: the commands CREATE_INDEXES and SET_INDEX; ALIGN has cohorts, and changes options in place",

@@ -24,12 +24,11 @@ FIVE = {"$numberLong": "5"}
 def test_a_long_is_plain_in_every_answer_unless_exact_types_are_asked_for(raftdoc_database: Database) -> None:
     plain = raftdoc_database["orders"]
     plain.create_index({"n": 1}, unique=True)
-    with plain.watch() as changes:
-        plain.insert_one({"_id": Long(5), "n": Long(5)})
-        assert next(iter(changes)).document == {"_id": 5, "n": 5}
+    plain.insert_one({"_id": Long(5), "n": Long(5)})
     for orders, five in ((plain, 5), (plain.with_options(exact=True), FIVE)):
         document = {"_id": five, "n": five}
         assert [orders.find_one({"_id": 5})] == [*orders.find()] == [*orders.aggregate([])] == [document]
+        assert next(iter(orders.watch(snapshot=True))).document == document
         assert orders.distinct("n") == [five]
         assert orders.find_one_and_update({}, {"$inc": {"n": 0}}) == document
     for taken in ({"_id": Long(5)}, {"n": Long(5)}):
