@@ -420,6 +420,8 @@ class Collection(PymongoNames, Generic[DocumentT]):
     find_one_and_delete = _blocking(AsyncCollection[DocumentT].find_one_and_delete)
     bulk_write = _blocking(AsyncCollection[DocumentT].bulk_write)
     create_index = _blocking(AsyncCollection[DocumentT].create_index)
+    create_indexes = _blocking(AsyncCollection[DocumentT].create_indexes)
+    change_index = _blocking(AsyncCollection[DocumentT].change_index)
     indexes = _blocking(AsyncCollection[DocumentT].indexes)
     index = _blocking(AsyncCollection[DocumentT].index)
     drop_index = _blocking(AsyncCollection[DocumentT].drop_index)

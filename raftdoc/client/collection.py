@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from decimal import Decimal
-from typing import Any, Final, Generic, Literal, TypeAlias, cast
+from typing import Any, Final, Generic, Literal, TypeAlias, Unpack, cast
 from uuid import UUID
 
 from raftdoc.client.batches import Line
@@ -21,7 +21,6 @@ from raftdoc.client.cursor import (
     check_count,
     optional_sort,
     pipeline_pages,
-    sort_document,
 )
 from raftdoc.client.errors import BulkWriteError, InvalidUse, NotFound, RaftdocError, missing_is_answer
 from raftdoc.client.exchange import (
@@ -41,7 +40,14 @@ from raftdoc.client.exchange import (
     written,
 )
 from raftdoc.client.generated_ids import DocumentIds, derived_uuid7
-from raftdoc.client.index_build import wait_until_built
+from raftdoc.client.index_build import (
+    PAUSE_S_MAX,
+    IndexChanges,
+    IndexFields,
+    check_wait,
+    index_fields,
+    wait_until_built,
+)
 from raftdoc.client.operations import Operation, Request, Update, check_replacement, check_update, request_of
 from raftdoc.client.options import CallOptions
 from raftdoc.client.pymongo_names import PymongoNames
@@ -381,18 +387,21 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
 
     async def create_index(
         self,
-        fields: Sort,
+        fields: IndexFields,
         *,
         name: str | None = None,
         unique: bool = False,
         sparse: bool = False,
         partial: Filter | None = None,
         expire_after_s: int | None = None,
+        projection: Mapping[str, Any] | None = None,
+        hidden: bool = False,
         wait: bool = True,
         wait_timeout_s: float = 3600.0,
     ) -> str:
         """Create an index, wait until it is ready, and return its name.
 
+        A field can be `"hashed"`, or end with the wildcard `$**`. `projection` limits the paths of that wildcard.
         With `wait=False`, the index is built in the background. Until `index` reports it as ready, it rejects no
         duplicates and serves no queries. `wait_timeout_s` limits the build; the timeout of the call limits each
         request.
@@ -400,25 +409,58 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         Raises:
             IndexNotReady: the build found documents that the index rejects, such as duplicates; or the wait timed out.
         """
-        if wait and not isinstance(wait_timeout_s, int | float):
-            raise InvalidUse(f"wait_timeout_s must be a number, not {wait_timeout_s!r:.60}")
+        check_wait(wait_timeout_s if wait else 0)
         members = {
-            "fields": sort_document(fields),
+            "fields": index_fields(fields),
             "name": name,
             "unique": unique or None,
             "sparse": sparse or None,
             "partial": partial,
             "expire_after_s": expire_after_s,
+            "projection": projection,
+            "hidden": hidden or None,
         }
         body = self._encode({member: value for member, value in members.items() if value is not None})
         response = await self._call("POST", f"{self._path}/indexes", is_write=True, body=body)
         created = response.member("name", str)
         if wait:
             response.member("state", str)
-            # A node that is behind may lack the index, or have an earlier one of its name.
-            current = self.with_options(consistency="linearizable", max_staleness_ms=None)
-            await wait_until_built(response.object(), lambda: current.index(created), wait_timeout_s)
+            await self._wait_until_built(response.object(), wait_timeout_s)
         return created
+
+    async def create_indexes(
+        self, indexes: Iterable[Mapping[str, Any]], *, wait: bool = True, wait_timeout_s: float = 3600.0
+    ) -> list[str]:
+        """Create several indexes, or none; wait until they are ready, and return their names.
+
+        Each index is a mapping of the arguments of `create_index`, such as `{"fields": "email", "unique": True}`. If
+        one build fails, all do. Raises as `create_index` does.
+        """
+        check_wait(wait_timeout_s if wait else 0)
+        wanted = [*indexes]
+        if not all(isinstance(each, Mapping) and "fields" in each for each in wanted):
+            raise InvalidUse(f"each index must be a mapping with fields, not {wanted!r:.60}")
+        body = self._encode({"indexes": [{**each, "fields": index_fields(each["fields"])} for each in wanted]})
+        response = await self._call("POST", f"{self._path}/create-indexes", is_write=True, body=body)
+        created: list[dict[str, Any]] = response.member("indexes", list)
+        end_s = asyncio.get_running_loop().time() + (wait_timeout_s if wait else 0)
+        for index in created if wait else ():
+            if index["state"] != "ready":
+                await self._wait_until_built(index, max(PAUSE_S_MAX, end_s - asyncio.get_running_loop().time()))
+        return [index["name"] for index in created]
+
+    async def _wait_until_built(self, index: Mapping[str, Any], timeout_s: float) -> None:
+        # A node that is behind may lack the index, or have an earlier one of its name.
+        current = self.with_options(consistency="linearizable", max_staleness_ms=None)
+        await wait_until_built(index, lambda: current.index(index["name"]), timeout_s)
+
+    async def change_index(self, name: str, **changes: Unpack[IndexChanges]) -> dict[str, Any]:
+        """Change options of an index without a build, and return the index as it is then.
+
+        `hidden=True` keeps queries from using it. `expire_after_s=None` ends the expiry of documents.
+        """
+        path = self._index_path(name)
+        return (await self._call("PATCH", path, is_write=True, body=self._encode(changes))).object()
 
     async def indexes(self) -> list[dict[str, Any]]:
         """Return the indexes, each with its definition, state and size."""

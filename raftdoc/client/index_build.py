@@ -1,18 +1,40 @@
-"""Waits until an index is ready. Until then it refuses no duplicates and answers no queries."""
+"""The arguments of calls about indexes, and the wait until one is ready: until then it rejects and serves nothing."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, Final, TypeAlias, TypedDict, cast
 
-from raftdoc.client.errors import IndexNotReady, NotFound, RaftdocError
+from raftdoc.client.cursor import Sort, sort_document
+from raftdoc.client.errors import IndexNotReady, InvalidUse, NotFound, RaftdocError
 
 PAUSE_S_MIN: Final = 0.01
 PAUSE_S_MAX: Final = 0.5
 PAUSE_GROWTH: Final = 1.05
 """With this growth, the caller waits at most about a twentieth longer than the build takes."""
-DEFINITION: Final = ("fields", "unique", "sparse", "partial", "expire_after_s")
+DEFINITION: Final = ("fields", "unique", "sparse", "partial", "expire_after_s", "projection")
+
+IndexFields: TypeAlias = str | Mapping[str, int | str] | Sequence[str | tuple[str, int | str]]
+"""The forms of a sort, in which a direction can also be a word such as "hashed"."""
+
+
+class IndexChanges(TypedDict, total=False):
+    hidden: bool
+    expire_after_s: int | None
+    prepare_unique: bool
+    unique: bool
+
+
+def index_fields(fields: IndexFields) -> Mapping[str, int | str]:
+    """Return the fields of an index in the form of the API. Raises InvalidUse for another form."""
+    return sort_document(cast("Sort", fields))
+
+
+def check_wait(timeout_s: object) -> None:
+    """Raise InvalidUse for a `wait_timeout_s` that would fail only after the index is created."""
+    if not isinstance(timeout_s, int | float):
+        raise InvalidUse(f"wait_timeout_s must be a number, not {timeout_s!r:.60}")
 
 
 async def wait_until_built(

@@ -14,7 +14,6 @@ INSTEAD: Final = {
     "Database": {"get_collection": "collection", "list_collections": "collections"},
     "Collection": {
         "count": "count_documents",
-        "create_indexes": "create_index",
         "drop_indexes": "drop_index",
         "index_information": "indexes",
         "insert": "insert_one or insert_many",

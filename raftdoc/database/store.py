@@ -20,6 +20,7 @@ from raftdoc.database.changes.rpcs import FOLLOW
 from raftdoc.database.changes.scope import Scope
 from raftdoc.database.components import Components
 from raftdoc.database.descriptions import FILE_COLLECTIONS, DatabaseInfo, IndexStatus, RequestStatus
+from raftdoc.database.indexes.changes import ChangedIndex, CreatedIndexes
 from raftdoc.database.indexes.indexes import index_of
 from raftdoc.database.reads.documents import Page
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
@@ -280,6 +281,18 @@ class Store:
     ) -> tuple[Outcome, IndexStatus]:
         return await self._dispatcher.do(rpcs.CREATE_INDEX, request, database, collection, specification)
 
+    async def create_indexes(
+        self, request: Request, database: str, collection: str, specifications: Sequence[Mapping[str, Any]]
+    ) -> CreatedIndexes:
+        create = self._placements.bound_to_newest(self.components.index_changes.create_all)
+        return await create(request, database, collection, specifications)
+
+    async def change_index(
+        self, request: Request, database: str, collection: str, name: str, changes: dict[str, Any]
+    ) -> ChangedIndex:
+        change = self._placements.bound_to_newest(self.components.index_changes.change)
+        return await change(request, database, collection, name, changes)
+
     async def list_indexes(self, request: Request, database: str, collection: str) -> list[IndexStatus]:
         return await self._dispatcher.do(rpcs.INDEXES, request, database, collection)
 
@@ -292,9 +305,9 @@ class Store:
         return await self._placements.newest(self.components.indexes.drop)(request, database, collection, name, fields)
 
     async def drop_failed_index(
-        self, request: Request, database: str, collection: str, name: str, made: Outcome
+        self, request: Request, database: str, collection: str, name: str, last_request: str | None
     ) -> None:
-        await self.components.indexes.drop_failed(request, database, collection, name, made)
+        await self.components.indexes.drop_failed(request, database, collection, name, last_request)
 
     # The database of a request --------------------------------------------------------------------
 

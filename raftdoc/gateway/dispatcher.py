@@ -120,7 +120,7 @@ class Dispatcher:
             **Roles(database, settings).rows(),
             **self._commits.rows(),
             **Catalog(database, self.transactions).rows(),
-            **Indexes(database, self.transactions).rows(),
+            **Indexes(database, self.transactions, self.cursors).rows(),
         }
         self._rows = _with_common_fields(rows)
         self._profile_rows = _with_common_fields(

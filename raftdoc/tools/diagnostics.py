@@ -131,8 +131,8 @@ def rules_of(index: Mapping[str, Any]) -> str:
     """Return what an index does beside serving queries, and for which documents."""
     seconds = index.get("expire_after_s")
     rules = ["unique"] * index["unique"] + [f"expires after {seconds} s"] * (seconds is not None)
-    if index.get("sparse"):
-        rules.append("sparse")
+    words = {"prepare_unique": "no new duplicates", "sparse": "sparse", "hidden": "hidden"}
+    rules += [word for option, word in words.items() if index.get(option)]
     if index.get("partial"):
         rules.append(f"only for {json.dumps(index['partial'], ensure_ascii=False, separators=(',', ':'))}")
     return ", ".join(rules) or "-"

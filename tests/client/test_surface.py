@@ -59,6 +59,8 @@ REACHED_BY: dict[str, list[object]] = {
     "commit_transaction": [AsyncDatabase.transaction, AsyncDatabase.commit],
     "list_indexes": [AsyncCollection.indexes],
     "create_index": [AsyncCollection.create_index],
+    "create_indexes": [AsyncCollection.create_indexes],
+    "change_index": [AsyncCollection.change_index],
     "get_index": [AsyncCollection.index],
     "delete_index": [AsyncCollection.drop_index],
     "get_request": [AsyncClient.request_outcome],
@@ -287,3 +289,14 @@ def test_queries(raftdoc_database: Database) -> None:
     with pytest.raises(errors.InvalidRequest) as caught:
         docs.find({"qty": {"$near": 3}}).to_list()
     assert caught.value.code == "invalid_query"
+
+
+def test_indexes_are_made_together_and_changed(raftdoc_database: Database) -> None:
+    docs = raftdoc_database["docs"]
+    docs.insert_one({"_id": 1, "url": "a", "at": 1})
+    names = docs.create_indexes([{"fields": [("url", "hashed")]}, {"fields": "at", "expire_after_s": 60}])
+    assert [docs.index(name)["state"] for name in names] == ["ready", "ready"]
+    changed = docs.change_index("at_1", hidden=True, expire_after_s=None)
+    assert (changed["hidden"], "expire_after_s" in changed) == (True, False)
+    name = docs.create_index("$**", projection={"url": 0})
+    assert docs.index(name)["projection"] == {"url": 0}

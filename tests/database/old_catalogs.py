@@ -53,6 +53,8 @@ BODIES: dict[str, Any] = {
     "do_batch": [INSERT],
     "commit_transaction": {"writes": [INSERT]},
     "create_index": {"fields": {"of": 1}},
+    "create_indexes": {"indexes": [{"fields": {"of": 1}}]},
+    "change_index": {"hidden": True},
     "put_backup": {"to": "/backups/new"},
     "add_member": JOINING,
     "transfer_leader": {"group": 999},

@@ -184,9 +184,9 @@ async def test_the_error_of_a_change_of_collections_or_indexes_says_whether_it_w
     assert await told({"drop": "orders"}, "drop_collection", NoLeader("none")) == ""
     assert await told({"create": "a", "$db": "new"}, "create_database", afterwards(NoLeader("none"))) == ""
     create = {"createIndexes": "orders", "indexes": [{"name": name, "key": {name: 1}} for name in "ab"]}
-    assert await told(create, "create_index", afterwards(NoLeader("none"))) == maybe
-    assert await told(create, "create_index", NoLeader("none"), passed=1) == maybe
-    assert await told(create, "get_index", NoLeader("none"), passed=1) == maybe
+    assert await told(create, "create_indexes", afterwards(NoLeader("none"))) == maybe
+    assert await told(create, "create_indexes", NoLeader("none")) == ""
+    assert await told(create, "list_indexes", NoLeader("none"), passed=1) == maybe
     await orders.create_index("b", name="b")
     assert await told({"dropIndexes": "orders", "index": "*"}, "drop_index", NoLeader("none"), passed=1) == maybe
 

@@ -17,11 +17,11 @@ Overtake = Callable[..., None]
 
 @pytest.fixture
 def overtake(world: World, client: Any, monkeypatch: pytest.MonkeyPatch) -> Overtake:
-    """Return a function that has commands run just before the next call of a method of the database."""
+    """Return a function that has commands run just before a method of the database, after `passed` calls."""
 
-    def arrange(name: str, *commands: dict[str, Any]) -> None:
+    def arrange(name: str, *commands: dict[str, Any], passed: int = 0) -> None:
         method: Callable[..., Awaitable[object]] = getattr(world.database("n1"), name)
-        left = [commands]
+        left = [commands, *[()] * passed]
 
         async def late(*arguments: object, **options: object) -> object:
             if left:
@@ -114,10 +114,8 @@ async def test_an_index_that_goes_during_its_build_is_not_told_as_created(
     orders: Any, overtake: Overtake, is_replaced: bool
 ) -> None:
     await orders.insert_many([{"n": 1}, {"n": 1}])
-    if is_replaced:
-        # This one runs after the drop.
-        overtake("get_index", {"createIndexes": "orders", "indexes": [{"name": "n_1", "key": {"n": 1}}]})
-    overtake("get_index", {"dropIndexes": "orders", "index": "n_1"})
+    others = [{"createIndexes": "orders", "indexes": [{"name": "n_1", "key": {"n": 1}}]}] if is_replaced else []
+    overtake("list_indexes", {"dropIndexes": "orders", "index": "n_1"}, *others, passed=1)
     with pytest.raises(OperationFailure, match="dropped before it was ready") as refusal:
         await orders.create_index("n", unique=True)
     assert refusal.value.code == 276

@@ -176,7 +176,7 @@ async def test_a_page_of_another_database_has_the_function_run_again(
     assert await own["shop"].transaction(read) == STOCK
 
 
-@pytest.mark.parametrize("method", ["create_index", "drop_index"])
+@pytest.mark.parametrize("method", ["bind", "drop_index"])
 async def test_a_command_about_several_indexes_spares_the_database_that_gets_the_name(
     own: AsyncClient, client: Any, world: World, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
@@ -195,9 +195,7 @@ async def test_a_command_about_several_indexes_spares_the_database_that_gets_the
     more = [IndexModel("a"), IndexModel("c")]
     with pytest.raises(OperationFailure, match="shop"):
         await (
-            stock.create_indexes(more)
-            if method == "create_index"
-            else client.shop.command("dropIndexes", "stock", index="*")
+            stock.create_indexes(more) if method == "bind" else client.shop.command("dropIndexes", "stock", index="*")
         )
     assert sorted(await stock.index_information()) == ["_id_", "a_1", "b_1"]
 

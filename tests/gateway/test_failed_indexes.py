@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -9,6 +10,17 @@ from pymongo.errors import OperationFailure
 
 from raftdoc.routing.directory import database_machine
 from tests.database.world import World
+
+
+@pytest.fixture
+def old() -> list[str]:
+    return []
+
+
+@pytest.fixture
+async def world(old: list[str]) -> AsyncIterator[World]:
+    async with World(1, old=old, old_level=2) as world:
+        yield world
 
 
 @pytest.fixture(autouse=True)
@@ -25,7 +37,15 @@ async def test_the_fields_in_a_hint_mean_the_index_that_is_listed(orders: Any) -
     assert len(await orders.find({"n": 1}).hint([("n", 1)]).to_list()) == 2
 
 
-async def test_a_refusal_names_the_failed_index_that_is_in_the_way(orders: Any) -> None:
+async def test_a_new_index_takes_the_place_of_the_failed_one(world: World, orders: Any) -> None:
+    await orders.delete_one({})
+    await orders.create_index("n", unique=True)
+    (status,) = await world.database("n1").list_indexes(world.request(), "shop", "orders")
+    assert status.info.definition.name == "n_1"
+
+
+@pytest.mark.parametrize("old", [["n1"]])
+async def test_at_cluster_version_2_a_refusal_names_the_failed_index_that_is_in_the_way(orders: Any) -> None:
     await orders.delete_one({})
     with pytest.raises(OperationFailure, match="drop the index broken") as refusal:
         await orders.create_index("n", unique=True)

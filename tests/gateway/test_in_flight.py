@@ -86,7 +86,7 @@ async def test_an_update_ends_before_its_next_step(world: World, filled: Any, mo
 
 
 async def test_what_is_done_as_a_whole_continues(world: World, filled: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    gate = Gate(monkeypatch, "create_index")
+    gate = Gate(monkeypatch, "create_indexes")
     making = asyncio.ensure_future(filled.create_index("city"))
     shown = await doing(world)
     assert (shown["operation"], shown["can_cancel"]) == ("createIndexes", False)

@@ -139,16 +139,12 @@ async def test_a_write_changes_no_document_outside_the_index_of_its_hint(
 ) -> None:
     await orders.insert_many([*DOCUMENTS, {"_id": 8, "gone": True}, {"_id": 9, "gone": True}])
     await orders.create_index("gone", **options)
-    for write in (
-        lambda: orders.delete_many({}, hint=hint),
-        lambda: orders.update_many({"n": 1}, {"$set": {"n": 9}}, hint=hint),
-        lambda: orders.replace_one({"_id": 1}, {}, hint=hint),
-        lambda: orders.find_one_and_delete({}, hint=hint),
-    ):
-        with pytest.raises(OperationFailure, match="may lack documents"):
-            await write()
-    assert (await orders.find_one_and_delete({"gone": True}, hint=hint))["_id"] == 8
-    assert (await orders.delete_many({"gone": True}, hint=hint)).deleted_count == 1
+    assert (await orders.update_many({"n": 1}, {"$set": {"n": 9}}, hint=hint)).matched_count == 0
+    assert (await orders.replace_one({"_id": 1}, {}, hint=hint)).matched_count == 0
+    assert (await orders.find_one_and_delete({}, hint=hint))["_id"] == 8
+    assert (await orders.delete_many({}, hint=hint)).deleted_count == 1
+    await orders.update_one({"_id": 9}, {"$set": {"n": 9}}, upsert=True, hint=hint)
+    assert await orders.find_one_and_delete({"_id": 9}) == {"_id": 9, "n": 9}
     assert await orders.find({}).to_list() == DOCUMENTS
 
 
@@ -218,7 +214,7 @@ async def test_the_index_of_ids_has_no_options(orders: Any, option: dict[str, An
     assert await orders.create_index("_id", unique=True) == "_id_1"
     with pytest.raises(OperationFailure) as refused:
         await orders.create_index("_id", **option)
-    assert refused.value.code == 67
+    assert refused.value.code == 197
 
 
 @pytest.mark.parametrize("place", ["later command", "same command", "transaction"])

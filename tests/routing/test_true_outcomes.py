@@ -51,6 +51,8 @@ OF_DATA = {
     "do_batch": Case(Ask("POST", f"{SHOP}/batch", WRITES)),
     "commit_transaction": Case(Ask("POST", f"{SHOP}/txn", {"writes": WRITES})),
     "create_index": Case(INDEX),
+    "create_indexes": Case(Ask("POST", f"{ORDERS}/create-indexes", {"indexes": [{"fields": {"n": 1}}]})),
+    "change_index": Case(Ask("PATCH", f"{ORDERS}/indexes/by_n", {"hidden": True}), (INDEX,)),
     "delete_index": Case(Ask("DELETE", f"{ORDERS}/indexes/by_n"), (INDEX,)),
     "put_file": Case(FILE),
     "put_file again": Case(FILE._replace(body=b"other text"), (FILE,)),

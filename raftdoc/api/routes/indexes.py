@@ -1,4 +1,4 @@
-"""Indexes: POST creates, GET shows the progress of the build, DELETE drops."""
+"""Indexes: POST creates, GET shows the progress of the build, PATCH changes, DELETE drops."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ from raftdoc.database.descriptions import IndexStatus
 from raftdoc.document import parse_json
 from raftdoc.document.names import parse_index_name
 from raftdoc.errors import InvalidName, shown
+from raftdoc.query.indexes.definition import invalid_index
+from raftdoc.query.reads.requests import check_members
 
 INDEXES: Final = COLLECTION + "/indexes"
 INDEX: Final = INDEXES + "/{index}"
@@ -25,15 +27,24 @@ _INDEX_OPTIONS: Final[Schema] = {
     "name": TEXT,
     "fields": {
         "type": "object",
-        "additionalProperties": {"enum": [1, -1]},
+        "additionalProperties": {"enum": [1, -1, "hashed"]},
         "minProperties": 1,
         "maxProperties": limits.INDEX_FIELDS_MAX,
-        "description": "Paths and their directions. The order matters.",
+        "description": "Paths and their directions. The order matters. `$**` at the end of a path is a wildcard.",
     },
     "unique": {"type": "boolean"},
     "sparse": {"type": "boolean", "description": "Whether documents without any of the fields are left out."},
     "partial": {"type": "object", "description": "The index only has documents that match this filter."},
     "expire_after_s": COUNT | {"description": "Documents are deleted when the date in the field is this old."},
+    "projection": {"type": "object", "description": "The paths that the wildcard `$**` includes, or excludes."},
+    "hidden": {"type": "boolean", "description": "Whether queries go without the index."},
+    "prepare_unique": {"type": "boolean", "description": "Whether it rejects new duplicates, and keeps old ones."},
+}
+_CHANGES: Final[Schema] = {
+    "hidden": _INDEX_OPTIONS["hidden"],
+    "prepare_unique": _INDEX_OPTIONS["prepare_unique"],
+    "expire_after_s": COUNT_OR_NULL | {"description": "Null: documents do not expire any more."},
+    "unique": {"enum": [True], "description": "A ready unique index with the same fields and options takes its place."},
 }
 
 PARAMETERS: Final[dict[str, Parameter]] = {
@@ -51,13 +62,15 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "state": {"enum": ["building", "ready", "failed"]},
             "multikey": array_of(TEXT) | {"description": "The fields with an array on their path in any document."},
             "entry_count": COUNT_OR_NULL | {"description": "Null: the user may not read the whole collection."},
-            "created_ms": TIME_MS,
+            "created_ms": TIME_MS | {"description": "When it was created, or got its expiry time."},
             "operation": TEXT
             | {"description": "The id for `/v1/operations/{operation}`, which shows the progress of the build."},
             "failure": {"type": ["string", "null"], "description": "Why the build failed, with the documents' ids."},
         },
-        optional=("partial", "expire_after_s"),
+        optional=("partial", "expire_after_s", "projection", "hidden", "prepare_unique"),
     ),
+    "IndexesRequest": object_of({"indexes": array_of(ref("IndexRequest"))}),
+    "IndexChanges": object_of(_CHANGES, optional=tuple(_CHANGES)),
     "Indexes": object_of({"indexes": array_of(ref("Index"))}),
 }
 
@@ -105,6 +118,53 @@ class Indexes:
             return json_response(_shown(call, status), 200, fields)
         fields += location(call.path, status.info.definition.name, parameter="name_type")
         return json_response(_shown(call, status), 201, fields)
+
+    @Operation(
+        id="create_indexes",
+        method="POST",
+        path=COLLECTION + "/create-indexes",
+        summary="Create several indexes, or none. They become ready together, or all fail.",
+        access=Access.WRITE,
+        needs=SCHEMA,
+        body=Body.OPTIONS,
+        request="IndexesRequest",
+        responses=(
+            ResponseSpec(201, "Those that were missing were created.", "Indexes", headers=REPLAY),
+            ResponseSpec(200, "All existed already.", "Indexes", headers=REPLAY),
+        ),
+        level=3,
+        errors=(409,),
+    )
+    async def create_all(self, call: Call) -> Response:
+        database, collection = checked_namespace(call.parameters)
+        body = parse_object(call.body)
+        check_members(body, ("indexes",))
+        specifications: Any = body.get("indexes")
+        if not isinstance(specifications, list) or not all(isinstance(each, dict) for each in specifications):
+            raise invalid_index("indexes must be an array of objects", "/indexes")
+        made = await self._database.create_indexes(call.request, database, collection, specifications)
+        described = {"indexes": [_shown(call, status) for status in made.indexes]}
+        fields = replay_fields(call, made.outcome, self._retention_ms)
+        return json_response(described, 201 if made.outcome.created else 200, fields)
+
+    @Operation(
+        id="change_index",
+        method="PATCH",
+        path=INDEX,
+        summary="Hide an index, or change its expiry time or its uniqueness, without a build.",
+        access=Access.WRITE,
+        needs=SCHEMA,
+        body=Body.OPTIONS,
+        request="IndexChanges",
+        query=("name_type",),
+        responses=(ResponseSpec(200, "Its new state.", "Index", headers=REPLAY),),
+        level=3,
+        errors=(409,),
+    )
+    async def change(self, call: Call) -> Response:
+        (database, collection), name = checked_namespace(call.parameters), _index_name(call)
+        done = await self._database.change_index(call.request, database, collection, name, parse_object(call.body))
+        return json_response(_shown(call, done.status), 200, replay_fields(call, done.outcome, self._retention_ms))
 
     @Operation(
         id="get_index",

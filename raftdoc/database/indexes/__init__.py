@@ -1,6 +1,7 @@
 """Secondary indexes: created, dropped, and built while clients write.
 
     indexes      create, list, drop, and the progress of a build
+    changes      create several at once; change the options of one
     driver       background work of a leader: proposes the steps of builds, and deletes expired documents (TTL)
     build_pace   how fast a build may go beside the writes of clients: pure
     readiness    whether an index is ready in all shards

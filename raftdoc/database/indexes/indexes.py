@@ -7,8 +7,8 @@ changes.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from raftdoc.auth.permissions import reads_all, sees
@@ -76,22 +76,18 @@ class Indexes:
             command = commands.drop_index_of(collection, name, fields, idempotency=request.idempotency)
         else:
             command = commands.drop_index(collection, name, idempotency=request.idempotency)
-        try:
+        with named_index(name):
             return await self._writes.write(request, database, command, collection=collection)
-        except NotFound as error:
-            if error.what != "index":
-                raise
-            named = NotFound("index", name)
-            named.replayed = error.replayed
-            raise named from None
 
-    async def drop_failed(self, request: Request, database: str, collection: str, name: str, made: Outcome) -> None:
-        """Drop an index that has failed since the outcome `made` of `create`.
+    async def drop_failed(
+        self, request: Request, database: str, collection: str, name: str, last_request: str | None
+    ) -> None:
+        """Drop an index that has failed since it was created. `last_request` is from the outcome of that.
 
         Safety: another client may have built the index again by now, so apply decides. At cluster version 1 the index
         stays.
         """
-        command = commands.drop_failed_index(collection, name, made.data)
+        command = commands.drop_failed_index(collection, name, last_request)
         with suppress(NotFound, UpgradeUnfinished):
             await self._writes.write(request, database, command, collection=collection)
 
@@ -113,6 +109,19 @@ class Indexes:
                         permitted = _permitted(request, database, collection.name, info)
                         return progress_of(id, database, collection, permitted)
         raise NotFound("operation", id)
+
+
+@contextmanager
+def named_index(name: str) -> Iterator[None]:
+    """Give the name of an index to the error that apply has not found it."""
+    try:
+        yield
+    except NotFound as error:
+        if error.what != "index":
+            raise
+        named = NotFound("index", name)
+        named.replayed = error.replayed
+        raise named from None
 
 
 def index_of(statuses: Iterable[IndexStatus], name: str) -> IndexStatus:

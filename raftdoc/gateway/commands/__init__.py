@@ -10,6 +10,8 @@
     commits      commitTransaction, abortTransaction
     catalog      databases and collections
     indexes      indexes
+    index_builds   waits for the builds of indexes
+    index_changes  the option `index` of collMod
     operations   currentOp, killOp
     profiles     reads of system.profile
     replica_sets replSetGetStatus and its siblings

@@ -18,6 +18,7 @@ from raftdoc.errors import (
 )
 from raftdoc.errors.mongo_codes import BAD_VALUE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import bson_of, json_of
+from raftdoc.gateway.commands.index_changes import INDEX_FIELDS, change_index
 from raftdoc.gateway.monitoring.collection_stats import collection_stats
 from raftdoc.gateway.protocol.failures import (
     ILLEGAL_OPERATION,
@@ -68,7 +69,7 @@ class Catalog:
             "dropDatabase": Row(self.drop_database, needs=schema, is_of_database=True),
             "listCollections": Row(self.list_collections, frozenset({"filter", "nameOnly", "cursor"})),
             "create": Row(self.create, SCHEMA_OPTIONS, schema),
-            "collMod": Row(self.modify, SCHEMA_OPTIONS, schema),
+            "collMod": Row(self.modify, SCHEMA_OPTIONS | INDEX_FIELDS, schema),
             "drop": Row(self.drop, needs=schema),
             "renameCollection": Row(self.rename, frozenset({"to", "dropTarget"}), does=schema),
             "dbStats": stats,
@@ -182,19 +183,22 @@ class Catalog:
         return {"ok": 1.0}
 
     async def modify(self, command: Command) -> Body:
-        """Change the schema of a collection. An empty validator removes it."""
+        """Change the schema of a collection, or an index. An empty validator removes the schema."""
         collection, options = command.collection(), _schema_options(command)
         if command.body.get("validator") == {}:
             # Without a schema, the validation action has no meaning.
             options = {"schema": None}
+        answer = {**await change_index(self._database, command, collection), "ok": 1.0}
+        if command.body.get("index") is not None and not options:
+            return answer
         try:
             await self._database.set_collection(command.request, command.database, collection, options)
         except NotFound as error:
             if error.outcome == "applied":
                 # The schema was set, and somebody else has dropped or renamed the collection since then.
-                return {"ok": 1.0}
+                return answer
             raise CommandRefused(f"ns does not exist: {command.namespace(collection)}", NAMESPACE_NOT_FOUND) from None
-        return {"ok": 1.0}
+        return answer
 
     async def drop(self, command: Command) -> Body:
         collection = command.collection()

@@ -89,6 +89,12 @@ class Explains:
         # The collection is in the nested command, so the dispatcher has not checked the privileges for it.
         is_hidden = filter_of(inner.request, Verb.READ, inner.database, collection) is not None
         body = {**_query(inner), **await self._hint(inner, collection)}
+        if inner.name == "aggregate" and isinstance(body["pipeline"], list):
+            body["pipeline"] = await self._hints.narrowed_pipeline(inner, collection, body["pipeline"])
+        elif inner.name != "aggregate" and (
+            filter_ := await self._hints.narrowed(inner, collection, body.get("filter"))
+        ):
+            body["filter"] = filter_
         if inner.name == "find" and "sort" not in body and (order := await self._hints.sort(inner, collection)):
             body["sort"] = order
         planner: Body = {"namespace": inner.namespace(collection), "indexFilterSet": False}

@@ -1,94 +1,71 @@
-"""createIndexes, listIndexes and dropIndexes, and the translation of index specifications."""
+"""createIndexes, listIndexes and dropIndexes."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from math import isfinite
-from typing import Any, Final
+from math import isnan
+from typing import Any, Final, TypeAlias
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.database.descriptions import IndexStatus
-from raftdoc.database.indexes.indexes import HIDDEN_FAILURE
-from raftdoc.document import encode_json
-from raftdoc.document.strict_json import is_too_deep
 from raftdoc.errors import (
     NOT_NOW,
     AccessDenied,
     Conflict,
-    DeadlineExceeded,
-    DuplicateKey,
     LoginRequired,
     NotFound,
     RaftdocError,
 )
 from raftdoc.errors.mongo_codes import BAD_VALUE, CANNOT_CREATE_INDEX, INVALID_OPTIONS, TYPE_MISMATCH
-from raftdoc.gateway.codec.values import bson_of, json_of
-from raftdoc.gateway.commands.catalog import ID_INDEX, create_collection, in_one_batch
-from raftdoc.gateway.options.collations import Collation
+from raftdoc.gateway.commands.catalog import ID_INDEX, create_collection
+from raftdoc.gateway.commands.index_builds import Builds
 from raftdoc.gateway.options.field_types import number_in
-from raftdoc.gateway.options.index_names import shown_name, with_stored_name
+from raftdoc.gateway.options.index_specifications import definition_of, shown_index, specification_of
 from raftdoc.gateway.protocol.failures import (
-    INDEX_NOT_FOUND,
+    INDEX_OPTIONS_CONFLICT,
+    MISSING_FIELD,
     NAMESPACE_NOT_FOUND,
     NOT_IN_TRANSACTIONS,
     CommandRefused,
 )
 from raftdoc.gateway.protocol.framing import Body
-from raftdoc.gateway.reads.listed_indexes import listed
-from raftdoc.gateway.request.command import Command, Row, flag_of, shown_bson
+from raftdoc.gateway.reads.cursors import Batch, Cursors
+from raftdoc.gateway.reads.listed_indexes import is_id_index, listed, no_such_index, only_index
+from raftdoc.gateway.request.command import Command, Row, shown_bson
 from raftdoc.gateway.transactions.open_transactions import Transactions
-from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S
-from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
+from raftdoc.limits import INDEXES_MAX
+from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.kinds import parse_index_definition
-from raftdoc.query.indexes.partial_filters import with_earlier_numbers
+from raftdoc.query.validation.rules import needs_whole
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.outcome import Outcome
 
-INDEX_OPTIONS_CONFLICT: Final = 85
 INDEX_KEY_SPECS_CONFLICT: Final = 86
-AMBIGUOUS_INDEX_KEY: Final = 181
-INDEX_BUILD_ABORTED: Final = 276
-BUILD_POLL_S: Final = 0.01
-BUILD_POLL_S_MAX: Final = 0.5
-BUILD_POLL_GROWTH: Final = 1.05
-"""The growth factor of the polling interval. So the client waits at most about 5% longer than the build takes."""
+ALL: Final = "*"
+BUILD_FLAGS: Final = ("includeBuildUUIDs", "includeIndexBuildInfo")
 BREAKS_OFF: Final = (*NOT_NOW, AccessDenied, LoginRequired)
 """Errors that can come between any two steps of a command, and say nothing about an index."""
 
-INDEX_MEMBERS: Final[Mapping[str, str]] = {
-    "name": "name",
-    "key": "fields",
-    "unique": "unique",
-    "sparse": "sparse",
-    "partialFilterExpression": "partial",
-    "expireAfterSeconds": "expire_after_s",
-}
-"""MongoDB's index options, and raftdoc's names for them."""
-ONLY_OF_OTHERS: Final = {own: name for name, own in INDEX_MEMBERS.items() if own in ("partial", "expire_after_s")}
-"""The options that the `_id` index cannot have."""
-INDEX_LEFT_ASIDE: Final = frozenset({"v", "ns", "background", "dropDups"})
-"""Ignored options: they describe how an index is stored or built, and change no result."""
-INT: Final = ("int", 16)
-LONG: Final = ("long", 18)
-"""The name and the number of a type, as `$type` takes them."""
-WILDCARD: Final = "$**"
+Wanted: TypeAlias = Sequence[tuple[dict[str, Any], IndexDefinition]]
+"""The indexes of a command, each with its specification."""
 
 
 class Indexes:
-    """Runs the index commands. createIndexes waits until each index is built."""
+    """Runs the index commands. createIndexes waits until its indexes are built."""
 
-    def __init__(self, database: Database, transactions: Transactions) -> None:
+    def __init__(self, database: Database, transactions: Transactions, cursors: Cursors) -> None:
+        self._cursors = cursors
         self._database = database
         self._transactions = transactions
 
     def rows(self) -> Mapping[str, Row]:
         read, schema = (Verb.READ,), (Verb.SCHEMA,)
         return {
-            "createIndexes": Row(self.create_indexes, frozenset({"indexes"}), schema),
-            "listIndexes": Row(self.list_indexes, frozenset({"cursor"}), read),
+            "createIndexes": Row(self.create_indexes, frozenset({"indexes", "ignoreUnknownIndexOptions"}), schema),
+            "listIndexes": Row(self.list_indexes, frozenset({"cursor", *BUILD_FLAGS}), read),
             "dropIndexes": Row(self.drop_indexes, frozenset({"index"}), schema),
             "deleteIndexes": Row(self.drop_indexes, frozenset({"index"}), schema),
         }
@@ -98,21 +75,37 @@ class Indexes:
 
     async def list_indexes(self, command: Command) -> Body:
         collection = command.collection()
+        has_uuids, has_builds = map(command.flag, BUILD_FLAGS)
+        if has_uuids and has_builds:
+            raise CommandRefused(f"listIndexes can have only one of {' and '.join(BUILD_FLAGS)}", INVALID_OPTIONS)
         try:
             found = await self._indexes(command, collection)
         except NotFound:
             raise CommandRefused(f"ns does not exist: {command.namespace(collection)}", NAMESPACE_NOT_FOUND) from None
-        documents = [ID_INDEX, *map(_shown_index, listed(found))]
-        return in_one_batch(documents, command.namespace(collection))
+        documents = [ID_INDEX, *map(shown_index, listed(found))]
+        if has_builds:
+            documents = [{"spec": each} for each in documents]
+
+        async def fetch(_: Command, size: int | None) -> Batch:
+            batch = documents[:size]
+            del documents[:size]
+            return Batch(batch, is_last=not documents)
+
+        size = number_in(command.cursor_options().get("batchSize"))
+        first = None if size is None else 0 if isnan(size) else int(min(size, len(documents)))
+        return await self._cursors.open(command, command.namespace(collection), fetch, first)
 
     async def create_indexes(self, command: Command) -> Body:
         collection = command.collection()
-        specifications = [_specification(each) for each in command.list_of("indexes")]
+        ignores_unknown = command.flag("ignoreUnknownIndexOptions")
+        specifications = [
+            specification_of(each, ignores_unknown=ignores_unknown) for each in command.list_of("indexes")
+        ]
         if not specifications:
             raise CommandRefused("Must specify at least one index to create", BAD_VALUE)
         # An index that is not valid must not create the collection: it would decide permanently how the collection is
         # sharded.
-        wanted = [(each, parse_index_definition(each).checked()) for each in specifications if each is not None]
+        wanted = [(each, definition_of(each)) for each in specifications if each is not None]
         listing = command.step()
         try:
             found, is_new = await self._database.list_indexes(listing, command.database, collection), False
@@ -131,26 +124,53 @@ class Indexes:
                 "createdCollectionAutomatically": is_new,
                 "ok": 1.0,
             }
+        _check_all([definition for _, definition in wanted], listed(found))
         if is_new:
             with _one_of_several(has_changed=False):
                 is_whole = any(map(_is_unique, specifications)) and await self._has_shards(command)
                 await create_collection(self._database, command, collection, {"whole": True} if is_whole else {})
         with _one_of_several(has_changed=is_new):
             await self._bind(command, None if is_new else listing)
-        created = 0
-        known = [status.info.definition for status in found if status.info.definition.state != "failed"]
-        for specification, definition in wanted:
-            _check_conflicts(definition, known)
-            with _one_of_several(has_changed=is_new or created > 0):
-                outcome, status = await self._create_index(command, collection, specification)
-            created += outcome.created
-            known.append(status.info.definition)
-            with _one_of_several(has_changed=True):
-                await self._built(command, collection, definition, outcome)
+        if wanted and self._database.level >= Op.CREATE_INDEXES.level:
+            created = await self._create_all(command, collection, wanted, found, is_new=is_new)
+        else:
+            created = await self._create_in_turn(command, collection, wanted, is_new=is_new)
         answer = {"numIndexesBefore": before, "numIndexesAfter": before + created}
         if not created:
             answer["note"] = "all indexes already exist"  # type: ignore[assignment]
         return {**answer, "createdCollectionAutomatically": is_new, "ok": 1.0}
+
+    async def _create_all(
+        self, command: Command, collection: str, wanted: Wanted, found: Sequence[IndexStatus], *, is_new: bool
+    ) -> int:
+        """Create and build all indexes, or none. Return how many are new."""
+        specifications, definitions = [each for each, _ in wanted], [each for _, each in wanted]
+        builds = Builds(self._database, command, collection, definitions)
+        building = {each.name for each in listed(found) if each.state == "building"}
+        with _one_of_several(has_changed=is_new):
+            if building & {each.name for each in definitions} and len(definitions) > 1:
+                # The build of another command may still fail, and the new indexes must then not stay without it.
+                await builds.ended()
+            try:
+                made = await self._database.create_indexes(command.step(), command.database, collection, specifications)
+            except Conflict as error:
+                if error.code != Conflict.code:
+                    raise
+                raise CommandRefused(error.detail, INDEX_OPTIONS_CONFLICT) from None
+        with _one_of_several(has_changed=True):
+            await builds.ready(made.last_request)
+        return len(made.names)
+
+    async def _create_in_turn(self, command: Command, collection: str, wanted: Wanted, *, is_new: bool) -> int:
+        """The same below cluster version 3: if one index is refused, the earlier ones stay."""
+        created = 0
+        for specification, definition in wanted:
+            with _one_of_several(has_changed=is_new or created > 0):
+                outcome, _ = await self._create_index(command, collection, specification)
+            created += outcome.created
+            with _one_of_several(has_changed=True):
+                await Builds(self._database, command, collection, [definition]).ready(outcome.data)
+        return created
 
     async def _bind(self, command: Command, listing: Request | None) -> None:
         """Bind the command to the current database, so that later steps cannot reach another one that takes its name.
@@ -196,59 +216,10 @@ class Indexes:
                 NOT_IN_TRANSACTIONS,
             )
 
-    async def _status_of(self, command: Command, collection: str, wanted: IndexDefinition) -> IndexStatus:
-        """Return the status of an index build.
-
-        Raises:
-            CommandRefused: it is gone. Another index may have its name.
-        """
-        try:
-            status = await self._database.get_index(command.step(), command.database, collection, wanted.name)
-            if status.info.definition.is_same_index(wanted):
-                return status
-        except NotFound as error:
-            if error.what != "index":
-                raise
-        raise CommandRefused(
-            f"the index {wanted.name} was dropped before it was ready: by a client, or by another createIndexes "
-            "that saw its build fail",
-            INDEX_BUILD_ABORTED,
-        )
-
-    async def _built(self, command: Command, collection: str, wanted: IndexDefinition, made: Outcome) -> None:
-        """Wait until an index is ready. Drop it if a document makes its build fail.
-
-        A build takes as long as it needs, so only `maxTimeMS` ends the wait of a client that is still there.
-
-        Raises:
-            DuplicateKey, CommandRefused: the build failed.
-            DeadlineExceeded: the build continues.
-        """
-        name, pause_s = wanted.name, BUILD_POLL_S
-        while True:
-            status = await self._status_of(command, collection, wanted)
-            if status.info.definition.state == "ready":
-                return
-            if status.info.definition.state == "failed":
-                await self._database.drop_failed_index(command.step(), command.database, collection, name, made)
-                failure = status.info.failure
-                # An index keeps only the text of its failure. If that is hidden, a duplicate is the likely cause.
-                is_duplicate = f" of the unique index {name} " in failure or failure == HIDDEN_FAILURE
-                if status.info.definition.unique and is_duplicate:
-                    raise DuplicateKey(failure, index=name)
-                raise CommandRefused(failure, CANNOT_CREATE_INDEX)
-            now_ns = self._database.now_ns()
-            command.prolong(now_ns)
-            # A read that needs no wait does not look at its deadline.
-            if now_ns >= command.request.deadline_ns:
-                raise DeadlineExceeded(
-                    f"the deadline passed before the index {name} was ready, and its build continues"
-                )
-            await asyncio.sleep(min(pause_s, (command.request.deadline_ns - now_ns) / NS_PER_S))
-            pause_s = min(BUILD_POLL_GROWTH * pause_s, BUILD_POLL_S_MAX)
-
     async def drop_indexes(self, command: Command) -> Body:
         collection = command.collection()
+        if "index" not in command.body:
+            raise CommandRefused(f"BSON field '{command.name}.index' is missing but a required field", MISSING_FIELD)
         listing = command.step()
         try:
             statuses = await self._database.list_indexes(listing, command.database, collection)
@@ -256,7 +227,7 @@ class Indexes:
             raise CommandRefused(f"ns not found {command.namespace(collection)}", NAMESPACE_NOT_FOUND) from None
         found = [status.info.definition for status in statuses]
         wanted = command.body.get("index")
-        names = [each.name for each in found] if wanted == "*" else _names(wanted, found)
+        names = _names(wanted, found)
         fields = next(each.fields for each in found if each.name in names) if isinstance(wanted, dict) else ()
         await self._bind(command, listing)
         for position, name in enumerate(names):
@@ -265,9 +236,9 @@ class Indexes:
                     await self._database.drop_index(command.step(), command.database, collection, name, fields)
             except NotFound as error:
                 if error.what == "index" and fields:
-                    raise _no_such_key(wanted) from None
+                    raise no_such_index(wanted) from None
                 # Another client may drop an index meanwhile. A refusal would hide that those before it are dropped.
-                if error.what != "index" or (wanted != "*" and position == 0):
+                if error.what != "index" or (wanted not in (ALL, [ALL]) and position == 0):
                     raise
         return {"nIndexesWas": len(listed(statuses)) + 1, "ok": 1.0}
 
@@ -286,7 +257,7 @@ def _one_of_several(*, has_changed: bool) -> Iterator[None]:
 def _is_unique(index: dict[str, Any] | None) -> bool:
     """Return whether an index is unique. In a sharded database it needs a `whole` collection, which no driver can ask
     for."""
-    return index is not None and bool(index.get("unique"))
+    return index is not None and needs_whole([index])
 
 
 def _missing(specifications: Iterable[dict[str, Any] | None], found: Iterable[IndexStatus]) -> int:
@@ -302,6 +273,17 @@ def _missing(specifications: Iterable[dict[str, Any] | None], found: Iterable[In
     return sum([each.name not in ready for each in wanted])
 
 
+def _check_all(wanted: Sequence[IndexDefinition], known: list[IndexDefinition]) -> None:
+    """Check that indexes can exist beside the known ones, and beside each other. Raises CommandRefused."""
+    for definition in wanted:
+        _check_conflicts(definition, known)
+        known = [*known, definition]
+        if len({each.name for each in known}) > INDEXES_MAX:
+            raise CommandRefused(
+                f"a collection can have at most {INDEXES_MAX} indexes besides _id", CANNOT_CREATE_INDEX
+            )
+
+
 def _check_conflicts(wanted: IndexDefinition, known: Sequence[IndexDefinition]) -> None:
     """Check that an index is one of the known ones, or can exist beside them.
 
@@ -310,9 +292,9 @@ def _check_conflicts(wanted: IndexDefinition, known: Sequence[IndexDefinition]) 
     """
     for other in [each for each in known if each.name == wanted.name] or known:
         is_same = other.is_same_index(wanted)
-        has_same_entries = other.is_same_index(wanted._replace(expire_after_s=other.expire_after_s))
+        has_same_entries = other.has_same_entries(wanted)
         if other.name == wanted.name:
-            if not is_same:
+            if not is_same or not other.has_same_switches(wanted):
                 code = INDEX_OPTIONS_CONFLICT if has_same_entries else INDEX_KEY_SPECS_CONFLICT
                 raise _other_options(other.name, code)
         elif is_same:
@@ -326,133 +308,18 @@ def _other_options(name: object, code: int = INDEX_OPTIONS_CONFLICT) -> CommandR
     return CommandRefused(f"Index already exists with other options: {name}", code)
 
 
-def _no_such_key(key: object) -> CommandRefused:
-    return CommandRefused(f"can't find index with key: {key}", INDEX_NOT_FOUND)
-
-
 def _names(wanted: object, found: Sequence[IndexDefinition]) -> list[str]:
-    """Return the names of the indexes that a command drops: a name, several, or the fields of one.
+    """Return the names of the indexes that a command drops: all, a name, several, or the fields of one.
 
     Raises:
         CommandRefused: one of them is not there, or several indexes have the fields.
     """
-    if isinstance(wanted, dict):
-        fields = tuple(wanted.items())
-        alike = [each.name for each in found if each.fields == fields]
-        if not alike:
-            raise _no_such_key(wanted)
-        if len(alike) > 1:
-            detail = f"the indexes {', '.join(alike)} have the key {wanted}: name the one to drop"
-            raise CommandRefused(detail, AMBIGUOUS_INDEX_KEY)
-        return alike
-    names = [wanted] if isinstance(wanted, str) else wanted
-    if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
-        raise CommandRefused(f"index must be a name, an array of names, or an object, not {shown_bson(wanted)}")
-    if ID_INDEX_NAME in names:
+    named: list[Any] = wanted if isinstance(wanted, list) else [wanted]
+    if not isinstance(wanted, dict) and not all(type(name) is str for name in named):
+        detail = f"index must be a name, an array of names, or an object, not {shown_bson(wanted)}"
+        raise CommandRefused(detail, TYPE_MISMATCH)
+    if named == [ALL]:
+        return [each.name for each in found]
+    if any(map(is_id_index, named)):
         raise CommandRefused("cannot drop _id index", INVALID_OPTIONS)
-    known = {name: each.name for each in found for name in (shown_name(each), each.name)}
-    for name in names:
-        if name not in known:
-            raise CommandRefused(f"index not found with name [{name}]", INDEX_NOT_FOUND)
-    return [*dict.fromkeys(known[name] for name in names)]
-
-
-def _specification(given: Any) -> dict[str, Any] | None:
-    """Return an index specification in raftdoc's form, or None for the `_id` index.
-
-    Raises:
-        CommandRefused: this kind of index is not supported.
-    """
-    if not isinstance(given, dict) or not isinstance(given.get("key"), dict):
-        raise CommandRefused("an index must be an object with a key", TYPE_MISMATCH)
-    fields = _fields(given["key"])
-    specification: dict[str, Any] = {}
-    for name, value in given.items():
-        if name in INDEX_LEFT_ASIDE or (name == "hidden" and not value):
-            continue
-        if name == "collation" and Collation(value).is_simple:
-            continue
-        if name not in INDEX_MEMBERS:
-            raise CommandRefused(f"there are no indexes with the option {name}", CANNOT_CREATE_INDEX)
-        specification[INDEX_MEMBERS[name]] = json_of(value)
-    if fields.keys() == {"_id"}:
-        for name in specification.keys() & ONLY_OF_OTHERS:
-            raise CommandRefused(f"the index of _id cannot have {ONLY_OF_OTHERS[name]}", CANNOT_CREATE_INDEX)
-        return None
-    specification["fields"] = fields
-    if "partial" in specification:
-        specification["partial"] = _partial_filter(specification["partial"])
-        # A restore or a copy sends the definition as a body of HTTP.
-        if is_too_deep(specification, encode_json(specification)):
-            detail = f"a partial filter can have at most {DOCUMENT_DEPTH_MAX - 1} levels of objects and arrays"
-            raise CommandRefused(detail, CANNOT_CREATE_INDEX)
-    for name in ("unique", "sparse"):
-        if name in specification:
-            specification[name] = flag_of(given, name)
-    if "expire_after_s" in specification:
-        specification["expire_after_s"] = _expiry(specification["expire_after_s"])
-    return with_stored_name(specification)
-
-
-def _expiry(given: Any) -> Any:
-    """Return the seconds after which documents expire.
-
-    Raises:
-        CommandRefused: it is null. The caller expects documents to expire, and none would.
-    """
-    if given is None:
-        raise CommandRefused("expireAfterSeconds must be a number, not null", CANNOT_CREATE_INDEX)
-    seconds = number_in(given)
-    return int(seconds) if seconds is not None and isfinite(seconds) else given
-
-
-def _partial_filter(given: Any) -> Any:
-    """Return the filter of a partial index.
-
-    Raises:
-        CommandRefused: it is null. With an expiry time, an index without its filter would delete other documents too.
-    """
-    if given is None:
-        raise CommandRefused("partialFilterExpression must be an object, not null", TYPE_MISMATCH)
-    return _with_small_longs(with_earlier_numbers(given))
-
-
-def _with_small_longs(part: Any) -> Any:
-    """Return a partial filter, or a part of one, in which each `$type` that takes a long takes an int too.
-
-    Over HTTP and before cluster version 3, a small long is written as an int. A unique index would leave it out.
-    """
-    if isinstance(part, list):
-        return [*map(_with_small_longs, part)]
-    if not isinstance(part, dict):
-        return part
-    made = {name: _with_small_longs(member) for name, member in part.items()}
-    types = part["$type"] if isinstance(part.get("$type"), list) else [part.get("$type")]
-    if any(each in LONG for each in types) and not any(each in INT for each in types):
-        made["$type"] = [*types, "int"]
-    return made
-
-
-def _fields(key: dict[str, Any]) -> dict[str, int]:
-    """Return the directions of the fields of an index."""
-    for path, direction in key.items():
-        if isinstance(direction, str) or path == WILDCARD or path.endswith(f".{WILDCARD}"):
-            kind = direction if isinstance(direction, str) else "wildcard"
-            raise CommandRefused(f"there are no {kind} indexes, as on {path}", CANNOT_CREATE_INDEX)
-        if not isinstance(direction, int | float) or not direction:
-            detail = f"the direction of {path} in an index must be 1 or -1, not {shown_bson(direction)}"
-            raise CommandRefused(detail, CANNOT_CREATE_INDEX)
-    return {path: 1 if direction > 0 else -1 for path, direction in key.items()}
-
-
-def _shown_index(definition: IndexDefinition) -> Body:
-    shown: Body = {"v": 2, "key": dict(definition.fields), "name": shown_name(definition)}
-    if definition.unique:
-        shown["unique"] = True
-    if definition.sparse:
-        shown["sparse"] = True
-    if definition.partial is not None:
-        shown["partialFilterExpression"] = bson_of(definition.partial)
-    if definition.expire_after_s is not None:
-        shown["expireAfterSeconds"] = definition.expire_after_s
-    return shown
+    return [*dict.fromkeys([only_index(each, found).name for each in named])]

@@ -53,8 +53,9 @@ T = TypeVar("T")
 NO_CURSOR: Final = Int64(0)
 COLLECTION_STATS: Final = "$collStats"
 SESSIONS: Final = "$listLocalSessions"
-NEEDS_PLAN: Final = frozenset({"sort", "projection", "skip", "hint", "batchSize"})
+NEEDS_PLAN: Final = frozenset({"sort", "projection", "skip", "hint", "min", "max", "batchSize"})
 """Options of a find that are more than a filter, unless they are empty."""
+BOUNDS: Final = frozenset({"min", "max"})
 COUNT_GROUP: Final = {"_id": 1, "n": {"$sum": 1}}
 """The stage with which drivers count documents."""
 
@@ -86,7 +87,8 @@ class Reads:
         return {
             "find": Row(
                 self.find,
-                frozenset({"filter", "sort", "projection", "skip", "limit", "batchSize", "singleBatch", "hint", "let"}),
+                frozenset({"filter", "sort", "projection", "skip", "limit", "batchSize", "singleBatch", "hint", "let"})
+                | BOUNDS,
                 read,
             ),
             "aggregate": Row(self.aggregate, frozenset({"pipeline", "cursor", "explain", "hint", "let"}), read),
@@ -135,6 +137,8 @@ class Reads:
         sort = command.json("sort") if "sort" in asked else None
         if sort is not None or "hint" in asked:
             sort = in_order(sort, asked.get("hint"))
+        if "hint" in asked or "min" in asked or "max" in asked:
+            filter_ = await self._hints.narrowed(command, collection, filter_)
         if "collation" in asked:
             collation = command.collation()
             collation.check_projection(projection)
@@ -319,6 +323,8 @@ class Reads:
         if counted is not None and "hint" not in command.body:
             count = await self._count(command, collection, {"filter": counted})
             return _whole([b'{"_id":1,"n":%d}' % count] if count else [])
+        if "hint" in command.body:
+            pipeline = await self._hints.narrowed_pipeline(command, collection, pipeline)
         body = {
             "pipeline": _in_order(pipeline, await self._hints.sort(command, collection)),
             "hint": await self._hints.name(command, collection),
@@ -357,7 +363,8 @@ class Reads:
     async def count(self, command: Command) -> Body:
         collection = command.collection()
         skip, limit = command.integer("skip", 0), command.integer("limit", 0)
-        filter_ = command.collation().filter(command.json("query")) or None
+        filter_ = await self._hints.narrowed(command, collection, command.json("query"))
+        filter_ = command.collation().filter(filter_) or None
         body = {"filter": filter_, "hint": await self._hints.name(command, collection)}
         n = max(0, await self._count(command, collection, body, skip + limit if limit else None) - skip)
         return {"n": min(n, limit) if limit else n, "ok": 1.0}
@@ -373,7 +380,7 @@ class Reads:
         collection, collation = command.collection(), command.collation()
         body = {
             "field": command.json("key"),
-            "filter": collation.filter(command.json("query")) or None,
+            "filter": collation.filter(await self._hints.narrowed(command, collection, command.json("query"))) or None,
             "hint": await self._hints.name(command, collection),
         }
         request = await self._parse(command, collection, requests.parse_distinct, body)

@@ -7,5 +7,7 @@ concerns     the form of read and write concerns
 collations   the supported collations
 variables    substitutes the variables of `let`
 index_names  the index names that drivers derive from fields
+index_specifications  the options and keys of indexes, in both directions
+index_bounds          what a hint, `min` and `max` leave out, as conditions
 drivers      workarounds for particular drivers
 """

@@ -46,6 +46,7 @@ KINDS: Final[Mapping[str, Kind]] = MappingProxyType(
 OF_COMMANDS: Final[Mapping[str, Mapping[str, Kind]]] = MappingProxyType(
     {
         "aggregate": {**KINDS, "explain": BOOLEAN},
+        "find": {**KINDS, "min": OBJECT, "max": OBJECT},
         "listCollections": {**KINDS, "nameOnly": BOOLEAN},
     }
 )

@@ -35,7 +35,6 @@ HARMLESS: Final[Mapping[str, Harmless]] = MappingProxyType(
         "fields": Harmless(("count",), "a count has no fields"),
         "freeStorage": Harmless(("dbStats", "dbstats"), "no space is reserved"),
         "idIndex": Harmless(("create",), "every collection is in the order of its `_id`"),
-        "ignoreUnknownIndexOptions": Harmless(("createIndexes",), "they are refused all the same"),
         "indexOptionDefaults": Harmless(("create",), "everything is stored in one way"),
         "noCursorTimeout": Harmless(("find",), "a cursor closes after 10 idle minutes"),
         "serializationContext": Harmless((), "it is for routers of MongoDB"),

@@ -32,8 +32,6 @@ ABSENT: Final = (
     ),
     Absent("create", ("clusteredIndex",), "every collection is in the order of its `_id`: leave the option out"),
     Absent("create", ("encryptedFields",), "there are no queries over encrypted fields"),
-    Absent("collMod", ("index",), "an index cannot be changed: drop it, and create it again"),
-    Absent("find", ("min", "max"), "the filter says what is read of an index: have the bounds there"),
     Absent("find", ("returnKey", "showRecordId"), "storage details of documents and indexes are not reported"),
     Absent(
         "find",

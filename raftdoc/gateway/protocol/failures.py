@@ -72,6 +72,7 @@ OPERATION_FAILED: Final = 96
 NOT_SUPPORTED: Final = 115
 MISSING_FIELD: Final = 40414
 UNKNOWN_FIELD: Final = 40415
+INDEX_OPTIONS_CONFLICT: Final = 85
 WRITE_CONFLICT: Final = 112
 UNSATISFIABLE: Final = 100
 QUERY_PLAN_KILLED: Final = 175
@@ -129,6 +130,7 @@ NAMES: Final[Mapping[int, str]] = MappingProxyType(
         146: "ExceededMemoryLimit",
         171: "CannotIndexParallelArrays",
         175: "QueryPlanKilled",
+        197: "InvalidIndexSpecificationOption",
         215: "DatabaseDropPending",
         217: "IncompleteTransactionHistory",
         225: "TransactionTooOld",

@@ -1,14 +1,49 @@
-"""Which indexes of a collection a driver sees."""
+"""Which indexes of a collection a driver sees, and which one it means by a name or a key."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 from raftdoc.database.descriptions import IndexStatus
-from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.gateway.options.index_names import shown_name
+from raftdoc.gateway.options.index_specifications import is_key_of
+from raftdoc.gateway.protocol.failures import INDEX_NOT_FOUND, CommandRefused
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
+
+AMBIGUOUS_INDEX_KEY: Final = 181
 
 
 def listed(found: Iterable[IndexStatus]) -> list[IndexDefinition]:
     """Return the indexes that clients see, without the `_id` index."""
     # A failed index stays if no client waited for its build. If listed, a program would rely on its uniqueness.
     return [status.info.definition for status in found if status.info.definition.state != "failed"]
+
+
+def is_id_index(named: object) -> bool:
+    """Return whether a name or a key means the `_id` index."""
+    return named == ID_INDEX_NAME or (isinstance(named, dict) and is_key_of((("_id", 1),), named))
+
+
+def only_index(named: str | Body, found: Sequence[IndexDefinition]) -> IndexDefinition:
+    """Return the index with a name, or with a key.
+
+    Raises:
+        CommandRefused: there is none, or several have the key.
+    """
+    if isinstance(named, str):
+        alike = [each for each in found if each.name == named] or [each for each in found if shown_name(each) == named]
+    else:
+        alike = [each for each in found if is_key_of(each.fields, named)]
+    if not alike:
+        raise no_such_index(named)
+    if len(alike) > 1:
+        detail = f"the indexes {', '.join([each.name for each in alike])} have the key {named}: name one of them"
+        raise CommandRefused(detail, AMBIGUOUS_INDEX_KEY)
+    return alike[0]
+
+
+def no_such_index(named: object) -> CommandRefused:
+    detail = f"index not found with name [{named}]" if isinstance(named, str) else f"can't find index with key: {named}"
+    return CommandRefused(detail, INDEX_NOT_FOUND)

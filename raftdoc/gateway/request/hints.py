@@ -10,13 +10,15 @@ from raftdoc.document.names import is_plain_name
 from raftdoc.errors import NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.gateway.options.field_types import number_in
+from raftdoc.gateway.options.index_bounds import between, membership, with_condition
 from raftdoc.gateway.options.index_names import shown_name
+from raftdoc.gateway.options.index_specifications import is_key_of
 from raftdoc.gateway.protocol.failures import CommandRefused
+from raftdoc.gateway.reads.listed_indexes import listed
 from raftdoc.gateway.request.command import Command, shown_bson
-from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
-from raftdoc.query.plans.bounds import conjunction_of
-from raftdoc.query.plans.implication import Implication
+from raftdoc.query.indexes.hashed import HASHED_WORD
+from raftdoc.query.plans.planner import NO_PLAN
 
 NATURAL = "$natural"
 
@@ -40,28 +42,10 @@ def in_order(sort: JsonValue, hint: object = None) -> JsonValue:
 
 def order_of(index: IndexDefinition | None) -> JsonValue:
     """Return the sort that equals the order of an index, without its multikey fields. None means `_id` order."""
-    fields = () if index is None else zip(index.fields, index.multikey_paths, strict=True)
+    if index is None or not index.kind.keys_are_values:
+        return None
+    fields = zip(index.fields, index.multikey_paths, strict=True)
     return {path: direction for (path, direction), is_multikey in fields if not is_multikey} or None
-
-
-def check_has_all(index: IndexDefinition, filter_: JsonValue) -> None:
-    """Refuse a write whose filter may match documents that the index of its hint lacks. MongoDB would spare those.
-
-    Raises:
-        CommandRefused: the filter does not imply the condition of the index.
-        InvalidQuery: the filter is not valid.
-    """
-    root = parse_filter(filter_).root
-    if not Implication(root, conjunction_of(root)).stays_in(index):
-        raise UnusableIndex(
-            f"the index {index.name} of the hint is sparse or partial, and may lack documents that the filter matches: "
-            "add the condition of the index to the filter",
-            BAD_VALUE,
-        )
-
-
-def _fields_of(hint: dict[str, Any]) -> tuple[tuple[str, Any], ...]:
-    return tuple([(path, number_in(direction) or direction) for path, direction in hint.items()])
 
 
 class Hints:
@@ -77,7 +61,9 @@ class Hints:
         hint = command.body.get("hint") if hint is None else hint
         if not hint:
             return None
-        if hint == ID_INDEX_NAME or (isinstance(hint, dict) and hint.keys() <= {NATURAL, "_id"}):
+        if hint == ID_INDEX_NAME or (
+            isinstance(hint, dict) and hint.keys() <= {NATURAL, "_id"} and hint.get("_id") != HASHED_WORD
+        ):
             return ID_INDEX_NAME
         if isinstance(hint, str) and is_plain_name(hint):
             return hint
@@ -90,6 +76,34 @@ class Hints:
         """Return the sort by which the hint of a command without one gives its order. Raises as `index` does."""
         hint = command.body.get("hint")
         return in_order(None, hint) or order_of(await self.index(command, collection, hint))
+
+    async def narrowed(self, command: Command, collection: str, filter_: JsonValue) -> JsonValue:
+        """Return the filter of a read without what its hint leaves out. Raises as `index` and `between` do.
+
+        That is what a sparse or partial index lacks, and what is outside `min` and `max`.
+        """
+        hint, low, high = command.body.get("hint"), command.json("min"), command.json("max")
+        index = await self.index(command, collection, hint) if hint else None
+        if index is not None and (index.sparse or index.partial is not None):
+            filter_ = with_condition(
+                filter_, await self._database.aside_if_large(command.size, membership, index, filter_)
+            )
+        if not low and not high:
+            return filter_
+        if not hint or (isinstance(hint, dict) and NATURAL in hint):
+            raise CommandRefused("min and max need a hint that names their index", NO_PLAN)
+        if index is None and await self.name(command, collection) != ID_INDEX_NAME:
+            # There is no such collection.
+            return filter_
+        low, high = [each if isinstance(each, dict) else {} for each in (low, high)]
+        return with_condition(filter_, between(index, low, high))
+
+    async def narrowed_pipeline(self, command: Command, collection: str, pipeline: list[Any]) -> list[Any]:
+        """The same for a pipeline."""
+        has_filter = bool(pipeline) and isinstance(pipeline[0], dict) and pipeline[0].keys() == {"$match"}
+        own = pipeline[0]["$match"] if has_filter else {}
+        filter_ = await self.narrowed(command, collection, own)
+        return pipeline if filter_ is own or own is None else [{"$match": filter_}, *pipeline[has_filter:]]
 
     async def index(self, command: Command, collection: str, hint: object) -> IndexDefinition | None:
         """Return the index that a hint means; None: the documents themselves, or there is no hint.
@@ -106,8 +120,8 @@ class Hints:
             found = await self._database.list_indexes(command.step(), command.database, collection)
         except NotFound:
             return None
-        for definition in [status.info.definition for status in found if status.info.definition.state != "failed"]:
-            if isinstance(wanted, dict) and definition.fields == _fields_of(wanted):
+        for definition in [each for each in listed(found) if not each.hidden]:
+            if isinstance(wanted, dict) and is_key_of(definition.fields, wanted):
                 return definition
             if wanted in (definition.name, shown_name(definition)):
                 return definition

@@ -21,11 +21,12 @@ from raftdoc.document import encode_json, id_text
 from raftdoc.errors import AccessDenied, DuplicateKey, LoginRequired, NotFound, RaftdocError
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.codec.values import json_of
+from raftdoc.gateway.options.index_bounds import membership, with_condition
 from raftdoc.gateway.protocol.failures import CommandRefused, describe_write, is_for_all
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import Command, shown_bson
 from raftdoc.gateway.request.databases import in_database
-from raftdoc.gateway.request.hints import Hints, UnusableIndex, check_has_all, order_of
+from raftdoc.gateway.request.hints import Hints, UnusableIndex, order_of
 from raftdoc.gateway.request.retries import ends_command, key_of, keyed_request
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.held_writes import HeldWrites
@@ -218,14 +219,19 @@ class Statements:
     async def _hinted(self, command: Command, collection: str, wanted: UpdateSpec, hint: object) -> UpdateSpec:
         """Return a write that takes its first match in the order of a hint. It chooses its index itself.
 
+        It spares the documents that a sparse or partial index lacks.
+
         Raises:
-            UnusableIndex: the hint names no index, or one that could narrow the write.
+            UnusableIndex: the hint names no index.
         """
         index = await self._hints.index(command, collection, hint)
         if index is not None and (index.sparse or index.partial is not None):
-            check = partial(check_has_all, index, wanted.filter)
+            check = partial(membership, index, wanted.filter)
             at_once = QUERY_PARSED_AT_ONCE_BYTES_MAX
-            await self._parser.run(check, command.size, command.request.deadline_ns, at_once_bytes=at_once)
+            condition = await self._parser.run(check, command.size, command.request.deadline_ns, at_once_bytes=at_once)
+            if condition is not None:
+                # Negated twice, it gives nothing to an upserted document.
+                wanted = replace(wanted, filter=with_condition(wanted.filter, {"$nor": [condition]}, "$nor"))
         return wanted if wanted.multi or wanted.sort else replace(wanted, sort=order_of(index))
 
     async def change(

@@ -21,14 +21,14 @@ from raftdoc.document.path import MISSING, parse_path
 from raftdoc.errors import escaped
 from raftdoc.query.indexes.definition import IndexDefinition, IndexEntries, IndexFields, invalid_index, parse_direction
 from raftdoc.query.indexes.keys import ascending_field_key
-from raftdoc.query.indexes.membership import Membership, plain_values
+from raftdoc.query.indexes.membership import Membership, NoArrays, plain_values
 from raftdoc.query.indexes.searches import Allowed, Restrictions, Search, joined, narrowest, points_of
 from raftdoc.query.indexes.work import DocumentWork
 
 HASHED_WORD: Final = "hashed"
 SEVERAL_HASHED_FIELDS: Final = 31303
-HASHED_ARRAY: Final = 16766
-"""MongoDB's numbers."""
+"""MongoDB's number."""
+NO_HASHED_ARRAY: Final = NoArrays("no field of a hashed index can have", 16766)
 
 _HASH_TAG: Final = b"\x68"
 _HASH_BYTES: Final = 12
@@ -88,7 +88,7 @@ class HashedKeyMaker:
         work = work or DocumentWork(None)
         if self._membership is not None and not self._membership.has(document, work):
             return IndexEntries({}, self._plain)
-        values = plain_values(document, self._paths, self._name, HASHED_ARRAY)
+        values = plain_values(document, self._paths, self._name, NO_HASHED_ARRAY)
         if self._sparse and all(value is MISSING for value in values):
             return IndexEntries({}, self._plain)
         keys = [*map(ascending_field_key, values)]

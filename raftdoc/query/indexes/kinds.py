@@ -65,6 +65,14 @@ def parse_index_definition(specification: Mapping[str, Any], pointer: str = "") 
     return definition
 
 
+def changed_definition(definition: IndexDefinition, changes: Mapping[str, Any]) -> IndexDefinition:
+    """Return a definition with changed options, and id 0. Null removes one. Raises as `parse_index_definition`."""
+    specification = {**definition.specification(), **changes}
+    if changes.get("unique") is True:
+        specification.pop("prepare_unique", None)
+    return parse_index_definition({name: value for name, value in specification.items() if value is not None})
+
+
 def stored_name(name: str) -> str:
     """Return a name if it is plain, else its substitute. Indexes are stored under it, so it must never change."""
     if is_plain_name(name):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftdoc.document import JsonValue
 from raftdoc.document.path import MISSING, Path
@@ -47,11 +47,18 @@ class Membership:
         return is_meant
 
 
-def plain_values(document: dict[str, JsonValue], paths: Sequence[Path], name: str, mongo_code: int) -> list[Any]:
+class NoArrays(NamedTuple):
+    """Why a field cannot have an array."""
+
+    words: str
+    mongo_code: int
+
+
+def plain_values(document: dict[str, JsonValue], paths: Sequence[Path], name: str, rule: NoArrays) -> list[Any]:
     """Return the value at each path, or MISSING, for the index with this name.
 
     Raises:
-        NotIndexable: a path has an array. The error has `mongo_code`.
+        NotIndexable: a path has an array.
     """
     values = []
     for path in paths:
@@ -59,7 +66,7 @@ def plain_values(document: dict[str, JsonValue], paths: Sequence[Path], name: st
         for member in path:
             value = value.get(member, MISSING) if type(value) is dict else MISSING
             if type(value) is list:
-                detail = f"index {name}: the field {'.'.join(path)} cannot have an array on its path"
-                raise NotIndexable(detail, index=name, mongo_code=mongo_code)
+                detail = f"index {name}: {'.'.join(path)} has an array on its path, which {rule.words}"
+                raise NotIndexable(detail, index=name, mongo_code=rule.mongo_code)
         values.append(value)
     return values

@@ -27,7 +27,7 @@ from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX, FAILED_TO_PARSE
 from raftdoc.query.indexes.coverage import NOTHING, Coverage, below, parse_coverage
 from raftdoc.query.indexes.definition import IndexDefinition, IndexEntries, IndexFields, invalid_index, parse_direction
 from raftdoc.query.indexes.keys import EMPTY_ARRAY_KEY, ascending_field_key
-from raftdoc.query.indexes.membership import Membership, plain_values
+from raftdoc.query.indexes.membership import Membership, NoArrays, plain_values
 from raftdoc.query.indexes.searches import ANY_VALUE, Allowed, Restrictions, Search, joined, narrowest, points_of
 from raftdoc.query.indexes.work import DocumentWork
 
@@ -41,8 +41,8 @@ SEVERAL_WILDCARDS: Final = 7246201
 FIELD_BELOW_WILDCARD: Final = 7246204
 FIELD_IN_INCLUSION: Final = 7246208
 FIELD_NOT_EXCLUDED: Final = 7246209
-ARRAY_BESIDE_WILDCARD: Final = 7246301
 """MongoDB's numbers."""
+NO_ARRAY_BESIDE_WILDCARD: Final = NoArrays("no field beside a wildcard can have", 7246301)
 
 _NULL: Final = ascending_key(None)
 _OBJECT: Final = ascending_key({})
@@ -153,7 +153,7 @@ class WildcardKeyMaker:
         elif not self._membership.has(document, work):
             return IndexEntries({}, self._plain)
         head, tail = [
-            b"".join(map(ascending_field_key, plain_values(document, paths, self._name, ARRAY_BESIDE_WILDCARD)))
+            b"".join(map(ascending_field_key, plain_values(document, paths, self._name, NO_ARRAY_BESIDE_WILDCARD)))
             for paths in (layout.before, layout.after)
         ]
         walk = _Walk(self._name, head, tail, work)

@@ -118,6 +118,13 @@ class DocumentWork:
         if self._bytes_left < 0 and self._is_large:
             raise _too_much(name, f"{INDEX_BYTES_PER_DOCUMENT_MAX} bytes of keys")
 
+    def is_beyond_old_limits(self) -> bool:
+        """Return whether more was counted than one index takes below cluster version 3, in a limited work."""
+        return self._is_large and (
+            INDEX_ENTRIES_PER_DOCUMENT_MAX - self._values_left > FEW_VALUES
+            or INDEX_BYTES_PER_DOCUMENT_MAX - self._bytes_left > FEW_ENTRIES * SHORT_KEY_BYTES
+        )
+
     def has_object(self, array: list[Any], name: str) -> bool:
         """Return whether an element is an object. An array is examined once for all fields and indexes."""
         if self._objects is None:

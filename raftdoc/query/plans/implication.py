@@ -30,8 +30,10 @@ class Implication:
 
     def stays_in(self, index: IndexDefinition) -> bool:
         """Return whether the index has every document that the filter matches."""
-        if index.sparse and not self.has_one_of({tuple(path.split(".")) for path, _ in index.fields}):
-            return False
+        if index.sparse:
+            paths = [tuple(path.split(".")) for path, _ in index.fields]
+            if not self.has_one_of(set(paths)) and not self._is_part(Or(tuple(map(Exists, paths)))):
+                return False
         return index.partial_root is None or self.holds(index.partial_root)
 
     def has_one_of(self, paths: set[Path]) -> bool:

@@ -63,13 +63,15 @@ def create_index(collection: str, definition: IndexDefinition, *, idempotency: I
 def create_indexes(
     collection: str,
     definitions: Sequence[IndexDefinition],
-    failed: Sequence[str] = (),
+    failed: Sequence[tuple[str, int]] = (),
     *,
     idempotency: Idempotency | None = None,
 ) -> bytes:
     """Create all of these indexes that are missing, or none. They take the place of failed ones that are in the way.
 
-    `failed`: the indexes whose builds have failed in other shards. Outcome: ok, data = the `last_request` for
+    `failed`: the name and the time of creation of each index whose build has failed in other shards.
+
+    Outcome: ok, data = the `last_request` for
     `drop_failed_index`, and the names of the new indexes; conflict with the reason; limit_reached.
     """
     specifications = [encode_json(definition.specification()) for definition in definitions]

@@ -144,7 +144,7 @@ class Op(IntEnum):
     locks and shards"""
 
     CREATE_INDEXES = Row(24, level=3, traits=Trait.DEFINES)
-    """collection, [specifications (JSON)], [names of the indexes that the proposer has seen failed]"""
+    """collection, [specifications (JSON)], [[name, created ms] of each index that the proposer has seen failed]"""
     SET_INDEX = Row(25, level=3, traits=Trait.DEFINES)
     """collection, name, changes of its options (JSON)"""
 

@@ -7,7 +7,6 @@ or is dropped before that, all fail (`DatabaseSlice.fail_index`). So this holds 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 import orjson
 
@@ -15,7 +14,7 @@ from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import InvalidRequest
 from raftdoc.limits import INDEXES_MAX
 from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.query.indexes.kinds import changed_definition, parse_index_definition
 from raftdoc.statemachine.changes.log import CREATE_INDEX, DROP_INDEX
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands.ops import Command
@@ -30,10 +29,10 @@ def create_indexes(target: DatabaseSlice, command: Command) -> Outcome:
     _, _, _, name, specifications, failed = command
     staged, collection = target.staged, target.collection(name)
     stored = [] if collection is None else collection.indexes
-    known = [each.definition for each in stored if each.definition.state != "failed"]
     wanted = [parse_index_definition(orjson.loads(each)) for each in specifications]
     # Only the proposer knows that an index of the primary shard has failed in another shard.
-    known = [each for each in known if not (each.name in failed and any(map(each.is_same_index, wanted)))]
+    alive = [each for each in stored if (each.definition.name, each.created_ms) not in failed]
+    known = [each.definition for each in alive if each.definition.state != "failed"]
     new: list[IndexDefinition] = []
     for definition in wanted:
         if detail := conflict_of(definition, [*known, *new]):
@@ -85,7 +84,7 @@ def set_index(target: DatabaseSlice, command: Command) -> Outcome:
         return Outcome("index_not_found", time_ms=time_ms)
     before, changes = index.definition, orjson.loads(encoded)
     try:
-        wanted = changed(before, changes)
+        wanted = changed_definition(before, changes)
     except InvalidRequest as error:
         return Outcome(error.code, data=stored_reason(error, command[1]), time_ms=time_ms)
     successor = index if wanted.unique == before.unique else _twin_of(wanted, collection.indexes)
@@ -103,18 +102,6 @@ def set_index(target: DatabaseSlice, command: Command) -> Outcome:
             target.writer.add_schema(target.staged, DROP_INDEX, collection, dropped)
     redefine(target, collection, successor, wanted)
     return Outcome(OK, data=encode_json(before.specification()), time_ms=time_ms)
-
-
-def changed(definition: IndexDefinition, changes: dict[str, Any]) -> IndexDefinition:
-    """Return a definition with changed options. Null removes one.
-
-    Raises:
-        InvalidQuery, UnknownOption: the result is not a valid index.
-    """
-    specification = definition.specification() | changes
-    if specification.get("unique") is True:
-        specification.pop("prepare_unique", None)
-    return parse_index_definition({name: value for name, value in specification.items() if value is not None})
 
 
 def _twin_of(wanted: IndexDefinition, indexes: Sequence[CollectionIndex]) -> CollectionIndex | None:

@@ -22,7 +22,7 @@ from raftdoc.document.path import MISSING
 from raftdoc.errors import DuplicateKey, NotIndexable
 from raftdoc.limits import INDEX_KEY_BYTES_MAX, INDEX_SHARE_MAX
 from raftdoc.query.indexes.keys import decode_values
-from raftdoc.query.indexes.work import FEW_ENTRIES, LARGE_LEVEL, SHORT_KEY_BYTES, DocumentWork
+from raftdoc.query.indexes.work import LARGE_LEVEL, SHORT_KEY_BYTES, DocumentWork
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.effort import INDEX_ENTRY, INDEX_STEPS_PER_US, PARSED_BYTES_PER_US, elements_in
@@ -247,7 +247,7 @@ def add_document(
     try:
         document, work = orjson.loads(body), DocumentWork(len(body), target.staged.progress.feature_level)
         entries, multikey_paths = index.maker.entries(document, work)
-        if len(entries) > FEW_ENTRIES or max(map(len, entries), default=0) > SHORT_KEY_BYTES:
+        if work.is_beyond_old_limits():
             # Safety: the entries of all indexes are removed in one write, so their limits hold for all together.
             for other in collection.indexes:
                 if other is not index and other.holds(id_key):

@@ -195,7 +195,9 @@ def create_indexes_on_primary(target: DatabaseSlice, command: Command) -> Outcom
     is_whole = _is_whole(target, name)
     if not is_whole and any(parse_index_definition(orjson.loads(each)).rejects_duplicates for each in specifications):
         return _refuse_unique(target, name)
-    outcome, service, collection = create_indexes(target, command), target.service, target.collection(name)
+    # This group knows itself which indexes of a whole collection have failed.
+    outcome = create_indexes(target, (*command[:5], ()) if is_whole else command)
+    service, collection = target.service, target.collection(name)
     if outcome.created and not is_whole:
         assert service is not None, name
         assert collection is not None, name

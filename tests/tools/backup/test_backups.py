@@ -558,3 +558,21 @@ def test_an_index_that_has_failed_deletes_nothing_in_a_restore_or_a_copy(
     for name in (f"{shop.name}-restored", f"{shop.name}-copied"):
         assert not copies[name]["orders"].indexes()
         assert contents(copies[name]) == contents(shop)
+
+
+@pytest.mark.extended
+def test_a_restore_and_a_copy_have_every_kind_of_index(
+    run: Run, raftdoc_cluster: LocalCluster, raftdoc_database: Database, copies: Client, tmp_path: Path
+) -> None:
+    shop, orders = raftdoc_database, raftdoc_database["orders"]
+    orders.insert_many([{"n": 1, "text": "x" * 70_000}, {"n": 1, "text": [*range(2000)]}])
+    hashed, wildcard = {"fields": {"n": "hashed"}, "hidden": True}, {"fields": "$**", "projection": {"n": 0}}
+    orders.create_indexes([hashed, wildcard, {"fields": "text"}, {"fields": "n", "prepare_unique": True}])
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    assert run("restore", shop.name, str(tmp_path), "--as", f"{shop.name}-restored")[0] == 0
+    assert main(["copy", "--url", raftdoc_cluster.urls[0], shop.name, f"{shop.name}-copied"]) == 0
+    own, *others = [
+        [index | {"created_ms": 0, "operation": ""} for index in copies[shop.name + suffix]["orders"].indexes()]
+        for suffix in ("", "-restored", "-copied")
+    ]
+    assert others == [own, own]

@@ -23,7 +23,7 @@ export async function openIndexes(view, signal, namespace) {
   let uses = new Map();
   const draw = () => show(view, indexContent(indexes, uses, namespace, () => look().catch(noteProblem)));
   const look = async () => {
-    indexes = (await api.get(path, { signal, exact: ["fields", "partial"] })).indexes;
+    indexes = (await api.get(path, { signal, exact: ["fields", "partial", "projection"] })).indexes;
     draw();
   };
   await api.lookAndPoll(LOOK_MS, signal, look);
@@ -73,12 +73,12 @@ function indexContent(indexes, uses, namespace, changed) {
  * @param {() => void} changed
  */
 function indexRow(index, use, hasUses, namespace, changed) {
-  const traits = [index.unique && "unique", index.sparse && "sparse", index.expire_after_s !== undefined && index.expire_after_s !== null && `expires after ${count(index.expire_after_s)} s`].filter(Boolean);
+  const traits = [index.unique && "unique", index.prepare_unique && "no new duplicates", index.sparse && "sparse", index.hidden && "hidden", index.expire_after_s !== undefined && index.expire_after_s !== null && `expires after ${count(index.expire_after_s)} s`].filter(Boolean);
   return h(
     "tr",
     { "data-key": index.name },
-    h("td", null, index.name, traits.length > 0 && h("span", { class: "muted" }, ` ${traits.join(", ")}`), index.partial && h("div", null, h("code", null, write(index.partial)))),
-    h("td", null, [...index.fields].map(([field, direction]) => `${field}${direction === -1 ? " ↓" : ""}`).join(", ")),
+    h("td", null, index.name, traits.length > 0 && h("span", { class: "muted" }, ` ${traits.join(", ")}`), [index.partial, index.projection].map((part) => part && h("div", null, h("code", null, write(part))))),
+    h("td", null, [...index.fields].map(([field, direction]) => `${field}${direction === -1 ? " ↓" : direction === "hashed" ? " (hashed)" : ""}`).join(", ")),
     h("td", null, index.state === "failed" ? h("span", { class: "bad" }, `failed: ${index.failure ?? ""}`) : index.state),
     h("td", { class: "number" }, count(index.entry_count)),
     hasUses && [

@@ -1,0 +1,106 @@
+"""Creates several indexes at once, and changes the options of one. Any node can do it: the commands find their way."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from raftdoc.database.descriptions import IndexStatus
+from raftdoc.database.indexes.indexes import created_index, index_of, named_index
+from raftdoc.database.rpcs import INDEXES
+from raftdoc.database.writes.writes import Writes
+from raftdoc.errors import NotFound, UnknownOption, escaped, shown
+from raftdoc.limits import INDEXES_MAX
+from raftdoc.query.indexes.definition import SWITCHES, IndexDefinition, invalid_index
+from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.outcomes import applied
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.outcome import Outcome
+
+CHANGEABLE: Final = (*SWITCHES, "expire_after_s", "unique")
+
+
+class CreatedIndexes(NamedTuple):
+    outcome: Outcome
+    indexes: list[IndexStatus]
+    """All that were asked for, in that order."""
+    names: Sequence[str]
+    """Of those that are new."""
+    last_request: str
+    """For `Indexes.drop_failed`."""
+
+
+class ChangedIndex(NamedTuple):
+    outcome: Outcome
+    before: IndexDefinition
+    status: IndexStatus
+
+
+class IndexChanges:
+    def __init__(self, placements: Placements, dispatcher: RpcDispatcher, writes: Writes) -> None:
+        self._placements = placements
+        self._dispatcher = dispatcher
+        self._writes = writes
+
+    async def create_all(
+        self, request: Request, database: str, collection: str, specifications: Sequence[Mapping[str, Any]]
+    ) -> CreatedIndexes:
+        """Create those indexes that are missing, or none. They become ready together, or all fail.
+
+        Raises:
+            InvalidQuery, UnknownOption: a definition is not valid.
+            Conflict: one conflicts with an index of the collection, or with another one of these.
+            LimitReached: the collection would have too many.
+        """
+        if not 0 < len(specifications) <= INDEXES_MAX:
+            raise invalid_index(f"there must be 1 to {INDEXES_MAX} indexes, not {len(specifications)}", "/indexes")
+        wanted = [parse_index_definition(each, f"/indexes/{at}").checked() for at, each in enumerate(specifications)]
+        failed = await self._failed_in_shards(request, database, collection)
+        command = commands.create_indexes(collection, wanted, failed, idempotency=request.idempotency)
+        outcome = await self._writes.write(request, database, command, collection=collection)
+        with applied():
+            statuses = await self._after(request, database, collection)
+            last_request, names = outcome.data
+            return CreatedIndexes(outcome, [created_index(statuses, each) for each in wanted], names, last_request)
+
+    async def _failed_in_shards(self, request: Request, database: str, collection: str) -> list[tuple[str, int]]:
+        """Return the name and the time of creation of each failed index. The primary shard does not know them."""
+        if await self._placements.has_shards(database, request.deadline_ns):
+            with suppress(NotFound):
+                statuses = await self._dispatcher.do(INDEXES, request.step(), database, collection)
+                failed = [each.info for each in statuses if each.info.definition.state == "failed"]
+                return [(each.definition.name, each.created_ms) for each in failed]
+        return []
+
+    async def change(
+        self, request: Request, database: str, collection: str, name: str, changes: dict[str, Any]
+    ) -> ChangedIndex:
+        """Change options of an index without a build. Null removes one.
+
+        Raises:
+            InvalidQuery, UnknownOption: the index cannot have them.
+            Conflict: it would conflict with another index, or `unique` lacks the index that takes its place.
+        """
+        for member, value in changes.items():
+            if member not in CHANGEABLE:
+                detail = f"only {', '.join(CHANGEABLE)} can be changed in an index, not {shown(member)}"
+                raise UnknownOption(detail, pointer=f"/{escaped(member)}")
+            if member == "unique" and value is not True:
+                raise invalid_index(f"unique can only be changed to true, not to {shown(value)}", "/unique")
+        command = commands.set_index(collection, name, changes, idempotency=request.idempotency)
+        with named_index(name):
+            outcome = await self._writes.write(request, database, command, collection=collection)
+        with applied():
+            status = index_of(await self._after(request, database, collection), name)
+            return ChangedIndex(outcome, parse_index_definition(orjson.loads(outcome.data)), status)
+
+    async def _after(self, request: Request, database: str, collection: str) -> list[IndexStatus]:
+        """Return the indexes in a state that has the write of a request."""
+        request.min_index = request.indexes
+        return await self._dispatcher.do(INDEXES, request, database, collection)

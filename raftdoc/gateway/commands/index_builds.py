@@ -1,0 +1,109 @@
+"""Waits until the indexes of a command are built, and tells why they could not be."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final
+
+from raftdoc.database.database import Database
+from raftdoc.database.descriptions import IndexStatus
+from raftdoc.database.indexes.indexes import HIDDEN_FAILURE
+from raftdoc.errors import DeadlineExceeded, DuplicateKey, RaftdocError
+from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
+from raftdoc.gateway.protocol.failures import CommandRefused
+from raftdoc.gateway.request.command import Command
+from raftdoc.limits import NS_PER_S
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.hashed import NO_HASHED_ARRAY
+from raftdoc.query.indexes.ordered import PARALLEL_ARRAYS
+from raftdoc.query.indexes.wildcard import NO_ARRAY_BESIDE_WILDCARD
+
+INDEX_BUILD_ABORTED: Final = 276
+CAUSES: Final = (
+    (": arrays in parallel, at ", PARALLEL_ARRAYS),
+    (NO_HASHED_ARRAY.words, NO_HASHED_ARRAY.mongo_code),
+    (NO_ARRAY_BESIDE_WILDCARD.words, NO_ARRAY_BESIDE_WILDCARD.mongo_code),
+)
+"""Words in the failure of a build, with the number that a write gets for the same cause."""
+BUILD_POLL_S: Final = 0.01
+BUILD_POLL_S_MAX: Final = 0.5
+BUILD_POLL_GROWTH: Final = 1.05
+"""The growth factor of the polling interval. So the client waits at most about 5% longer than the build takes."""
+
+
+class Builds:
+    """The builds of some indexes of a collection.
+
+    A build takes as long as it needs, so only `maxTimeMS` ends the wait of a client that is still there. The waits
+    then raise DeadlineExceeded, and the builds continue.
+    """
+
+    def __init__(
+        self, database: Database, command: Command, collection: str, wanted: Sequence[IndexDefinition]
+    ) -> None:
+        self._database = database
+        self._command = command
+        self._collection = collection
+        self._wanted = wanted
+
+    async def ended(self) -> list[IndexStatus | None]:
+        """Wait until none of the indexes is being built. Return their states; None: it is gone."""
+        command, pause_s = self._command, BUILD_POLL_S
+        while True:
+            listed = await self._database.list_indexes(command.step(), command.database, self._collection)
+            found = [_same(each, listed) for each in self._wanted]
+            building = [each.info.definition for each in found if each and each.info.definition.state == "building"]
+            if not building:
+                return found
+            now_ns = self._database.now_ns()
+            command.prolong(now_ns)
+            # A read that needs no wait does not look at its deadline.
+            if now_ns >= command.request.deadline_ns:
+                raise DeadlineExceeded(
+                    f"the deadline passed before the index {building[0].name} was ready, and its build continues"
+                )
+            await asyncio.sleep(min(pause_s, (command.request.deadline_ns - now_ns) / NS_PER_S))
+            pause_s = min(BUILD_POLL_GROWTH * pause_s, BUILD_POLL_S_MAX)
+
+    async def ready(self, last_request: str | None) -> None:
+        """Wait until the indexes are ready. If one is not, drop those that have failed, or that `last_request` made.
+
+        Raises:
+            DuplicateKey, CommandRefused: a build failed, or an index was dropped.
+        """
+        found = await self.ended()
+        error = self._error_of(found)
+        if error is None:
+            return
+        command = self._command
+        for name in [each.info.definition.name for each in found if each is not None]:
+            await self._database.drop_failed_index(
+                command.step(), command.database, self._collection, name, last_request
+            )
+        raise error
+
+    def _error_of(self, found: list[IndexStatus | None]) -> RaftdocError | None:
+        for wanted, status in zip(self._wanted, found, strict=True):
+            if status is None:
+                return CommandRefused(
+                    f"the index {wanted.name} was dropped before it was ready: by a client, or by another "
+                    "createIndexes that saw its build fail",
+                    INDEX_BUILD_ABORTED,
+                )
+        failures = [each.info.failure for each in found if each and each.info.definition.state == "failed"]
+        if not failures:
+            return None
+        # An index keeps only the text of its failure. The others of the command quote it, so its own is the shortest.
+        failure = min(failures, key=len)
+        for name in [each.name for each in self._wanted if each.unique]:
+            # If the text is hidden, a duplicate is the likely cause.
+            if f" of the unique index {name} " in failure or failure == HIDDEN_FAILURE:
+                return DuplicateKey(failure, index=name)
+        return CommandRefused(failure, next((code for end, code in CAUSES if end in failure), CANNOT_CREATE_INDEX))
+
+
+def _same(wanted: IndexDefinition, listed: Sequence[IndexStatus]) -> IndexStatus | None:
+    """Return the status of an index. None: it is gone, and another index may have its name."""
+    named = [each for each in listed if each.info.definition.name == wanted.name]
+    return next((each for each in named if each.info.definition.has_same_entries(wanted)), None)

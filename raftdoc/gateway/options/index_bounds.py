@@ -1,0 +1,80 @@
+"""Turns what a hint leaves out into conditions: what its index lacks, and what is outside `min` and `max`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, Final
+
+from raftdoc.document import JsonValue, encode_key
+from raftdoc.errors import InvalidQuery
+from raftdoc.gateway.protocol.failures import CommandRefused
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.indexes.definition import IndexDefinition, IndexFields
+from raftdoc.query.plans.bounds import conjunction_of
+from raftdoc.query.plans.implication import Implication
+
+BOUNDS_DO_NOT_FIT: Final = 51174
+BOUNDS_IN_WRONG_ORDER: Final = 51175
+BOUNDS_DIFFER: Final = 51176
+
+
+def membership(index: IndexDefinition, filter_: JsonValue) -> JsonValue:
+    """Return the condition of the documents in an index. None: it has all that a filter matches."""
+    if not index.sparse and index.partial is None:
+        return None
+    # The query reports a filter that is not valid. This one may also lack the variables of the command.
+    with suppress(InvalidQuery):
+        root = parse_filter(filter_ or {}).root
+        if Implication(root, conjunction_of(root)).stays_in(index):
+            return None
+    present: list[JsonValue] = [{path: {"$exists": True}} for path, _ in index.fields]
+    return index.partial or (present[0] if len(present) == 1 else {"$or": present})
+
+
+def with_condition(filter_: JsonValue, condition: JsonValue, operator: str = "$and") -> JsonValue:
+    """Return a filter with one more operand of `$and` or `$nor`. It comes first, so the filter decides about `$`."""
+    filter_ = {} if filter_ is None else filter_
+    if condition is None or not isinstance(filter_, dict):
+        return filter_
+    others = filter_.get(operator)
+    if operator in filter_ and not (others and isinstance(others, list)):
+        # The query refuses it.
+        return filter_
+    operands = [condition, *(others if isinstance(others, list) else [])]
+    return {operator: operands, **{name: value for name, value in filter_.items() if name != operator}}
+
+
+def between(index: IndexDefinition | None, low: dict[str, Any], high: dict[str, Any]) -> JsonValue:
+    """Return the condition of the keys from `low` to before `high`, in the order of an index. None: that of `_id`.
+
+    Raises:
+        CommandRefused: the bounds are not keys of the index, or they are in the wrong order.
+    """
+    fields = (("_id", 1),) if index is None else index.fields
+    if low and high and [*low] != [*high]:
+        raise CommandRefused("min and max must have the same fields", BOUNDS_DIFFER)
+    if [*(low or high)] != [path for path, _ in fields] or (index is not None and not index.kind.keys_are_values):
+        raise CommandRefused("min and max must have the fields of an ordered index, in its order", BOUNDS_DO_NOT_FIT)
+    if index is not None and index.is_multikey:
+        detail = f"min and max cannot bound the index {index.name}, which has arrays: use $elemMatch in the filter"
+        raise CommandRefused(detail, BOUNDS_DO_NOT_FIT)
+    if low and high and _key(fields, low) >= _key(fields, high):
+        raise CommandRefused("min must come before max in the index", BOUNDS_IN_WRONG_ORDER)
+    sides = [_beyond(fields, bound, is_low=is_low) for bound, is_low in ((low, True), (high, False)) if bound]
+    return {"$expr": {"$and": sides}}
+
+
+def _key(fields: IndexFields, bound: dict[str, Any]) -> bytes:
+    return b"".join([encode_key(bound[path], descending=direction == -1) for path, direction in fields])
+
+
+def _beyond(fields: IndexFields, bound: dict[str, Any], *, is_low: bool) -> JsonValue:
+    """Return the expression for the keys from a low bound on, or before a high one. It compares across types."""
+    (path, direction), others = fields[0], fields[1:]
+    # An index has null for a missing field.
+    field: JsonValue = {"$ifNull": [f"${path}", None]} if bound[path] is None else f"${path}"
+    operands: JsonValue = [field, {"$literal": bound[path]}]
+    operator = "$gt" if is_low == (direction == 1) else "$lt"
+    if not others:
+        return {f"{operator}e" if is_low else operator: operands}
+    return {"$or": [{operator: operands}, {"$and": [{"$eq": operands}, _beyond(others, bound, is_low=is_low)]}]}

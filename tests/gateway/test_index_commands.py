@@ -1,0 +1,97 @@
+"""createIndexes, collMod, min and max through a driver, with and without shards."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+from pymongo import IndexModel
+from pymongo.errors import DuplicateKeyError, OperationFailure
+
+from tests.database.world import World
+
+LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
+
+
+@pytest.fixture(params=[{}, {"parts": 3}], ids=["one group", "shards"])
+async def filled(request: pytest.FixtureRequest, world: World, orders: Any) -> Any:
+    await world.database("n1").create_database(world.request(), "shop", request.param)
+    await orders.insert_many([{"_id": n, "n": n, "at": LONG_AGO} for n in range(12)])
+    return orders
+
+
+def change(collection: Any, **index: object) -> Any:
+    return collection.database.command("collMod", collection.name, index=index)
+
+
+async def test_a_failed_build_leaves_no_index_of_its_command_and_expires_nothing(filled: Any) -> None:
+    await filled.insert_one({"_id": "bad", "a": [1], "b": [1]})
+    models = [IndexModel("at", expireAfterSeconds=0), IndexModel(["a", "b"]), IndexModel([("n", "hashed")])]
+    with pytest.raises(OperationFailure) as refused:
+        await filled.create_indexes(models)
+    assert refused.value.code == 171
+    assert [*await filled.index_information()] == ["_id_"]
+    assert await filled.count_documents({}) == 13
+
+
+@pytest.mark.extended
+async def test_it_does_so_without_the_node_that_was_asked_and_can_be_sent_again(world: World, filled: Any) -> None:
+    await filled.insert_one({"_id": "bad", "a": [1], "b": [1]})
+    database, wanted = world.database("n1"), [{"fields": {"n": 1}}, {"fields": {"a": 1, "b": 1}}]
+    await database.create_indexes(world.request(), "shop", "orders", wanted)
+    await world.until("the builds end", lambda: not _builds(world))
+    assert [*await filled.index_information()] == ["_id_"]
+    await filled.delete_one({"_id": "bad"})
+    await filled.create_indexes([IndexModel("n"), IndexModel(["a", "b"])])
+    assert [*await filled.index_information()] == ["_id_", "n_1", "a_1_b_1"]
+
+
+def _builds(world: World) -> list[Any]:
+    machines: list[Any] = [replica.machine for group, replica in world.node("n1").replicas.items() if group]
+    return [build for machine in machines for build in machine.index_builds()]
+
+
+async def test_an_index_is_hidden_shown_and_given_an_expiry_time_without_a_build(world: World, filled: Any) -> None:
+    async def reads() -> int:
+        return int((await filled.find({"at": 0}).explain())["executionStats"]["totalDocsExamined"])
+
+    await filled.create_index([("at", "hashed")], name="at")
+    assert (await change(filled, name="at", hidden=True))["hidden_new"] is True
+    assert await reads() == 12
+    await change(filled, keyPattern={"at": "hashed"}, hidden=False)
+    assert await reads() == 0
+    assert (await change(filled, name="at", expireAfterSeconds=60))["expireAfterSeconds_new"] == 60
+    assert not _builds(world)
+    machines: list[Any] = [replica.machine for group, replica in world.node("n1").replicas.items() if group]
+    await world.until("they expire", lambda: not any(each.collection("orders").document_count for each in machines))
+
+
+async def test_an_index_becomes_unique_when_its_duplicates_are_gone(orders: Any) -> None:
+    await orders.insert_many([{"_id": 1, "n": 1}, {"_id": 2, "n": 1}])
+    await orders.create_index("n")
+    await change(orders, name="n_1", prepareUnique=True)
+    with pytest.raises(DuplicateKeyError):
+        await orders.insert_one({"n": 1})
+    with pytest.raises(OperationFailure) as refused:
+        await change(orders, name="n_1", unique=True)
+    assert refused.value.code == 359
+    await orders.delete_one({"_id": 2})
+    await change(orders, name="n_1", unique=True)
+    indexes = await orders.index_information()
+    assert ([*indexes], indexes["n_1"]) == (["_id_", "n_1"], {"v": 2, "key": [("n", 1)], "unique": True})
+
+
+async def test_min_and_max_bound_the_keys_of_an_index_across_types(orders: Any) -> None:
+    await orders.insert_many([{"_id": 1, "a": 1, "b": 1}, {"_id": 2, "a": 1, "b": 2}, {"_id": 3, "a": "x"}, {"_id": 4}])
+    await orders.create_index([("a", 1), ("b", -1)], name="ab")
+    bound = [("a", 1), ("b", 1)]
+    assert [each["_id"] for each in await orders.find(hint="ab").min(bound).to_list()] == [1, 3]
+    assert [each["_id"] for each in await orders.find(hint="ab").max(bound).to_list()] == [4, 2]
+
+
+async def test_a_read_by_a_sparse_index_leaves_out_what_the_index_lacks(orders: Any) -> None:
+    await orders.insert_many([{"_id": 1, "a": None}, {"_id": 2, "b": 1}, {"_id": 3}])
+    await orders.create_index(["a", "b"], name="ab", sparse=True)
+    assert await orders.distinct("_id", hint="ab") == [1, 2]
+    assert await orders.count_documents({}, hint="ab") == 2
