@@ -34,6 +34,9 @@ CALLS_SINCE: Final = 2
 """From this cluster version on, nodes ask each other for what is in a database by RPC (`routing.dispatcher`).
 Below it, `api` hands requests on by HTTP."""
 
+KINDS_SINCE: Final = 3
+"""From this cluster version on, there are views, capped collections, time series, and validators that are filters."""
+
 
 class Level(NamedTuple):
     release: str
@@ -133,6 +136,8 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "peers: the RPCs by which a node has the leader hold back the other writes of a busy document",
                 "queries: nodes keep long results, and ask each other for their pages; cursors name such a result",
                 "access: the command CHANGE_ROLES",
+                "collections: views, time series, clustered ones, validators, and writes that no validator checks",
+                "collections: capped ones, their order in the change log, and the commands SET_ORDER and COPY_CAPPED",
                 "idempotency: the command PUT_MANY, whose puts share one record",
                 "transactions: they may have 100,000 writes and 200,000 checks, more bytes and more entries of indexes",
                 "transactions: short ones share an entry, which leaves them to later ones when it has changed much",

@@ -7,6 +7,7 @@ their `row_filter`; writes are checked where they are applied (`statemachine.doc
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -134,7 +135,8 @@ def guarded(request: Request, database: str, command: bytes) -> bytes:
         InvalidQuery: the filters of its grants are too large together. Its reads are refused as well.
     """
     caller = request.caller
-    if caller is None or not caller.rights.has_filters or not commands.writes_documents(command):
+    has_filters = caller is not None and caller.rights.has_filters
+    if (request.validates and not has_filters) or not commands.writes_documents(command):
         return command
 
     def guard(collection: str) -> bytes | None:
@@ -145,7 +147,13 @@ def guarded(request: Request, database: str, command: bytes) -> bytes:
         filter_of_grants(encoded)
         return encoded
 
-    return commands.guarded(command, guard)
+    return commands.guarded(command, guard, partial(validates, request, database))
+
+
+def validates(request: Request, database: str, collection: str) -> bool:
+    """Return whether the schema of a collection holds for a write. Only a caller that may remove it may pass it by."""
+    caller = request.caller
+    return request.validates or (caller is not None and not caller.rights.may(Verb.SCHEMA, database, collection))
 
 
 def permitted(request: Request, database: str, pending: bytes) -> bytes:

@@ -15,6 +15,7 @@ from raftdoc.client.call import NDJSON, Response, key_of_request, path_of, query
 from raftdoc.client.caller import Caller
 from raftdoc.client.copies import copied
 from raftdoc.client.cursor import (
+    PAGE_DOCUMENTS,
     AsyncCursor,
     QueryOptions,
     Sort,
@@ -497,6 +498,34 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         """
         changes = {"schema": None} if schema is None else {"schema": as_dict(schema), "on_violation": on_violation}
         await self._call("PATCH", self._path, is_write=True, body=self._encode(changes))
+
+    async def set_options(self, changes: Mapping[str, Any]) -> None:
+        """Change options, such as `validator`, `cap_documents` or the `pipeline` of a view; None removes one.
+
+        Raises:
+            InvalidRequest: an option is not valid, or can only be set when the collection is created.
+            NotFound: there is no such collection yet.
+        """
+        await self._call("PATCH", self._path, is_write=True, body=self._encode(as_dict(changes)))
+
+    async def cap(self, cap_bytes: int, *, to: str | None = None) -> None:
+        """Make a capped collection of the newest documents, without the indexes: in place, or under the name `to`."""
+        body = {"cap_bytes": cap_bytes} | ({} if to is None else {"to": to})
+        await self._call("POST", f"{self._path}/cap", is_write=True, body=encode(body))
+
+    async def tail(
+        self, filter: Filter | None = None, *, after: str | None = None
+    ) -> tuple[list[DocumentT], str | None]:
+        """Return the next documents of a capped collection in the order of their inserts, and the next `after`.
+
+        It does not wait. At the end the list is empty, and a later call with the same filter gets what is new.
+
+        Raises:
+            Conflict: `position_lost`: the collection has deleted documents that were not read yet.
+        """
+        body = {"filter": as_dict(filter or {}), "tail": True, "cursor": after, "limit": PAGE_DOCUMENTS}
+        page = (await self._call("POST", f"{self._path}/query", body=self._encode(body))).object()
+        return read_typed(page["documents"]) if self._options.typed else page["documents"], page["cursor"]
 
     async def violations(self, *, limit: int = 0) -> list[Violation]:
         """Return the documents that violate the schema, such as those written before it. A `limit` of 0 means all."""

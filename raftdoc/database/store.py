@@ -5,10 +5,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import orjson
 
@@ -23,6 +25,8 @@ from raftdoc.database.descriptions import FILE_COLLECTIONS, DatabaseInfo, IndexS
 from raftdoc.database.indexes.changes import ChangedIndex, CreatedIndexes
 from raftdoc.database.indexes.indexes import index_of
 from raftdoc.database.reads.documents import Page
+from raftdoc.database.reads.views import KINDS as VIEWED_KINDS
+from raftdoc.database.reads.views import Views
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import Changed
@@ -30,15 +34,28 @@ from raftdoc.database.updates.rpcs import CHANGE
 from raftdoc.database.writes.bulk import Items
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.document import DocumentId, JsonValue
-from raftdoc.errors import Conflict, DatabaseReplaced, InvalidRequest, NotFound, RaftdocError, Unfinished
+from raftdoc.errors import (
+    Conflict,
+    DatabaseReplaced,
+    DeadlineExceeded,
+    InvalidRequest,
+    IsView,
+    NotFound,
+    RaftdocError,
+    Unavailable,
+    Unfinished,
+    UpgradeUnfinished,
+)
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
-from raftdoc.limits import LIST_BYTES_MAX
-from raftdoc.query.indexes.definition import IndexFields
+from raftdoc.levels import KINDS_SINCE
+from raftdoc.limits import LIST_BYTES_MAX, NS_PER_MS, NS_PER_S
+from raftdoc.query.collections.options import check_options, level_of, new_options
+from raftdoc.query.indexes.definition import EXPIRY_INDEX_NAME, IndexFields
 from raftdoc.query.reads.answers import Work, find_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
+from raftdoc.query.sort import by_id_if_natural
 from raftdoc.query.spill import Spill
-from raftdoc.query.validation.rules import check_options, new_options
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
@@ -47,6 +64,11 @@ from raftdoc.statemachine.documents.update_steps import ChangeKind, Mode
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome, StoredDocument
 
 Found = TypeVar("Found")
+
+LOOK_AGAIN_NS: Final = 5 * NS_PER_MS
+"""The least time between two reads of a cursor that waits: other collections may be written all the time."""
+ASK_AGAIN_NS: Final = 50 * NS_PER_MS
+"""The same on a node without a replica."""
 
 
 class Store:
@@ -60,6 +82,7 @@ class Store:
         self._node, self._directory = components.node, components.directory
         self._dispatcher, self._placements = components.dispatcher, components.placements
         self._reads, self._queries = components.reads, components.queries
+        self.views = Views(components.dispatcher, components.results)
         self.access = components.authenticator
         self.results = components.results
         self.shared_puts = components.shared_puts
@@ -186,21 +209,49 @@ class Store:
         return await self._reads.page(request, database, collection, after, limit)
 
     async def change_documents(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> Changed:
+        if spec.sort is not None and self.level < KINDS_SINCE:
+            spec = replace(spec, sort=by_id_if_natural(spec.sort))
         return await self._dispatcher.do(CHANGE, request, database, collection, spec)
 
     async def run_query(
         self, request: Request, database: str, collection: str, work: Work[Found], *, max_time_ms: int | None
     ) -> Found:
-        """Run a query over a collection as it is now. Only a `PreparedRead` can travel to another
-        node.
+        """Run a query over a collection or a view as it is now. Raises as `run_without_views` does."""
+        try:
+            return await self.run_without_views(request, database, collection, work, max_time_ms=max_time_ms)
+        except IsView:
+            if not isinstance(work, PreparedRead) or work.value.kind not in VIEWED_KINDS:
+                raise
+        run = partial(self.run_without_views, request, database, max_time_ms=max_time_ms)
+        found: Found = await self.views.read(run, request, database, collection, work)
+        return found
+
+    async def run_without_views(
+        self, request: Request, database: str, collection: str, work: Work[Found], *, max_time_ms: int | None
+    ) -> Found:
+        """Run a query over a collection as it is now. Only a `PreparedRead` can travel to another node.
 
         Raises:
-            UpgradeUnfinished: it has pending writes, and the cluster version is 1.
+            IsView: the query names a view, or joins one.
+            UpgradeUnfinished: it has pending writes, and the cluster version is 1; or it asks for a tail too early.
         """
+        if self._directory.level < KINDS_SINCE and isinstance(work, PreparedRead):
+            work = _for_older_nodes(work, self._directory.level)
         if isinstance(work, PreparedRead) and work.value.pending is not None:
             commands.refuse_early(work.value.pending, self._directory.level)
         found: Found = await self._dispatcher.do(rpcs.QUERY, request, database, collection, work, max_time_ms)
         return found
+
+    async def await_change(self, request: Request, until_ns: int) -> None:
+        """Wait until the group that has answered a read may have changed, or until a time."""
+        await asyncio.sleep(max(0, min(LOOK_AGAIN_NS, until_ns - self.now_ns())) / NS_PER_S)
+        for group, index in request.indexes[:1]:
+            if (replica := self._directory.replica_of(group)) is None:
+                await asyncio.sleep(max(0, min(ASK_AGAIN_NS, until_ns - self.now_ns())) / NS_PER_S)
+                continue
+            # The next read tells whether something is wrong with the replica.
+            with suppress(DeadlineExceeded, Unavailable):
+                await self._node.wait_applied(replica, Index(index + 1), until_ns)
 
     async def follow(self, request: Request, database: str, scope: Scope, since: Since, *, wait_ms: int) -> FeedBatch:
         """Return what comes next in a feed, from a node that has the data."""
@@ -225,7 +276,7 @@ class Store:
     async def create_collection(
         self, request: Request, database: str, name: str, options: dict[str, object]
     ) -> tuple[Outcome, CollectionInfo]:
-        check_options(options)
+        self._check_options(options)
         options = new_options(options)
         return await self._dispatcher.do(rpcs.CREATE_COLLECTION, request, database, name, options)
 
@@ -237,8 +288,39 @@ class Store:
         Raises:
             UnknownOption, InvalidRequest: the options are not valid.
         """
-        check_options(changes)
+        self._check_options(changes)
         return await self._dispatcher.do(rpcs.SET_COLLECTION, request, database, name, changes)
+
+    def _check_options(self, options: dict[str, object]) -> None:
+        check_options(options)
+        # Safety: a node of an older release would store options that it does not know.
+        if level_of(options) >= KINDS_SINCE > self.level:
+            raise UpgradeUnfinished(KINDS_SINCE, self.level)
+
+    async def copy_capped(
+        self, request: Request, database: str, name: str, to: str, bytes_max: int
+    ) -> tuple[Outcome, CollectionInfo]:
+        """Make a capped collection of the newest documents of another one; return it. `to` may be `name`.
+
+        Raises:
+            Conflict: there is another collection of the new name.
+            IsView, LimitReached, OnePartOnly: this collection cannot be copied.
+        """
+        if request.caller is not None:
+            require_rename(request.caller, database, name, to)
+        check_options({"cap_bytes": bytes_max})
+        if to in FILE_COLLECTIONS:
+            raise InvalidRequest(f"{to} is part of the files of the database, and cannot be capped")
+        command = commands.copy_capped(name, to, bytes_max, idempotency=request.idempotency)
+        return await self.components.collection_writes.write(request, database, name, command, new_name=to)
+
+    async def set_order(self, request: Request, database: str, name: str, numbers: Sequence[tuple[bytes, int]]) -> None:
+        """Give documents of a capped collection that is being restored the numbers of their inserts."""
+        record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+        step = request.in_shard(record.group) if record.parts else request
+        await self.components.writes.write(step, database, commands.set_order(name, numbers), collection=name)
+        if step is not request:
+            request.take_in(step)
 
     async def drop_collection(self, request: Request, database: str, name: str) -> Outcome:
         command = commands.drop_collection(name, idempotency=request.idempotency)
@@ -294,7 +376,8 @@ class Store:
         return await change(request, database, collection, name, changes)
 
     async def list_indexes(self, request: Request, database: str, collection: str) -> list[IndexStatus]:
-        return await self._dispatcher.do(rpcs.INDEXES, request, database, collection)
+        statuses = await self._dispatcher.do(rpcs.INDEXES, request, database, collection)
+        return [status for status in statuses if status.info.definition.name != EXPIRY_INDEX_NAME]
 
     async def get_index(self, request: Request, database: str, collection: str, name: str) -> IndexStatus:
         return index_of(await self.list_indexes(request, database, collection), name)
@@ -371,6 +454,16 @@ class Store:
 
     def transaction_outcome(self, request: Request, database: str, key: str) -> Awaitable[RequestStatus]:
         return self._dispatcher.do_on_primary(rpcs.REQUEST, request, database, key)
+
+
+def _for_older_nodes(read: PreparedRead[Found], level: int) -> PreparedRead[Found]:
+    """Return a read in the form that a node without capped collections takes."""
+    body = read.value.body
+    if "tail" in body:
+        raise UpgradeUnfinished(KINDS_SINCE, level)
+    if body.get("sort") is None:
+        return read
+    return replace(read, value=read.value._replace(body={**body, "sort": by_id_if_natural(body["sort"])}))
 
 
 class unless_missing(AbstractContextManager[None]):  # noqa: N801

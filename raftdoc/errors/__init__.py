@@ -34,6 +34,8 @@
     ├── Conflict                        409  document, database options
     │   ├── Cancelled                   409  an administrator has cancelled the request
     │   ├── OnePartOnly                 409  it does not work in a database with several shards
+    │   ├── IsView                      409  a view is written to, or read by id
+    │   ├── PositionLost                409  a tailable cursor has fallen behind its capped collection
     │   ├── Unfinished                  409  the database is being restored
     │   ├── UnfinishedOutput            409  an $out has broken off, or cannot be finished like this
     │   ├── PatchConflict               409  a JSON Patch whose test fails or whose path is missing
@@ -161,6 +163,7 @@ from raftdoc.errors.state import (
     Conflict,
     DatabaseReplaced,
     DuplicateKey,
+    IsView,
     KeyExpired,
     KeyReused,
     KeysFull,
@@ -173,6 +176,7 @@ from raftdoc.errors.state import (
     OnePartOnly,
     OtherCluster,
     PatchConflict,
+    PositionLost,
     PreconditionFailed,
     QuorumAtRisk,
     TransactionConflict,
@@ -214,6 +218,7 @@ __all__ = [
     "InvalidQuery",
     "InvalidRequest",
     "InvalidSettings",
+    "IsView",
     "JoinRefused",
     "KeyAhead",
     "KeyExpired",
@@ -247,6 +252,7 @@ __all__ = [
     "OutcomeUnknown",
     "OverBudget",
     "PatchConflict",
+    "PositionLost",
     "PreconditionFailed",
     "QueryOverBudget",
     "QuorumAtRisk",

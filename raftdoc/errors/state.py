@@ -59,6 +59,25 @@ class OnePartOnly(Conflict):
     title = "A sharded database does not support this"
 
 
+class IsView(Conflict):
+    code = "is_view"
+    title = "A view does not support this"
+    mongo_code: ClassVar[int] = 166
+
+    @classmethod
+    def of(cls, name: str) -> IsView:
+        return cls(
+            f"{name} is a view: it has no documents or indexes of its own, and can only be queried. A transaction "
+            "over HTTP has to read its source"
+        )
+
+
+class PositionLost(Conflict):
+    code = "position_lost"
+    title = "A capped collection has deleted documents that the cursor has not read"
+    mongo_code: ClassVar[int] = 136
+
+
 class Unfinished(Conflict):
     code = "unfinished"
     title = "The database is still being restored"

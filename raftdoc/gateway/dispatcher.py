@@ -18,6 +18,7 @@ from raftdoc.gateway.accounts.unenforced import UnenforcedUsers
 from raftdoc.gateway.accounts.users import Users
 from raftdoc.gateway.commands.bulk_writes import BulkWrites, namespaces_of
 from raftdoc.gateway.commands.catalog import Catalog
+from raftdoc.gateway.commands.collections import Collections
 from raftdoc.gateway.commands.commits import TOKEN, Commits
 from raftdoc.gateway.commands.explains import Explains, as_explain
 from raftdoc.gateway.commands.greetings import Greetings
@@ -31,6 +32,7 @@ from raftdoc.gateway.commands.writes import Writes
 from raftdoc.gateway.monitoring.profiler import Profiler, is_about_profile
 from raftdoc.gateway.monitoring.server_status import ServerStatus
 from raftdoc.gateway.monitoring.usage import Usage
+from raftdoc.gateway.options.field_types import is_true
 from raftdoc.gateway.options.ignored import harmless_for
 from raftdoc.gateway.options.unsupported import INSTEAD
 from raftdoc.gateway.protocol.failures import (
@@ -51,6 +53,7 @@ from raftdoc.gateway.request.retries import check_key
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions
 from raftdoc.gateway.transactions.write_conflicts import back_off, check_conflicts
+from raftdoc.levels import KINDS_SINCE
 from raftdoc.limits import COLLECTION_NAME_BYTES_MAX, NS_PER_S
 from raftdoc.node.parser import Parser
 from raftdoc.query.aggregate import is_writing
@@ -119,7 +122,8 @@ class Dispatcher:
             **unenforced.rows(Users(database, settings).rows()),
             **Roles(database, settings).rows(),
             **self._commits.rows(),
-            **Catalog(database, self.transactions).rows(),
+            **Catalog(database, self.cursors).rows(),
+            **Collections(database, self.transactions).rows(),
             **Indexes(database, self.transactions, self.cursors).rows(),
         }
         self._rows = _with_common_fields(rows)
@@ -206,6 +210,10 @@ class Dispatcher:
         if command.name in IN_STEPS:
             command.request.cancellation = Cancellation()
         self._check_rights(command, row)
+        if "bypassDocumentValidation" in command.body and self._database.level >= KINDS_SINCE:
+            # The writes of a transaction are committed together, also those that did not ask for this.
+            is_asked = is_true(command.body["bypassDocumentValidation"])
+            command.request.validates = not is_asked or command.is_in_transaction
         if self._database.may_be_unfinished(command.database):
             return self._do_if_finished(command, row)
         return self._handle(command, row)

@@ -9,6 +9,7 @@ From the top down; each module imports only those below it:
     reads           find, count, distinct and aggregate: from a request body to a result
     updates         from one version of a document to the next
     plans           the access paths, the choice between them, and their execution
+    collections     the options of collections, and views
     aggregate       parses and runs a pipeline
     stages          the stages of pipelines
     projections     the fields of a document that are returned
@@ -18,13 +19,13 @@ From the top down; each module imports only those below it:
     reader          the interface through which documents and index entries are read
     sort            the sort key of a document
     indexes         the kinds of indexes, their definitions, and the entries of a document
+    validation      the rules of a collection: JSON Schema and validators
     filters         which documents match
     expressions     the operators that compute values
     accumulators    the state of a group
     spec_size       the size limits of a specification
     context         the time, the variables and the budget of a request
     joined_reads    the documents on which the joins of a request depend
-    validation      JSON Schema for collections
     spill           the interface of temporary files
     values          numbers, order, type names and regular expressions
 

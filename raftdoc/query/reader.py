@@ -37,6 +37,28 @@ class Estimates(Protocol):
         ...
 
 
+class InsertionOrder(Protocol):
+    """The order of a capped collection. Each insert has a number, which is above those of the earlier ones."""
+
+    @property
+    def last(self) -> int:
+        """The number of the newest insert."""
+        ...
+
+    @property
+    def evicted(self) -> int:
+        """The number of the newest document that was deleted to make room."""
+        ...
+
+    def number_of(self, id_key: bytes) -> int:
+        """Return the number of a stored document."""
+        ...
+
+    def scan(self, after: int | None, *, reverse: bool) -> Iterator[tuple[int, bytes]]:
+        """Yield (number, id key) of the documents that follow a number in a direction. None: of all."""
+        ...
+
+
 class DocumentReader(Estimates, Protocol):
     @property
     def document_count(self) -> int:
@@ -61,6 +83,11 @@ class DocumentReader(Estimates, Protocol):
     @property
     def rules(self) -> CollectionRules | None:
         """The schema and the other options of the collection. None: it has none."""
+        ...
+
+    @property
+    def insertion_order(self) -> InsertionOrder | None:
+        """None: the collection is not capped."""
         ...
 
     def get(self, id_key: bytes) -> bytes | None:

@@ -22,6 +22,7 @@ from raftdoc.query.indexes.keys import EMPTY_ARRAY_KEY, EMPTY_ARRAY_KEY_DESCENDI
 from raftdoc.query.values.literals import child_pointer, is_number, number_of
 from raftdoc.query.values.type_names import type_name
 
+NATURAL: Final = "$natural"
 SORT_FIELDS_MAX: Final = 32
 KEY_BYTES_PER_TEST: Final = 8
 """The number of key bytes that count as one test. A number has some ten."""
@@ -41,6 +42,8 @@ class Sort(NamedTuple):
     fields: tuple[SortField, ...]
     takes_arrays_whole: bool = False
     """Whether an array at the end of a path is compared element by element, and not by its least or greatest one."""
+    is_natural: bool = False
+    """Whether it asks for the collection's own order. That is the order of the ids, unless the collection is capped."""
 
     def key(self, document: dict[str, JsonValue]) -> bytes:
         """Return bytes whose memcmp order is the order of the documents. They are equal if no field makes a difference.
@@ -103,7 +106,14 @@ def parse_sort(spec: JsonValue, pointer: str) -> Sort:
         raise InvalidQuery(
             f"a sort can have at most {SORT_FIELDS_MAX} fields, not {len(spec)}", pointer=pointer, mongo_code=13103
         )
+    if spec.keys() == {NATURAL}:
+        return Sort((_parse_field("_id", spec[NATURAL], child_pointer(pointer, NATURAL)),), is_natural=True)
     return Sort(tuple([_parse_field(name, value, child_pointer(pointer, name)) for name, value in spec.items()]))
+
+
+def by_id_if_natural(spec: JsonValue) -> JsonValue:
+    """Return a sort as it is for a collection that is not capped."""
+    return {"_id": spec[NATURAL]} if isinstance(spec, dict) and spec.keys() == {NATURAL} else spec
 
 
 def _parse_field(name: str, value: JsonValue, pointer: str) -> SortField:

@@ -98,6 +98,8 @@ class Request:
     steps may not see each other's writes. None: each step has its own barrier."""
     joined_reads: JoinedReads | None = None
     """Collects what the joins of its query depend on, from cluster version 3 on. None: nobody needs to know."""
+    validates: bool = True
+    """False: it asks that no schema or validator refuse its writes (see `auth.permissions`), from version 3 on."""
 
     group: GroupId | None = None
     """The group that answered; None while none did, or when more than one did."""
@@ -144,6 +146,7 @@ class Request:
             cancellation=self.cancellation,
             now_ms=self.now_ms,
             barriers=self.barriers,
+            validates=self.validates,
         )
 
     def in_shard(self, group: GroupId) -> Request:

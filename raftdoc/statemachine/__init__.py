@@ -24,8 +24,8 @@ command goes to the *handler* of its op, which changes the slice and returns an 
     digest              what replicas compare
     checksum            what copies of a collection compare
 
-Each feature has a folder: `documents`, `indexes`, `transactions`, `shards`, `changes`, `idempotency` and `fencing`.
-`catalog` is the state machine of group 0.
+Each feature has a folder: `documents`, `indexes`, `capped`, `transactions`, `shards`, `changes`, `idempotency` and
+`fencing`. `catalog` is the state machine of group 0.
 
 The caller's duties:
 1. Apply every committed entry once and in order, whatever its kind, from applied_index + 1 on.

@@ -1,7 +1,7 @@
 """One collection: its descriptor (COLLECTION), its totals (DIGEST), and the header of a stored document.
 
 descriptor    msgpack [id, created ms, options], and with indexes [..., next index id, [record of each index]]
-totals        documents, bytes, digest; then those of each index, in the order of the descriptor
+totals        documents, bytes, digest; those of its order, if it is capped; then those of each index
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import orjson
 from raftdoc.errors import FormatTooNew, InvalidRequest, StateCorrupt
 from raftdoc.ids import GroupId, Incarnation
 from raftdoc.query.validation.rules import CollectionRules
+from raftdoc.statemachine.capped.order import ORDER_INDEX_ID, ORDER_TOTALS, Order
 from raftdoc.statemachine.documents.validation import rules_of
 from raftdoc.statemachine.indexes.records import FIRST_INDEX_ID, CollectionIndex, decode_index, load_totals
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
@@ -50,13 +51,16 @@ class Collection:
     """The indexes, in the order of their ids."""
     rules: CollectionRules | None = None
     """The schema of its documents. None: it has no schema."""
+    order: Order | None = None
+    """The order of its inserts. None: it is not capped."""
+    is_view: bool = False
     is_described_anew: bool = False
     """Whether this slice has changed the descriptor."""
 
     @property
     def is_plain(self) -> bool:
-        """Whether a document is stored without anything else: there are no indexes and no schema."""
-        return not self.indexes and self.rules is None
+        """Whether a document is stored without anything else: there are no indexes, no schema and no order."""
+        return not self.indexes and self.rules is None and self.order is None and not self.is_view
 
     def copy(self) -> Collection:
         return Collection(
@@ -71,11 +75,17 @@ class Collection:
             self.next_index_id,
             [index.copy() for index in self.indexes],
             self.rules,
+            self.order and self.order.copy(),
+            self.is_view,
         )
 
     def set_options(self, options: bytes) -> None:
+        """Set other options. The kind of a collection never changes."""
         self.options, self.rules = options, rules_of(options)
         self.is_described_anew = True
+        if self.order is not None:
+            parsed = orjson.loads(options)
+            self.order.bytes_max, self.order.documents_max = parsed["cap_bytes"], parsed.get("cap_documents")
 
     def index(self, name: str) -> CollectionIndex | None:
         """Return the index with this name, or None."""
@@ -108,6 +118,8 @@ class Collection:
 
     def encode_totals(self) -> bytes:
         totals = _TOTALS.pack(self.document_count, self.document_bytes, self.digest.to_bytes(DIGEST_BYTES, "big"))
+        if self.order is not None:
+            totals += self.order.encode_totals()
         if self.indexes:
             totals += b"".join([index.encode_totals() for index in self.indexes])
         return totals
@@ -125,6 +137,18 @@ class Collection:
             orjson.loads(self.options),
             self.digest_text(),
         )
+
+
+def new_collection(keys: GroupKeys, name: str, id_: int, created_ms: int, options: bytes) -> Collection:
+    """Return a collection without documents and indexes."""
+    collection = Collection(name, id_, created_ms, options, keys.document_prefix(id_), rules=rules_of(options))
+    if b'"view_on":' in options or b'"cap_bytes":' in options:
+        parsed = orjson.loads(options)
+        collection.is_view = "view_on" in parsed
+        if "cap_bytes" in parsed:
+            prefix = keys.index_prefix(id_, ORDER_INDEX_ID)
+            collection.order = Order(prefix, parsed["cap_bytes"], parsed.get("cap_documents"))
+    return collection
 
 
 _DIGEST_KEYS: Final = GroupKeys(GroupId(0), Incarnation(0))
@@ -186,7 +210,7 @@ def parse_descriptor(keys: GroupKeys, key: bytes, value: bytes) -> Collection:
     try:
         name = keys.collection_name(key)
         id_, created_ms, options, *rest = msgpack.unpackb(value, use_list=False)
-        collection = Collection(name, id_, created_ms, options, keys.document_prefix(id_), rules=rules_of(options))
+        collection = new_collection(keys, name, id_, created_ms, options)
         if rest:
             collection.next_index_id, records = rest
             collection.indexes = [decode_index(keys, id_, record) for record in records]
@@ -204,9 +228,12 @@ def load_collections(engine: Engine, keys: GroupKeys) -> dict[str, Collection]:
     collections = load_descriptors(engine, keys)
     for collection in collections:
         stored = engine.get(keys.digest(collection.id))
-        if stored is None or len(stored) < _TOTALS.size:
+        size = _TOTALS.size + (0 if collection.order is None else ORDER_TOTALS.size)
+        if stored is None or len(stored) < size:
             raise StateCorrupt(f"the totals of collection {collection.name!r} are missing or damaged")
         collection.document_count, collection.document_bytes, digest = _TOTALS.unpack_from(stored)
         collection.digest = int.from_bytes(digest, "big")
-        load_totals(collection.name, collection.indexes, stored[_TOTALS.size :])
+        if collection.order is not None:
+            collection.order.load_totals(stored[_TOTALS.size : size])
+        load_totals(collection.name, collection.indexes, stored[size:])
     return {collection.name: collection for collection in collections}

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import orjson
 
 from raftdoc.errors import InvalidRequest
-from raftdoc.query.validation.rules import merged_options
-from raftdoc.statemachine.changes.log import SET_COLLECTION
-from raftdoc.statemachine.commands import ANEW_MAX, encode_options
+from raftdoc.query.collections.options import expiry_index, merged_options
+from raftdoc.query.collections.views import check_graph, view_of
+from raftdoc.query.indexes.definition import EXPIRY_INDEX_NAME
+from raftdoc.statemachine.collection import Collection
+from raftdoc.statemachine.commands import ANEW_MAX
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import ANEW_NAME, REVISIONS_NAME, DatabaseSlice
 from raftdoc.statemachine.documents.update_steps import stored_reason
+from raftdoc.statemachine.documents.validation import refusal_of_view
+from raftdoc.statemachine.effort import DOCUMENT, READ_BYTES_PER_US
+from raftdoc.statemachine.indexes.handlers import add_index, remove_index
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.shards.handlers import (
     begin_alignment,
@@ -24,9 +31,15 @@ def create_collection(target: DatabaseSlice, command: Command) -> Outcome:
     if collection is not None:
         code = OK if collection.options == options else "conflict"
         return Outcome(code, data=collection.id, time_ms=time_ms)
+    parsed = orjson.loads(options)
+    try:
+        _check_view(target, name, parsed)
+    except InvalidRequest as error:
+        return _refusal(target, error)
     collection = target.create_collection(name, options)
     if collection is None:
         return Outcome("limit_reached", time_ms=time_ms)
+    _set_expiry(target, collection, parsed)
     return Outcome(OK, created=True, data=collection.id, time_ms=time_ms)
 
 
@@ -38,14 +51,36 @@ def set_collection(target: DatabaseSlice, command: Command) -> Outcome:
         return Outcome("collection_not_found", time_ms=time_ms)
     try:
         options = merged_options(orjson.loads(collection.options), orjson.loads(changes))
+        _check_view(target, name, options)
     except InvalidRequest as error:
-        return Outcome(error.code, data=stored_reason(error, target.staged.progress.feature_level), time_ms=time_ms)
-    encoded = encode_options(options)
-    if encoded != collection.options:
-        collection.set_options(encoded)
-        if target.writer is not None:
-            target.writer.add_schema(target.staged, SET_COLLECTION, collection, encoded)
+        return _refusal(target, error)
+    target.set_options(collection, options)
+    _set_expiry(target, collection, options)
     return Outcome(OK, data=collection.id, time_ms=time_ms)
+
+
+def _refusal(target: DatabaseSlice, error: InvalidRequest) -> Outcome:
+    staged = target.staged
+    return Outcome(error.code, data=stored_reason(error, staged.progress.feature_level), time_ms=staged.time_ms)
+
+
+def _check_view(target: DatabaseSlice, name: str, options: dict[str, Any]) -> None:
+    """Refuse a view that would read itself, or lie too deep. Raises as `check_graph` does."""
+    if "view_on" in options:
+        stored = [each for each in target.collections().values() if each.is_view]
+        target.staged.spend(sum([DOCUMENT + len(each.options) // READ_BYTES_PER_US for each in stored]))
+        defined = {each.name: orjson.loads(each.options) for each in stored} | {name: options}
+        check_graph({name: view for name, each in defined.items() if (view := view_of(each)) is not None})
+
+
+def _set_expiry(target: DatabaseSlice, collection: Collection, options: dict[str, Any]) -> None:
+    """Give a time series or a clustered collection the index by which its documents expire, or take that away."""
+    wanted, known = expiry_index(options), collection.index(EXPIRY_INDEX_NAME)
+    if known is not None and (wanted is None or not known.definition.is_same_index(wanted)):
+        remove_index(target, collection, known)
+        known = None
+    if known is None and wanted is not None:
+        add_index(target, collection, wanted)
 
 
 def drop_collection(target: DatabaseSlice, command: Command) -> Outcome:
@@ -63,8 +98,10 @@ def rename_collection(target: DatabaseSlice, command: Command) -> Outcome:
     collection, other = target.collection(name), target.collection(to)
     if collection is None:
         return Outcome("collection_not_found", time_ms=time_ms)
+    if collection.is_view:
+        raise refusal_of_view(target.staged, name)
     if other is not None:
-        if other is collection or not drops_target:
+        if other is collection or not drops_target or other.is_view:
             detail = f"there is a collection {to}: drop it, or have it dropped by this request"
             return Outcome("conflict", data={"detail": detail}, time_ms=time_ms)
         target.drop_collection(other)

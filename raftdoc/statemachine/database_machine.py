@@ -14,11 +14,12 @@ import msgpack
 
 from raftdoc.document import JsonValue
 from raftdoc.document.json_writer import encode_json
-from raftdoc.errors import Fatal, Moved, NotFound
+from raftdoc.errors import Fatal, IsView, Moved, NotFound
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.limits import APPLY_WORK_BYTES_MAX, ENTRY_BYTES_MAX, KIB, LONG_COMMAND_US
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.raft.messages import Entry
+from raftdoc.statemachine.capped.order import ENTRIES_PER_DOCUMENT, ORDER_NAME
 from raftdoc.statemachine.changes.log import ChangeView, last_change_ms
 from raftdoc.statemachine.changes.retention import DEFAULT_BOUNDS as DEFAULT_CHANGE_BOUNDS
 from raftdoc.statemachine.changes.retention import ChangeBounds, ChangeLog, end_of, is_overdue, load_log, log_digest
@@ -70,7 +71,7 @@ from raftdoc.statemachine.indexes.reads import (
     next_expired,
     next_stop,
 )
-from raftdoc.statemachine.indexes.records import IndexInfo
+from raftdoc.statemachine.indexes.records import IndexInfo, entries_digest
 from raftdoc.statemachine.indexes.unique_lookup import Lookup, look_up
 from raftdoc.statemachine.outcome import (
     ChangesInfo,
@@ -414,6 +415,7 @@ class DatabaseMachine:
         Raises:
             NotFound: the collection does not exist, or the database is closed.
             Moved: another group of the database has such documents.
+            IsView: it is a view.
         """
         found = self._collections.get(collection)
         value = None if found is None or self._closed is not None else self._engine.get(found.prefix + id_key)
@@ -421,7 +423,8 @@ class DatabaseMachine:
             return self._document(value)
         if self._service is not None:
             self._check_own(self._service, found, id_key)
-        self._collection(collection)
+        if self._collection(collection).is_view:
+            raise IsView.of(collection)
         return None
 
     def look_up(self, collection: str, filter: Mapping[str, JsonValue]) -> Lookup | None:
@@ -592,7 +595,7 @@ class DatabaseMachine:
         """Return the top-level fields that the indexes of a collection have. None: it is not known which fields decide
         whether it takes a document."""
         collection = self._collections.get(name)
-        if collection is None or collection.rules is not None:
+        if collection is None or collection.rules is not None or collection.is_view:
             return None
         definitions = [index.definition for index in collection.indexes]
         if any(index.partial is not None or not index.kind.keys_are_values for index in definitions):
@@ -701,6 +704,9 @@ class DatabaseMachine:
         collections = {}
         for name, collection in self._collections.items():
             collections[digest_name(name)] = collection.digest_text()
+            if collection.order is not None:
+                entry_count = ENTRIES_PER_DOCUMENT * collection.document_count
+                collections[index_digest_name(name, ORDER_NAME)] = entries_digest(collection.order.digest, entry_count)
             for index in collection.indexes:
                 if index.definition.state != "failed":
                     collections[index_digest_name(name, index.definition.name)] = index.digest_text()

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftdoc.document.json_writer import encode_json
 from raftdoc.limits import COLLECTIONS_MAX
 from raftdoc.query.filters.filter import Filter
+from raftdoc.statemachine.capped.order import ORDER_INDEX_ID
 from raftdoc.statemachine.changes.filter_index import FilterIndex
 from raftdoc.statemachine.changes.log import (
     CREATE_COLLECTION,
     DROP_COLLECTION,
     RENAME_COLLECTION,
+    SET_COLLECTION,
     WRITER,
     WRITER_WITH_OLD,
     ChangeWriter,
@@ -26,11 +28,11 @@ from raftdoc.statemachine.changes.retention import (
     forget,
     is_due,
 )
-from raftdoc.statemachine.collection import Collection
+from raftdoc.statemachine.collection import Collection, new_collection
+from raftdoc.statemachine.commands.collections import encode_collection_options
 from raftdoc.statemachine.commands.ops import ONE_DOCUMENT_OPS, Command
 from raftdoc.statemachine.dispatch import Handler
 from raftdoc.statemachine.documents.guards import Guards
-from raftdoc.statemachine.documents.validation import rules_of
 from raftdoc.statemachine.indexes.records import CollectionIndex, cohort_of
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import Undecided
@@ -90,6 +92,7 @@ class DatabaseSlice:
         "dropped",
         "guards",
         "handlers",
+        "is_restoring",
         "log",
         "next_collection_id",
         "service",
@@ -131,6 +134,8 @@ class DatabaseSlice:
         """What `locks.conditions_in` has read, by collection."""
         self.writer: ChangeWriter | None = None
         """The log for changes. None: they are not logged."""
+        self.is_restoring = False
+        """Whether the current command is that of a restore, for which a capped collection deletes nothing."""
 
     def foresee(self, commands: Sequence[Command]) -> None:
         if commands and not self.staged.progress.feature_level and commands[0][1] >= TIMED_LEVEL:
@@ -153,6 +158,10 @@ class DatabaseSlice:
             return None
         copy = self.touched[name] = committed.copy()
         return copy
+
+    def peek(self, name: str) -> Collection | None:
+        """Return a collection without making a copy of it. The caller must not change it."""
+        return self.touched.get(name, self._collections.get(name))
 
     def collections(self) -> dict[str, Collection]:
         """Return all collections, with the changes of this slice."""
@@ -182,14 +191,21 @@ class DatabaseSlice:
     def add_collection(self, name: str, collection_id: int, created_ms: int, options: bytes) -> Collection:
         """Return a new collection with an id that was not used before."""
         staged = self.staged
-        prefix = staged.keys.document_prefix(collection_id)
-        collection = Collection(name, collection_id, created_ms, options, prefix, rules=rules_of(options))
+        collection = new_collection(staged.keys, name, collection_id, created_ms, options)
         self.touched[name] = collection
         self._collection_count += 1
         staged.put_meta(staged.keys.collection(name), collection.encode_descriptor())
         if self.writer is not None:
             self.writer.add_schema(staged, CREATE_COLLECTION, collection, options)
         return collection
+
+    def set_options(self, collection: Collection, options: dict[str, Any]) -> None:
+        """Give a collection these options, and log it if they differ."""
+        encoded = encode_collection_options(options)
+        if encoded != collection.options:
+            collection.set_options(encoded)
+            if self.writer is not None:
+                self.writer.add_schema(self.staged, SET_COLLECTION, collection, encoded)
 
     def _begin_revisions(self) -> None:
         """Have the revisions of a new database begin above those of every earlier one, by the time: an ETag of one that
@@ -212,6 +228,8 @@ class DatabaseSlice:
         staged.changes[staged.keys.digest(collection.id)] = None
         if collection.document_count:
             self._set_dropped(documents_name(collection.id), b"")
+            if collection.order is not None:
+                self._set_dropped(entries_name(collection.id, ORDER_INDEX_ID), b"")
         for index in collection.indexes:
             self.drop_entries(collection, index)
         if self.writer is not None:

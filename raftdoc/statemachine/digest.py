@@ -22,6 +22,7 @@ from xxhash import xxh3_128_intdigest
 
 from raftdoc.document.names import cut_name
 from raftdoc.limits import NAME_LENGTH_MAX
+from raftdoc.statemachine.capped.order import ORDER_INDEX_ID, ORDER_NAME
 from raftdoc.statemachine.changes.retention import CHANGES_NAME, ChangeLog, parse_log
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, documents_digest, parse_descriptor
 from raftdoc.statemachine.database_slice import DROPPED_PREFIX, documents_name, entries_name
@@ -192,6 +193,8 @@ class StoredDigest:
 
     def _add_names(self, collection: Collection) -> None:
         self._names[collection.id] = digest_name(collection.name)
+        if collection.order is not None:
+            self._index_names[collection.id, ORDER_INDEX_ID] = index_digest_name(collection.name, ORDER_NAME)
         for index in collection.indexes:
             if index.definition.state != "failed":
                 name = index_digest_name(collection.name, index.definition.name)

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from raftdoc.document.shard_hash import HashRange
 from raftdoc.statemachine import database_handlers as database
+from raftdoc.statemachine.capped import handlers as capped
 from raftdoc.statemachine.catalog import access_handlers, backup_handlers, membership
 from raftdoc.statemachine.catalog import handlers as catalog
 from raftdoc.statemachine.catalog.slice import CatalogSlice
@@ -118,6 +119,8 @@ DATABASE_HANDLERS: Final[Mapping[Op, Handlers]] = {
     Op.RENAME_COLLECTION: Handlers(
         database.rename_collection, on_primary=shards.refuse_to_rename, on_shard=shards.refuse_to_rename
     ),
+    Op.COPY_CAPPED: Handlers(capped.copy_capped, on_primary=capped.refuse_to_copy),
+    Op.SET_ORDER: Handlers(capped.set_order),
     Op.SWEEP: Handlers(database.sweep),
     Op.CREATE_INDEX: Handlers(
         indexes.create_index, on_primary=shards.noted(shards.when_free(shards.create_index_on_primary))

@@ -19,13 +19,14 @@ from typing import Final
 import orjson
 
 from raftdoc.document import JsonValue
-from raftdoc.errors import Moved, NotFound, OnePartOnly
+from raftdoc.errors import IsView, Moved, NotFound, OnePartOnly
 from raftdoc.limits import SCAN_SLICE_BYTES
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.reader import IndexEntry
 from raftdoc.query.reads.by_index import ByIndex
 from raftdoc.query.validation.rules import CollectionRules
+from raftdoc.statemachine.capped.order import OrderReader
 from raftdoc.statemachine.checksum import Checksum
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, stored_document
 from raftdoc.statemachine.indexes.estimate import KeptEstimates
@@ -79,10 +80,13 @@ class DatabaseReader:
         Raises:
             NotFound: the collection does not exist.
             Moved: no document of the collection is in this group, or it has another distribution.
+            IsView: it is a view.
         """
         collection = self._collections.get(name)
         if collection is None:
             raise NotFound("collection", name)
+        if collection.is_view:
+            raise IsView.of(name)
         if self._service is not None:
             distribution = distribution_of(collection.options)
             if distribution.is_whole != (self._service.span is None) or distribution != (taken_for or distribution):
@@ -112,6 +116,8 @@ class DatabaseReader:
         found = self._collections.get(collection)
         if found is None:
             return iter(())
+        if found.is_view:
+            raise IsView.of(collection)
         if self._service is not None and (
             self._service.span is not None or not distribution_of(found.options).is_whole
         ):
@@ -138,6 +144,11 @@ class DatabaseReader:
             for key, value in self._snapshot.scan(start, prefix_stop(prefix)):
                 yield name, key[len(prefix) :], stored_document(value)
 
+    def order_of(self, collection: str, id_key: bytes) -> int:
+        """Return the number of a stored document's insert. 0: its collection is not capped."""
+        order = self._collections[collection].order
+        return 0 if order is None else order.number_of(self._snapshot, id_key)
+
     def checksums(self) -> Generator[dict[str, str] | None, None, None]:
         """Yield None at pauses, then the checksum of each collection."""
         found = {}
@@ -159,7 +170,16 @@ class DatabaseReader:
 class CollectionReader:
     """See `query.reader.DocumentReader`."""
 
-    __slots__ = ("_collection", "_engine", "_estimates", "_snapshot", "_views", "indexes", "row_filter")
+    __slots__ = (
+        "_collection",
+        "_engine",
+        "_estimates",
+        "_snapshot",
+        "_views",
+        "indexes",
+        "insertion_order",
+        "row_filter",
+    )
 
     def __init__(
         self,
@@ -174,6 +194,7 @@ class CollectionReader:
         self._collection = collection
         self._estimates = estimates
         self.row_filter = row_filter
+        self.insertion_order = None if collection.order is None else OrderReader(collection.order, snapshot)
         ready = [index for index in collection.indexes if index.definition.is_usable]
         self._views = {index.definition.id: IndexView(index) for index in ready}
         self.indexes: tuple[IndexDefinition, ...] = tuple([index.definition for index in ready])

@@ -9,7 +9,8 @@ from time import process_time
 
 import orjson
 
-from raftdoc.query.validation.rules import CollectionRules, merged_options
+from raftdoc.query.collections.options import merged_options
+from raftdoc.query.validation.rules import CollectionRules
 
 COUNT = 10_000
 REPEATS = 5

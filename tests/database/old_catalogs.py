@@ -40,6 +40,8 @@ BODIES: dict[str, Any] = {
     "rename_database": {"to": "renamed"},
     "note_restore": {"note": {"of": "shop"}},
     "set_collection": {"schema": {"type": "object"}},
+    "cap_collection": {"cap_bytes": 1000, "to": "<collection>2"},
+    "set_order": {"order": []},
     "rename_collection": {"to": "<collection>2"},
     "distinct_values": {"field": "of"},
     "aggregate_documents": {"pipeline": []},
@@ -65,6 +67,8 @@ BODIES: dict[str, Any] = {
 PLACES = {"db": "<db>", "collection": "<collection>", "id": "a", "index": "by_n", "node": "n9", "key": "orders"}
 FIELDS: dict[str, dict[str, Any]] = {
     "aggregate": {"pipeline": [], "cursor": {}},
+    "convertToCapped": {"size": 100_000},
+    "cloneCollectionAsCapped": {"toCollection": "capped", "size": 100_000},
     "distinct": {"key": "of"},
     "explain": {"explain": {"find": "<collection>"}},
     "insert": {"documents": [{"_id": "b"}]},

@@ -184,12 +184,15 @@ async def test_a_schema_that_was_set_is_not_denied_if_its_collection_is_renamed_
     client: Any, world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def rename_and_read(*arguments: Any) -> Any:
+        if "schema" not in (found := await read(*arguments)).options:
+            return found
         monkeypatch.undo()
         await client.shop.orders.rename("old")
-        return await reads.collection(*arguments)
+        return await read(*arguments)
 
     await client.shop.command(CREATE)
     reads = world.database("n1")._reads
+    read = reads.collection
     monkeypatch.setattr(reads, "collection", rename_and_read)
     await client.shop.command("collMod", "orders", validator=WITH_RULES["validator"])
     assert (await client.shop.old.options())["validator"] == WITH_RULES["validator"]

@@ -483,7 +483,8 @@ async def test_drop_database_takes_no_name(world: World, connect: Connect, value
     with pytest.raises(OperationFailure, match="must be 1"):
         await shop.command({"dropDatabase": value})
     assert await shop.orders.find_one({}) == {"_id": 1}
-    assert (await shop.command({"dropDatabase": 1.0}))["dropped"] == "shop"
+    assert (await shop.command({"dropDatabase": 1.0}))["ok"] == 1
+    assert not await shop.list_collection_names()
 
 
 async def test_a_missing_right_does_not_look_like_a_missing_collection(world: World, connect: Connect) -> None:

@@ -173,10 +173,12 @@ async def test_a_schema_that_is_taken_away_is_gone_whatever_comes_with_it(client
     await people.insert_one({})
 
 
-async def test_a_collection_is_not_made_with_an_action_that_it_would_forget(client: Any) -> None:
-    """A validator that came later would refuse what this says to warn of."""
-    assert await refusal(client.shop, {"create": "people", "validationAction": "warn"}) == 72
-    await client.shop.command({"create": "people", "validationAction": "error"})
+async def test_a_collection_keeps_its_action_for_a_validator_that_comes_later(client: Any) -> None:
+    await client.shop.command({"create": "people", "validationAction": "warn"})
+    await client.shop.command({"collMod": "people", "validator": {"name": {"$exists": True}}})
+    await client.shop.people.insert_one({})
+    await client.shop.command({"collMod": "people", "validationAction": "error"})
+    assert await refusal(client.shop, {"insert": "people", "documents": [{}]}) == 121
 
 
 async def test_a_collection_that_exists_has_another_schema_or_the_same(client: Any) -> None:
@@ -353,11 +355,13 @@ async def test_a_partial_filter_that_a_restore_could_not_send_is_refused(orders:
 
 
 @pytest.mark.parametrize("level", ["off", "moderate"])
-async def test_only_a_command_that_removes_the_validator_can_have_a_weaker_level(client: Any, level: str) -> None:
+async def test_a_weaker_level_lets_an_invalid_document_be_updated(client: Any, level: str) -> None:
     validator = {"$jsonSchema": {"required": ["n"]}}
-    orders = await client.shop.create_collection("orders", validator=validator)
-    command = {"collMod": "orders", "validationLevel": level}
-    assert await refusal(client.shop, command) == 72
-    assert await refusal(client.shop, {**command, "validator": validator}) == 72
+    orders, command = client.shop.orders, {"collMod": "orders", "validationLevel": level}
+    await orders.insert_one({"_id": 1})
+    await client.shop.command({**command, "validator": validator})
+    assert (await orders.update_one({}, {"$set": {"m": 1}})).modified_count == 1
+    answer = await client.shop.command({"insert": "orders", "documents": [{}]})
+    assert answer["n"] == (level == "off")
     await client.shop.command({**command, "validator": {}})
     await orders.insert_one({})

@@ -46,7 +46,7 @@ async def test_another_collection_is_replaced_only_if_the_command_says_so(client
         ("shop.orders", "store.orders", 20, "from shop to store"),
         ("shop.orders", "shop", 73, "has no collection"),
         ("shop.orders", 7, 14, "must be strings"),
-        ("shop.orders", "shop.orders", 2, "called orders already"),
+        ("shop.orders", "shop.orders", 20, "cannot be renamed to orders"),
         ("shop.orders", "shop.fs.files", 2, "part of the files"),
     ],
 )

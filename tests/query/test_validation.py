@@ -12,9 +12,10 @@ from jsonschema import Draft202012Validator
 
 from raftdoc.errors import InvalidRequest, RaftdocError, UnknownOption
 from raftdoc.limits import RULE_STEPS_MAX
+from raftdoc.query.collections.options import check_options, merged_options, new_options
 from raftdoc.query.validation.formats import FORMATS
 from raftdoc.query.validation.patterns import compile_rule_pattern
-from raftdoc.query.validation.rules import CollectionRules, check_options, merged_options, new_options
+from raftdoc.query.validation.rules import CollectionRules
 from tests.long import examples
 
 

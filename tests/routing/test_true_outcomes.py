@@ -66,6 +66,7 @@ CASES = OF_DATA | {
     "create_database parts": Case(COPY),
     "note_restore": Case(RESTORE, (COPY._replace(body={}),)),
     "note_restore parts": Case(RESTORE, (COPY,)),
+    "cap_collection": Case(Ask("POST", f"{ORDERS}/cap", {"cap_bytes": 1000, "to": "new"})),
     "rename_collection": Case(Ask("POST", f"{ORDERS}/rename", {"to": "new"})),
     "update_documents atomic": Case(Ask("POST", f"{ORDERS}/update?atomic=true", INCREASE | {"multi": True})),
     "add_member": Case(Ask("POST", "/v1/cluster/members", JOINING | {"level_max": LEVEL_MAX})),
@@ -80,7 +81,7 @@ CASES = OF_DATA | {
     "create_token": Case(TOKEN, (ADA,)),
     "delete_token": Case(Ask("DELETE", TOKEN.path), (ADA, TOKEN)),
 }
-NOT_SWEPT = {"cancel_request", "set_slow", "rebalance", "finish_upgrade"}
+NOT_SWEPT = {"cancel_request", "set_slow", "rebalance", "finish_upgrade", "set_order"}
 """The first two change only the memory of nodes. The others have one write, which is their last step."""
 ALWAYS = {"note_restore", "add_member", "transfer_leader"}
 """The other cases run with `--long`."""

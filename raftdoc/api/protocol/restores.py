@@ -13,7 +13,7 @@ FENCED_OPERATIONS: Final = frozenset(
     {
         *("set_database", "rename_database", "delete_database", "note_restore"),
         *("create_collection", "set_collection", "rename_collection", "delete_collection"),
-        *("create_index", "delete_index", "create_documents", "write_bulk"),
+        *("create_index", "delete_index", "create_documents", "write_bulk", "set_order"),
     }
 )
 """The writes of a restore. Other operations may send commands that would not name the attempt."""

@@ -23,7 +23,10 @@ from raftdoc.api.routes.databases import new_name, put_response
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.shapes import COUNT, TEXT, TIME_MS, Schema, array_of, object_of, ref
 from raftdoc.auth.permissions import reads_all
-from raftdoc.errors import InvalidRequest, shown
+from raftdoc.document import check_id, id_key
+from raftdoc.errors import Conflict, InvalidRequest, shown
+from raftdoc.levels import KINDS_SINCE
+from raftdoc.statemachine.capped.order import NUMBER_MAX, ORDERED_AT_ONCE_MAX
 from raftdoc.statemachine.outcome import CollectionInfo
 
 _COLLECTION_OPTIONS: Final[Schema] = {
@@ -35,6 +38,19 @@ _COLLECTION_OPTIONS: Final[Schema] = {
         "enum": ["refuse", "warn"],
         "description": "What happens to a document that breaks it: refuse, or write and report in Raftdoc-Violation.",
     },
+    "validator": {"type": ["object", "null"], "description": "A filter that every document has to match."},
+    "validation": {
+        "enum": ["strict", "moderate", "off", None],
+        "description": "moderate: a stored document that breaks the schema or the validator may be changed in any way.",
+    },
+    "cap_bytes": {"type": "integer", "minimum": 1, "description": "A capped collection: the size of its documents."},
+    "cap_documents": {"type": ["integer", "null"], "minimum": 1, "description": "A capped collection: their number."},
+    "view_on": TEXT | {"description": "A view: the collection or the view that it reads."},
+    "pipeline": {"type": ["array", "null"], "items": {"type": "object"}, "description": "A view: its stages."},
+    "time_series": {"type": "object", "description": "`time_field`, `meta_field`, `granularity`, `bucket_s`."},
+    "clustered": {"type": "object", "description": "A collection whose documents can expire by a date in `_id`."},
+    "expire_after_s": {"type": ["integer", "null"], "minimum": 0, "description": "For a time series, or `clustered`."},
+    "annotations": {"type": ["object", "null"], "description": "It is kept and shown, and has no effect."},
 }
 
 SCHEMAS: Final[dict[str, Schema]] = {
@@ -63,6 +79,22 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "drop_target": {"type": "boolean", "description": "Whether a collection that has this name is deleted."},
         },
         optional=("drop_target",),
+    ),
+    "CappedCopy": object_of(
+        {
+            "cap_bytes": {"type": "integer", "minimum": 1},
+            "to": TEXT | {"description": "The name of the copy. Without it, the copy replaces the collection."},
+        },
+        optional=("to",),
+    ),
+    "Order": object_of(
+        {
+            "order": {
+                "type": "array",
+                "items": {"type": "array"},
+                "description": "Pairs: an id, and `order` of its feed.",
+            }
+        }
     ),
 }
 
@@ -121,7 +153,7 @@ class Collections:
         id="set_collection",
         method="PATCH",
         path=COLLECTION,
-        summary="Change options of a collection: its schema, and what happens to documents that break it.",
+        summary="Change options of a collection: its schema, its validator, its cap, the definition of a view.",
         access=Access.WRITE,
         needs=SCHEMA,
         body=Body.OPTIONS,
@@ -164,6 +196,55 @@ class Collections:
         return json_response(_shown(call, info), fields=replay_fields(call, outcome, self._retention_ms))
 
     @Operation(
+        id="cap_collection",
+        method="POST",
+        path=COLLECTION + "/cap",
+        summary="Make a capped collection of the newest documents of a collection, without its indexes.",
+        access=Access.WRITE,
+        needs=SCHEMA,
+        body=Body.OPTIONS,
+        request="CappedCopy",
+        responses=(ResponseSpec(200, "The capped collection.", "Collection", headers=REPLAY),),
+        level=KINDS_SINCE,
+        errors=(409,),
+    )
+    async def cap_collection(self, call: Call) -> Response:
+        """`{"cap_bytes": 1000000, "to": "newest"}`."""
+        (database, name), body = checked_namespace(call.parameters), members_of(call, ("cap_bytes", "to"))
+        bytes_max = body.get("cap_bytes")
+        if not isinstance(bytes_max, int):
+            raise InvalidRequest(f"cap_bytes must be an integer, not {shown(bytes_max)}", pointer="/cap_bytes")
+        to = checked_collection(new_name(body)) if "to" in body else name
+        call.to = f"{database}.{to}"
+        outcome, info = await self._database.copy_capped(call.request, database, name, to, bytes_max)
+        return json_response(_shown(call, info), fields=replay_fields(call, outcome, self._retention_ms))
+
+    @Operation(
+        id="set_order",
+        method="PUT",
+        path=COLLECTION + "/order",
+        summary="For a restore: give documents of a capped collection the places that they had in its order.",
+        access=Access.WRITE,
+        needs=SCHEMA,
+        body=Body.OBJECT,
+        request="Order",
+        responses=(ResponseSpec(204, "They have these places."),),
+        level=KINDS_SINCE,
+        errors=(409,),
+    )
+    async def set_order(self, call: Call) -> Response:
+        """`{"order": [["a", 7], ["b", 3]]}`."""
+        (database, name), pairs = checked_namespace(call.parameters), members_of(call, ("order",)).get("order")
+        if not isinstance(pairs, list) or len(pairs) > ORDERED_AT_ONCE_MAX or not all(map(_is_place, pairs)):
+            detail = f"order must be an array of at most {ORDERED_AT_ONCE_MAX} pairs of an id and a number above 0"
+            raise InvalidRequest(detail, pointer="/order")
+        if call.request.attempt is None:
+            raise Conflict("only a restore can set the order of a collection: Raftdoc-Restore must name its attempt")
+        numbers = [(id_key(check_id(id)), number) for id, number in pairs]
+        await self._database.set_order(call.request, database, name, numbers)
+        return Response(204, "", b"")
+
+    @Operation(
         id="delete_collection",
         method="DELETE",
         path=COLLECTION,
@@ -176,6 +257,10 @@ class Collections:
         database, name = checked_namespace(call.parameters)
         outcome = await self._database.drop_collection(call.request, database, name)
         return Response(204, replay_fields(call, outcome, self._retention_ms), b"")
+
+
+def _is_place(pair: object) -> bool:
+    return isinstance(pair, list) and len(pair) == 2 and type(pair[1]) is int and 0 < pair[1] <= NUMBER_MAX
 
 
 def _shown(call: Call, info: CollectionInfo) -> dict[str, Any]:

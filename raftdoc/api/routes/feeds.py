@@ -141,6 +141,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "transaction": TEXT
             | {"description": "Of a transaction over several shards: the same for all of its changes."},
             "etag": TEXT,
+            "order": {"type": "integer", "description": "In a capped collection: the number of the document's insert."},
             "document": {"type": "object", "description": "The document after the change."},
             "waits_for": _WAITS_FOR,
             "token": TEXT | {"description": "The token for `since` to continue after this change, on any node."},
@@ -455,6 +456,8 @@ def _line(event: Event, token: bytes, more: bytes = b"") -> Line:
         text += b',"together":%d' % event.transaction
     if event.over_groups:
         text += b',"transaction":"%b"' % event.over_groups.hex().encode()
+    if event.order:
+        text += b',"order":%d' % event.order
     if event.document is not None:
         text += b',"etag":"\\"%x\\"","document":%b' % (event.revision, event.document)
     return Line(event.operation, token, text + more + b',"token":"%b"}' % token)

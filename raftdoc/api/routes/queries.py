@@ -113,6 +113,13 @@ _LIMITS: Final[Schema] = {
         "description": "Refuse a query that has a filter if it would read the whole collection.",
     },
 }
+_TAIL: Final[Schema] = {
+    "tail": {
+        "type": "boolean",
+        "default": False,
+        "description": "In a capped collection: the last page has a cursor too, which leads to later inserts.",
+    }
+}
 _PENDING: Final[Schema] = {
     "pending": {
         "type": ["array", "null"],
@@ -194,7 +201,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
             options_of({"$error": ref("ResultProblem")}, required=("$error",)),
         ],
     },
-    "QueryRequest": options_of(_FIND | {"cursor": {"type": ["string", "null"]}} | _BUDGETS),
+    "QueryRequest": options_of(_FIND | {"cursor": {"type": ["string", "null"]}} | _TAIL | _BUDGETS),
     "CountRequest": options_of(_FILTER | _BUDGETS),
     "Count": _answer({"count": COUNT}),
     "DistinctRequest": options_of({"field": {"type": "string"}} | _FILTER | _BUDGETS, required=("field",)),
@@ -558,18 +565,18 @@ class Queries:
             detail = f"you may read some documents of {collection} only, and max_docs_examined would tell of the others"
             raise AccessDenied(detail)
         asked = PreparedRead.of(request, work)
+        is_first = request.cursor is None and call.read_set is None
+        tells_read_set = is_first and request.kind in WITH_READ_SET and _PREFERS_READ_SET.search(call.header(b"prefer"))
         run = partial(
-            self._database.run_query,
+            # Safety: the client would not know which of its pending writes are below a view.
+            self._database.run_without_views if tells_read_set else self._database.run_query,
             call.request,
             checked_database(database),
             checked_collection(collection),
             asked if paging is None else asked.paged(paging, self._database.level),
             max_time_ms=request.max_time_ms,
         )
-        is_first = request.cursor is None and call.read_set is None
-        if is_first and request.kind in WITH_READ_SET and _PREFERS_READ_SET.search(call.header(b"prefer")):
-            return self._with_read_set(call, request, run)
-        return run()
+        return self._with_read_set(call, request, run) if tells_read_set else run()
 
     async def _with_read_set(self, call: Call, request: ReadRequest[Any], run: Callable[[], Awaitable[T]]) -> T:
         database, collection = checked_namespace(call.parameters)

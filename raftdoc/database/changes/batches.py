@@ -70,6 +70,8 @@ class Event(NamedTuple):
     """The id of the transaction over several groups that the change belongs to, if it does."""
     to: str = ""
     """The new name of a collection that was renamed."""
+    order: int = 0
+    """The number of the document's insert, if its collection is capped."""
 
     @property
     def byte_count(self) -> int:
@@ -153,6 +155,10 @@ class Documents(Protocol):
         """Yield (collection, id key, document) after a key, in this order; of one collection, or of all."""
         ...
 
+    def order_of(self, collection: str, id_key: bytes) -> int:
+        """Return the number of a document's insert. 0: its collection is not capped."""
+        ...
+
 
 def read_batch(
     changes: Changes, documents: Documents | None, scope: Scope, start: Reached, budget: Budget
@@ -194,12 +200,12 @@ def read_batch(
     reached = Reached(end, watermark, changed_ms)
     if watermark is not None and not scope.subject.is_put_off:
         assert documents is not None
-        reached = yield from _add_documents(writer, documents.after(watermark, scope.collection), reached)
+        reached = yield from _add_documents(writer, documents, documents.after(watermark, scope.collection), reached)
     yield Batch(tuple(writer.events), reached)
 
 
 def _add_documents(
-    writer: _Writer, documents: Iterator[tuple[str, bytes, StoredDocument]], reached: Reached
+    writer: _Writer, state: Documents, documents: Iterator[tuple[str, bytes, StoredDocument]], reached: Reached
 ) -> Generator[None, None, Reached]:
     """Fill a batch with the next documents of a snapshot. Return how far the feed is then."""
     end, _, changed_ms = reached
@@ -209,7 +215,7 @@ def _add_documents(
         if writer.rest(len(document.body)):
             yield None
         reached = Reached(end, (collection, id_key), changed_ms)
-        writer.add_document(document, reached)
+        writer.add_document(document, reached, state.order_of(collection, id_key))
     reached = Reached(end, None, changed_ms)
     writer.events.append(Event("ready", reached))
     return reached
@@ -304,12 +310,16 @@ class _Writer:
             self._add(event_of(change, operation, self._scope, watermark))
         return watermark
 
-    def add_document(self, document: StoredDocument, reached: Reached) -> None:
+    def add_document(self, document: StoredDocument, reached: Reached, order: int) -> None:
         if self._scope.means(document.body):
             assert reached.watermark is not None
             collection, id_key = reached.watermark
             id = _id_of(id_key, document.body)
-            self._add(Event("insert", reached, collection, id, document.revision, document.time_ms, document.body))
+            self._add(
+                Event(
+                    "insert", reached, collection, id, document.revision, document.time_ms, document.body, order=order
+                )
+            )
 
     def _add(self, event: Event) -> None:
         self.events.append(event)
@@ -334,6 +344,7 @@ def event_of(change: Change, operation: str, scope: Scope, watermark: tuple[str,
         change.old if scope.subject.with_old else None,
         change.over_groups,
         change.new_name if operation == "rename" else "",
+        change.order if is_shown else 0,
     )
 
 

@@ -12,8 +12,13 @@ from raftdoc.ids import Index
 from raftdoc.routing.rpc.encoding import (
     Kind,
     Plain,
-    unchanged,
 )
+
+
+def _encode_batch(found: FeedBatch) -> Plain:
+    # Nodes of cluster version 2 do not take the last field of an event.
+    events = [event if event.order else event[:-1] for event in found.batch.events]
+    return found.epoch, (events, found.batch.reached), *found[2:]
 
 
 def _decode_batch(value: Plain) -> FeedBatch:
@@ -36,5 +41,10 @@ def _decode_feed(arguments: Sequence[Any]) -> Sequence[Any]:
 
 
 FOLLOW: Final[Kind[FeedBatch]] = Kind(
-    "follow", unchanged, _decode_batch, encode_arguments=_encode_feed, decode_arguments=_decode_feed, is_patient=True
+    "follow",
+    _encode_batch,
+    _decode_batch,
+    encode_arguments=_encode_feed,
+    decode_arguments=_decode_feed,
+    is_patient=True,
 )

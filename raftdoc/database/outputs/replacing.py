@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 import orjson
 
 from raftdoc.access.grants import Verb
-from raftdoc.auth.permissions import filter_of
+from raftdoc.auth.permissions import filter_of, validates
 from raftdoc.database.outputs.merging import Made
 from raftdoc.database.outputs.progress import ALL, BEGUN, Progress
 from raftdoc.database.outputs.results import MadeDocuments
@@ -22,18 +22,29 @@ from raftdoc.database.store import Store, ensure_collection, unless_missing
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, encode_json, id_key, id_text
-from raftdoc.errors import Conflict, DuplicateKey, InvalidRequest, NotFound, QueryOverBudget, SchemaViolation, TooLarge
+from raftdoc.errors import (
+    Conflict,
+    DuplicateKey,
+    InvalidDocument,
+    InvalidQuery,
+    InvalidRequest,
+    IsView,
+    NotFound,
+    QueryOverBudget,
+    SchemaViolation,
+    TooLarge,
+)
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_LIMIT_MAX, MIB, NS_PER_MS
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.prepared import PreparedRead
-from raftdoc.query.validation.rules import WARN, CollectionRules
+from raftdoc.query.validation.rules import OFF, CollectionRules
 from raftdoc.routing.outcomes import error_of
 from raftdoc.routing.pacing import SLICE_BYTES, paced
 from raftdoc.statemachine.collection import DOCUMENT_HEADER
 from raftdoc.statemachine.documents import atomic_limit, update_steps, updates
 from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX, MISSING, Mode
-from raftdoc.statemachine.documents.validation import TEXT_MAX
+from raftdoc.statemachine.documents.validation import TEXT_MAX, rules_of
 
 T = TypeVar("T")
 
@@ -41,6 +52,7 @@ STEP_WRITES: Final = 1000
 """In one of several steps: with more, other writes of the database would wait."""
 BULK_COUNT: Final = 4000
 """Writes that are handed on at once."""
+OUT_TO_CAPPED: Final = 17152
 TAKEN_BYTES_MAX: Final = 256 * MIB
 """Of new documents that wait in memory until an old one gives up its value of a unique index."""
 SLICE_NS: Final = 100 * NS_PER_MS
@@ -163,7 +175,14 @@ class Replacing:
         request, indexes = self._progress.own_step(), []
         with unless_missing():
             info = await self._store.collection_info(request, self._output.database, self._output.collection)
-            await check_schema(self._progress, info.options, made, self._store.now_ns)
+            if "view_on" in info.options:
+                raise IsView.of(info.name)
+            if "cap_bytes" in info.options:
+                detail = f"{info.name} is capped, so $out cannot replace its documents"
+                raise InvalidQuery(detail, pointer=self._output.pointer, mongo_code=OUT_TO_CAPPED)
+            is_bypassed = not validates(self._progress.step(), self._output.database, info.name)
+            options = info.options | {"validation": OFF} if is_bypassed else info.options
+            await check_schema(self._progress, options, made, self._store)
             indexes = await self._store.list_indexes(request, self._output.database, self._output.collection)
         unique = UniqueValues([status.info.definition for status in indexes], self._store.level)
         if unique.has_index:
@@ -372,29 +391,33 @@ async def _parsed_in_slices(progress: Progress, items: Iterable[T], size: Callab
             await asyncio.sleep(0)
 
 
-async def check_schema(
-    progress: Progress, options: dict[str, Any], made: MadeDocuments, now_ns: Callable[[], int]
-) -> None:
+async def check_schema(progress: Progress, options: dict[str, Any], made: MadeDocuments, store: Store) -> None:
     """Raise SchemaViolation if a collection with these options would refuse one of the documents.
 
     The whole result is validated first, because a refusal midway would not undo the steps.
     """
-    if options.get("schema") is None or options["on_violation"] == WARN:
+    rules = rules_of(encode_json(options))
+    if rules is None or not (_refuses(rules) or rules.time_field):
         return
-    rules = CollectionRules(encode_json(options))
     async for batch in made.batches():
         left = iter(batch)
-        while await asyncio.to_thread(_check_slice, rules, left, now_ns):
+        while await asyncio.to_thread(_check_slice, rules, left, store.now_ns, store.wall_ms()):
             await progress.keep_lease()
         if batch[-1].sort_key != made.last_sort_key:
             await progress.keep_lease()
 
 
-def _check_slice(rules: CollectionRules, made: Iterator[Made], now_ns: Callable[[], int]) -> bool:
+def _refuses(rules: CollectionRules) -> bool:
+    return rules.validation != OFF and not rules.is_warning
+
+
+def _check_slice(rules: CollectionRules, made: Iterator[Made], now_ns: Callable[[], int], now_ms: int) -> bool:
     """Return whether documents may be left."""
     until_ns = now_ns() + SLICE_NS
     for each in made:
-        if (fault := rules.fault(each.text)) is not None:
+        if rules.lacks_time(each.text):
+            raise InvalidDocument(f"document {id_text(each.id)} of the result has no date in {rules.time_field}")
+        if _refuses(rules) and (fault := rules.fault(each.text, now_ms)) is not None:
             error = SchemaViolation(f"document {id_text(each.id)} of the result: {fault.text[:TEXT_MAX]}")
             error.rule = fault.rule
             raise error

@@ -2,6 +2,7 @@
 
     documents        read barriers and consistency levels; documents by their ids
     queries          runs a query in slices, on the event loop or in a thread
+    views            reads a view, by a pipeline over the collection below it
     results          keeps a computed result until its reader has all pages
     cursors          encrypts and opens the cursors that clients get
     memory_breaker   ends large queries when the process runs out of memory

@@ -13,7 +13,7 @@ from raftdoc.auth.permissions import row_filter_of
 from raftdoc.cluster.diagnostics.index_uses import IndexUses
 from raftdoc.database.rpcs import GET
 from raftdoc.document import DocumentId, JsonValue, id_key
-from raftdoc.errors import Moved, NotFound, NotHosted, StalenessNotMet
+from raftdoc.errors import IsView, Moved, NotFound, NotHosted, StalenessNotMet
 from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.limits import KIB, LIST_BYTES_MAX, NS_PER_US
 from raftdoc.node.node import Node
@@ -104,7 +104,7 @@ class Reads:
             return self.get_later(request, database, collection, id)
         try:
             document = machine.get(collection, id_key(id))
-        except (NotFound, Moved):
+        except (NotFound, Moved, IsView):
             # The absence of a document must be confirmed like any other answer.
             return self.get_later(request, database, collection, id)
         # Safety: the lease is checked after the read, with a fresh clock; a check before the read would prove nothing.
@@ -197,7 +197,7 @@ class Reads:
             return None
         try:
             return database_machine(replica).get(collection, id_key)
-        except (NotFound, Moved):
+        except (NotFound, Moved, IsView):
             return None
 
     def has_outcome_here(self, request: Request, database: str, key: str) -> bool | None:

@@ -130,6 +130,9 @@ class ShardedQueries:
             self._results.make_room()
         shared = share(value.kind, work.query, value.body, context)
         try:
+            if value.kind == "find" and work.query.is_tailing:
+                tail = partial(self._tail, subrequest, database, collection, work, shared)
+                return await self._primary.follow(subrequest, database, collection, tail)
             with self._queries.spilling() as spill:
                 run = partial(self._run, subrequest, database, collection, shared, work.paging, spill)
                 if value.pending is not None:
@@ -152,6 +155,16 @@ class ShardedQueries:
         finally:
             if subrequest is not request:
                 request.take_in(subrequest)
+
+    async def _tail(
+        self, request: Request, database: str, collection: str, work: PreparedRead[Any], shared: Shared
+    ) -> Any:
+        """Return a page of the tail of a capped collection, which is in one group. The shards refuse any other."""
+        if self._placements.distribution(database, collection).is_whole:
+            (placement,) = self._placements.all(database, collection)
+            return await self._dispatcher.do_in(placement.group, rpcs.QUERY, request, database, collection, work, None)
+        with self._queries.spilling() as spill:
+            return await self._run(request, database, collection, shared, None, spill)
 
     async def _run_with_pending(
         self,

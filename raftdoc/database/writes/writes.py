@@ -87,7 +87,7 @@ class Writes:
         is_sent_whole: bool = False,
     ) -> Awaitable[Outcome]:
         """Send one command to the database's group; the awaitable has its outcome, which is ok."""
-        if request.caller is not None:
+        if request.caller is not None or not request.validates:
             command = guarded(request, database, command)
         names = (database, collection, document, items, refusal, is_sent_whole)
         if request.shard is not None:

@@ -4,11 +4,13 @@
     logins       authentication
     reads        find, aggregate, count, distinct, getMore
     batches      the cursor batches of these reads
+    tails        those of a tailable cursor
     explains     explain
     writes       insert, update, delete, findAndModify
     bulk_writes  bulkWrite
     commits      commitTransaction, abortTransaction
-    catalog      databases and collections
+    catalog      databases, and the list of their collections
+    collections  create, collMod, drop, renameCollection, convertToCapped
     indexes      indexes
     index_builds   waits for the builds of indexes
     index_changes  the option `index` of collMod

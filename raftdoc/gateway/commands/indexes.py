@@ -19,7 +19,8 @@ from raftdoc.errors import (
     RaftdocError,
 )
 from raftdoc.errors.mongo_codes import BAD_VALUE, CANNOT_CREATE_INDEX, INVALID_OPTIONS, TYPE_MISMATCH
-from raftdoc.gateway.commands.catalog import ID_INDEX, create_collection
+from raftdoc.gateway.commands.catalog import ID_INDEX
+from raftdoc.gateway.commands.collections import create_collection
 from raftdoc.gateway.commands.index_builds import Builds
 from raftdoc.gateway.options.field_types import number_in
 from raftdoc.gateway.options.index_specifications import definition_of, shown_index, specification_of
@@ -36,9 +37,9 @@ from raftdoc.gateway.reads.listed_indexes import is_id_index, listed, no_such_in
 from raftdoc.gateway.request.command import Command, Row, shown_bson
 from raftdoc.gateway.transactions.open_transactions import Transactions
 from raftdoc.limits import INDEXES_MAX
+from raftdoc.query.collections.options import needs_whole
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.kinds import parse_index_definition
-from raftdoc.query.validation.rules import needs_whole
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.outcome import Outcome

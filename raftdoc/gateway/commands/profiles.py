@@ -17,10 +17,10 @@ from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import Cursors
 from raftdoc.gateway.reads.without_input import SOURCE, run_without_input
 from raftdoc.gateway.request.command import Command, Row
-from raftdoc.gateway.request.hints import NATURAL
 from raftdoc.node.parser import Parser
 from raftdoc.query.aggregate import is_writing
 from raftdoc.query.reads.answers import FindAnswer
+from raftdoc.query.sort import NATURAL
 
 
 class Profiles:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -12,16 +13,18 @@ from bson.int64 import Int64
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.document import DocumentId, JsonValue, encode_json
-from raftdoc.errors import NotFound
-from raftdoc.errors.mongo_codes import INVALID_NAMESPACE, TYPE_MISMATCH
+from raftdoc.errors import IsView, NotFound
+from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, INVALID_NAMESPACE, TYPE_MISMATCH
 from raftdoc.gateway.change_streams.streams import STAGE, ChangeStream, refuse_start_time
 from raftdoc.gateway.codec.converter import Converter
 from raftdoc.gateway.codec.documents import CONVERTED_AT_ONCE_BYTES_MAX, encode_values
 from raftdoc.gateway.codec.encoding import DocumentArray
 from raftdoc.gateway.commands.batches import Found, Made, Sources
 from raftdoc.gateway.commands.operations import lists_operations, of_stage, source_of
+from raftdoc.gateway.commands.tails import Tail
 from raftdoc.gateway.monitoring.collection_stats import collection_stats
 from raftdoc.gateway.monitoring.usage import Usage
+from raftdoc.gateway.options.field_types import BOOLEAN, check_types
 from raftdoc.gateway.protocol.failures import HISTORY_LOST, NOT_IN_TRANSACTIONS, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import BATCH_BYTES, FIRST_BATCH, FIRST_PAGE, Cursors
@@ -33,16 +36,19 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions
 from raftdoc.gateway.transactions.pending import Pending, Search
 from raftdoc.gateway.writes.outputs import Outputs
+from raftdoc.levels import KINDS_SINCE
 from raftdoc.limits import LIST_LIMIT_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.query.filters.named import named_id
 from raftdoc.query.plans.inline_cost import is_brief
 from raftdoc.query.reads import answers, requests
-from raftdoc.query.reads.answers import FindAnswer, Work
+from raftdoc.query.reads.answers import FindAnswer, ValuesAnswer, Work
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.paging import Paging
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import ReadRequest
+from raftdoc.query.reads.viewed import as_pipeline, found_stages, values_in
+from raftdoc.query.sort import NATURAL, by_id_if_natural
 from raftdoc.query.stages.stage import WRONG_STAGE_FORM
 from raftdoc.read_sets.dependencies import joined_by
 from raftdoc.statemachine.outcome import StoredDocument
@@ -53,7 +59,8 @@ T = TypeVar("T")
 NO_CURSOR: Final = Int64(0)
 COLLECTION_STATS: Final = "$collStats"
 SESSIONS: Final = "$listLocalSessions"
-NEEDS_PLAN: Final = frozenset({"sort", "projection", "skip", "hint", "min", "max", "batchSize"})
+TAILING: Final = frozenset({"tailable", "awaitData"})
+NEEDS_PLAN: Final = frozenset({"sort", "projection", "skip", "hint", "min", "max", "batchSize"}) | TAILING
 """Options of a find that are more than a filter, unless they are empty."""
 BOUNDS: Final = frozenset({"min", "max"})
 COUNT_GROUP: Final = {"_id": 1, "n": {"$sum": 1}}
@@ -88,7 +95,8 @@ class Reads:
             "find": Row(
                 self.find,
                 frozenset({"filter", "sort", "projection", "skip", "limit", "batchSize", "singleBatch", "hint", "let"})
-                | BOUNDS,
+                | BOUNDS
+                | TAILING,
                 read,
             ),
             "aggregate": Row(self.aggregate, frozenset({"pipeline", "cursor", "explain", "hint", "let"}), read),
@@ -124,7 +132,10 @@ class Reads:
         return self._find_by_id_in(transaction, command, collection, id)
 
     async def _find_by_id_in(self, transaction: Transaction, command: Command, collection: str, id: DocumentId) -> Body:
-        got = await self._pending.read(transaction, command, collection, id)
+        try:
+            got = await self._pending.read(transaction, command, collection, id)
+        except IsView:
+            got = None
         if got is None:
             return await self._find(command, collection, {"_id": id}, None, 1)
         documents = await self.converted(command, [] if got.text is None else [got.text])
@@ -153,6 +164,8 @@ class Reads:
             "hint": await self._hints.name(command, collection) if "hint" in asked else None,
         }
         is_single = command.flag("singleBatch")
+        if not TAILING.isdisjoint(asked) and _is_tailable(command):
+            body["tail"] = True
         size = _size(asked)
         if is_single and size is None:
             size = limit or None
@@ -163,10 +176,29 @@ class Reads:
         namespace = command.namespace(collection)
         search = Search(request, (first if is_single else limit) or None)
         run = partial(self._run_find, command.database, collection, search)
+        if request.query.is_tailing:
+            tail = Tail(self._sources, run, request, limit, waits=command.flag("awaitData"))
+            return await self._cursors.open(command, namespace, tail.fetch, size)
         found = Found(self._sources, run, (command.database, collection), request, limit, is_single=is_single)
+        try:
+            return await self._cursors.open(
+                command, namespace, found.fetch, size, held_bytes=found.held_bytes, close=found.close
+            )
+        except IsView:
+            # Its documents are computed once for all batches, as those of any pipeline are.
+            count = first if is_single else limit
+            stages = found_stages(request.body, request.query.skip, count)
+            page = await self._in_view(command, collection, stages, request.body)
+        made = Made(self._sources, page, command.request.caller)
         return await self._cursors.open(
-            command, namespace, found.fetch, size, held_bytes=found.held_bytes, close=found.close
+            command, namespace, made.fetch, size, held_bytes=made.held_bytes, close=made.close
         )
+
+    async def _in_view(self, command: Command, collection: str, stages: list[Any], body: dict[str, Any]) -> FindAnswer:
+        """Return the first page of a pipeline that reads a view. `body` has the other members of the read."""
+        source, stages = await self._database.views.expanded(command.request, command.database, collection, stages)
+        asked = {name: body[name] for name in requests.AGGREGATE_MEMBERS if name in body} | {"pipeline": stages}
+        return await self._over(command, source, asked)
 
     def _run_find(
         self,
@@ -207,6 +239,8 @@ class Reads:
             document = found if isinstance(found, tuple) else await found
         except NotFound:
             document = None
+        except IsView:
+            return await self._find(command, command.collection(), command.json("filter"), None, 1)
         return _one_batch(namespace, [] if document is None else await self.converted(command, [document.body]))
 
     async def run(
@@ -226,7 +260,9 @@ class Reads:
             asked = asked.paged(paging, self._database.level)
         try:
             if transaction is None:
-                return await self._database.run_query(command.request, database, collection, asked, max_time_ms=None)
+                return await self._database.run_without_views(
+                    command.request, database, collection, asked, max_time_ms=None
+                )
             return await self._pending.query(transaction, command.request, collection, search or Search(request), asked)
         except NotFound as error:
             if error.what not in ("database", "collection"):
@@ -325,10 +361,19 @@ class Reads:
             return _whole([b'{"_id":1,"n":%d}' % count] if count else [])
         if "hint" in command.body:
             pipeline = await self._hints.narrowed_pipeline(command, collection, pipeline)
+        order = await self._hints.sort(command, collection)
         body = {
-            "pipeline": _in_order(pipeline, await self._hints.sort(command, collection)),
+            "pipeline": _in_order(pipeline, order if self._database.level >= KINDS_SINCE else by_id_if_natural(order)),
             "hint": await self._hints.name(command, collection),
         }
+        try:
+            return await self._over(command, collection, body)
+        except IsView:
+            return await self._in_view(command, collection, as_pipeline("aggregate", body), body)
+
+    async def _over(self, command: Command, collection: str, body: dict[str, Any]) -> FindAnswer:
+        """Return the first page of what the pipeline of a body makes of a collection, which may be missing."""
+        pipeline = body["pipeline"]
         found = await self._run_pipeline(command, collection, body)
         if found is None and self._transactions.around(command) is not None:
             # The collections that it joins may have held writes, and may exist by these only.
@@ -371,10 +416,28 @@ class Reads:
 
     async def _count(self, command: Command, collection: str, body: dict[str, Any], limit: int | None = None) -> int:
         request = await self._parse(command, collection, requests.parse_count, body)
-        answer = await self.run(
-            command, command.database, collection, request, answers.count_work, search=Search(request, limit)
-        )
-        return 0 if answer is None else int(answer.members["count"])
+        return int((await self._values(command, collection, request, answers.count_work, limit)).get("count", 0))
+
+    async def _values(
+        self,
+        command: Command,
+        collection: str,
+        request: ReadRequest[Q],
+        work: Callable[[Q], Work[ValuesAnswer]],
+        limit: int | None = None,
+    ) -> dict[str, Any]:
+        """Return the members of the answer to a count or a distinct; none if there is no such collection."""
+        try:
+            answer = await self.run(command, command.database, collection, request, work, search=Search(request, limit))
+        except IsView:
+            first = await self._in_view(command, collection, as_pipeline(request.kind, request.body), request.body)
+            documents: list[bytes] = []
+            async with aclosing(self._database.results.pages(command.request, first)) as pages:
+                async for page in pages:
+                    documents += page
+                    answers.check_size(sum(map(len, documents)), "/key")
+            return await self._database.aside_if_large(sum(map(len, documents)), values_in, request.kind, documents)
+        return {} if answer is None else answer.members
 
     async def distinct(self, command: Command) -> Body:
         collection, collation = command.collection(), command.collation()
@@ -384,8 +447,7 @@ class Reads:
             "hint": await self._hints.name(command, collection),
         }
         request = await self._parse(command, collection, requests.parse_distinct, body)
-        answer = await self.run(command, command.database, collection, request, answers.distinct_work)
-        values = [] if answer is None else answer.members["values"]
+        values = (await self._values(command, collection, request, answers.distinct_work)).get("values", [])
 
         def convert() -> list[Any]:
             return encode_values(collation.different(values))
@@ -404,6 +466,23 @@ def _one_batch(namespace: str, documents: list[Any] | DocumentArray) -> Body:
 def _size(body: Body) -> int | None:
     """Return the requested batch size, or None if the client gave none."""
     return integer_of(body, "batchSize", 0) if "batchSize" in body else None
+
+
+def _is_tailable(command: Command) -> bool:
+    """Return whether a find asks for a tailable cursor.
+
+    Raises:
+        CommandRefused: its other options do not go with that.
+    """
+    check_types(command.body, dict.fromkeys(TAILING, BOOLEAN))
+    is_tailable = command.flag("tailable")
+    if command.flag("awaitData") and not is_tailable:
+        raise CommandRefused("awaitData can only be used with tailable", FAILED_TO_PARSE)
+    if is_tailable and command.flag("singleBatch"):
+        raise CommandRefused("singleBatch cannot be used with tailable")
+    if is_tailable and command.is_in_transaction:
+        raise CommandRefused("a tailable cursor cannot be in a multi-document transaction.", NOT_IN_TRANSACTIONS)
+    return is_tailable
 
 
 def _is_only_filter(body: Body) -> bool:
@@ -433,6 +512,8 @@ def _in_order(pipeline: list[Any], order: JsonValue) -> list[Any]:
     first = next((position for position, stage in enumerate(pipeline) if "$match" not in stage), len(pipeline))
     if order is None or any("$sort" in stage or "$count" in stage for stage in pipeline[first : first + 1]):
         return pipeline
+    if isinstance(order, dict) and NATURAL in order:
+        first = 0
     return [*pipeline[:first], {"$sort": order}, *pipeline[first:]]
 
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import reads_all
 from raftdoc.database.database import Database
-from raftdoc.errors import NotFound
+from raftdoc.errors import IsView, NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.monitoring.usage import Usage, shown_latencies
 from raftdoc.gateway.protocol.failures import NAMESPACE_NOT_FOUND, UNKNOWN_FIELD, CommandRefused
@@ -37,6 +37,8 @@ async def collection_stats(
     except NotFound:
         detail = f"Collection [{command.namespace(collection)}] not found."
         raise CommandRefused(detail, NAMESPACE_NOT_FOUND) from None
+    if "view_on" in info.options:
+        raise IsView.of(collection)
     count, size = info.document_count, info.document_bytes
     stats: dict[str, Any] = {
         "ns": command.namespace(collection),
@@ -60,7 +62,7 @@ async def collection_stats(
             "totalSize": (size + index_bytes) // scale,
             "nindexes": len(indexes) + 1,
             "indexBuilds": [index.name for index in indexes if index.state == "building"],
-            "capped": False,
+            **_cap(info.options, scale),
             "scaleFactor": scale,
         }
         if sizes is not None:
@@ -69,6 +71,12 @@ async def collection_stats(
     if "count" in asked:
         stats["count"] = count
     return stats
+
+
+def _cap(options: dict[str, Any], scale: int) -> dict[str, Any]:
+    if "cap_bytes" not in options:
+        return {"capped": False}
+    return {"capped": True, "max": options.get("cap_documents", 0), "maxSize": options["cap_bytes"] // scale}
 
 
 def _check_sections(asked: Any) -> None:

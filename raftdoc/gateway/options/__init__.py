@@ -4,6 +4,8 @@ unsupported  options and commands that are rejected, each with an alternative
 ignored      options that are accepted and have no effect
 field_types  the types of options
 concerns     the form of read and write concerns
+collection_options, time_series
+             the options of `create` and `collMod`
 collations   the supported collations
 variables    substitutes the variables of `let`
 index_names  the index names that drivers derive from fields

@@ -6,7 +6,7 @@ from typing import Final
 
 from bson.timestamp import Timestamp
 
-from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE
+from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, INVALID_OPTIONS
 from raftdoc.gateway.options.field_types import (
     OBJECT,
     STRING,
@@ -42,6 +42,24 @@ READ_KINDS: Final = {
 WRITE_KINDS: Final = {"j": TRUTH, "fsync": TRUTH, "provenance": STRING}
 READ_FIELDS: Final = frozenset(READ_KINDS)
 WRITE_FIELDS: Final = frozenset({*WRITE_KINDS, "w", "wtimeout", "getLastError"})
+LISTING: Final = frozenset({"listCollections", "listDatabases"})
+WITHOUT_CONCERNS: Final = LISTING | {
+    "create",
+    "collMod",
+    "renameCollection",
+    "convertToCapped",
+    "cloneCollectionAsCapped",
+}
+"""The commands that take no level of a read concern but `local`."""
+
+
+def check_no_concerns(command: str, body: Body) -> None:
+    """Refuse a concern that means nothing for one of `WITHOUT_CONCERNS`. A transaction has one for all its commands."""
+    level = (body.get("readConcern") or {}).get("level")
+    if level not in (None, "local") and "startTransaction" not in body:
+        raise CommandRefused(f"{command} does not support the read concern {level}", INVALID_OPTIONS)
+    if command in LISTING and body.get("writeConcern") is not None:
+        raise CommandRefused(f"{command} does not support a write concern", INVALID_OPTIONS)
 
 
 def check_read_form(concern: Body) -> None:
@@ -71,7 +89,7 @@ def nodes_of(concern: Body) -> int:
     if mode is None or mode == "majority":
         return 0
     is_tag_set = isinstance(mode, dict) and mode and all(number_in(count) is not None for count in mode.values())
-    if isinstance(mode, str) or is_tag_set:
+    if STRING.takes(mode) or is_tag_set:
         raise CommandRefused(f"No write concern mode named {shown_bson(mode)} found", UNKNOWN_WRITE_CONCERN)
     count = number_in(mode)
     if count is None or not -1 < count < NODES_MAX + 1:

@@ -6,9 +6,11 @@ A null counts as a missing option.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from decimal import ROUND_HALF_EVEN
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from bson.code import Code
 from bson.decimal128 import Decimal128
 
 from raftdoc.errors import shown
@@ -23,11 +25,25 @@ class Kind(NamedTuple):
     words: str
     """What a message calls these types."""
     code: int = TYPE_MISMATCH
+    takes_booleans: bool = True
+    """For Python, a boolean is an integer."""
 
+    def takes(self, value: object) -> bool:
+        # JavaScript code is a subclass of `str`.
+        return (
+            isinstance(value, self.types)
+            and type(value) is not Code
+            and (self.takes_booleans or type(value) is not bool)
+        )
+
+
+LONG_MAX: Final = (1 << 63) - 1
+LONG_MIN: Final = -(1 << 63)
 
 BOOLEAN: Final = Kind((bool,), "true or false")
 TRUTH: Final = Kind((int, float, Decimal128), "true or false")
 """A boolean, or a number in its place."""
+NUMBER: Final = Kind(TRUTH.types, "a number", takes_booleans=False)
 OBJECT: Final = Kind((dict,), "an object")
 STRING: Final = Kind((str,), "a string")
 
@@ -48,6 +64,8 @@ OF_COMMANDS: Final[Mapping[str, Mapping[str, Kind]]] = MappingProxyType(
         "aggregate": {**KINDS, "explain": BOOLEAN},
         "find": {**KINDS, "min": OBJECT, "max": OBJECT},
         "listCollections": {**KINDS, "nameOnly": BOOLEAN},
+        "renameCollection": {**KINDS, "stayTemp": BOOLEAN, "dropTarget": Kind((bool, bytes), "true, false or a UUID")},
+        "convertToCapped": {name: kind for name, kind in KINDS.items() if name != "bypassDocumentValidation"},
     }
 )
 OF_BULK_OPERATIONS: Final[Mapping[str, Kind]] = MappingProxyType(
@@ -68,7 +86,7 @@ def check_types(body: Body, kinds: Mapping[str, Kind]) -> None:
         CommandRefused: names the field.
     """
     for name, value in body.items():
-        if name in kinds and value is not None and not isinstance(value, kinds[name].types):
+        if name in kinds and value is not None and not kinds[name].takes(value):
             raise CommandRefused(f"{name} must be {kinds[name].words}, not {shown_bson(value)}", kinds[name].code)
 
 
@@ -108,6 +126,20 @@ def number_in(value: object) -> int | float | None:
         decimal = value.to_decimal()
         return float("nan") if decimal.is_nan() else float(decimal)
     return value if isinstance(value, int | float) and not isinstance(value, bool) else None
+
+
+def coerced(value: object) -> int:
+    """Return a number of any BSON type as MongoDB makes a long of it: a double is cut, and a decimal rounded."""
+    number = number_in(value)
+    assert number is not None, type(value)
+    if not LONG_MIN < number < LONG_MAX:
+        return LONG_MAX if number > 0 else LONG_MIN if number < 0 else 0
+    return int(value.to_decimal().to_integral_value(ROUND_HALF_EVEN) if isinstance(value, Decimal128) else number)
+
+
+def is_true(value: object) -> bool:
+    """Return what a boolean, or a number in its place, means."""
+    return value is True or bool(number_in(value))
 
 
 def shown_bson(value: object) -> str:

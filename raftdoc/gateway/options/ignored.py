@@ -27,7 +27,9 @@ HARMLESS: Final[Mapping[str, Harmless]] = MappingProxyType(
         "apiVersion": Harmless((), "likewise"),
         "authorizedCollections": Harmless(("listCollections",), "you see what you may read"),
         "authorizedDatabases": Harmless(("listDatabases",), "likewise"),
-        "bypassDocumentValidation": Harmless((), "the schema of a collection applies to every write"),
+        "bypassDocumentValidation": Harmless(
+            (), "in a transaction, and for a user who may not change the collection, its validator applies all the same"
+        ),
         "autoIndexId": Harmless(("create",), "every collection is in the order of its `_id`"),
         "changeStreamPreAndPostImages": Harmless(("create", "collMod"), "a change stream has both if it asks for them"),
         "comment": Harmless((), "nothing is done with it"),
@@ -39,6 +41,7 @@ HARMLESS: Final[Mapping[str, Harmless]] = MappingProxyType(
         "noCursorTimeout": Harmless(("find",), "a cursor closes after 10 idle minutes"),
         "serializationContext": Harmless((), "it is for routers of MongoDB"),
         "showPrivileges": Harmless(("connectionStatus",), "rights are shown by `raftdoc user`"),
+        "stayTemp": Harmless(("renameCollection",), "no collection is temporary"),
         "storageEngine": Harmless(("create",), "everything is stored in one way"),
     }
 )

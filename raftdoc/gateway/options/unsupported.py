@@ -1,6 +1,6 @@
 """Unsupported options and commands of MongoDB. The error gives the reason and an alternative.
 
-An option with an empty value, such as `capped: false`, asks for nothing, and is accepted. The manual shows this table.
+An option with an empty value, such as `min: {}`, asks for nothing, and is accepted. The manual shows this table.
 """
 
 from __future__ import annotations
@@ -17,27 +17,9 @@ class Absent(NamedTuple):
 
 
 ABSENT: Final = (
-    Absent(
-        "create",
-        ("capped", "size", "max"),
-        "there are no capped collections: let an index with `expireAfterSeconds` delete old documents, or read the "
-        "newest ones with `sort` and `limit`",
-    ),
-    Absent("create", ("timeseries",), "there are no time series: use a collection with an index on the time"),
-    Absent("create", ("expireAfterSeconds",), "it is an option of indexes: see `createIndexes`"),
-    Absent(
-        "create",
-        ("viewOn", "pipeline"),
-        "there are no views: send the pipeline with `aggregate`, or store what it makes with `$merge`",
-    ),
-    Absent("create", ("clusteredIndex",), "every collection is in the order of its `_id`: leave the option out"),
     Absent("create", ("encryptedFields",), "there are no queries over encrypted fields"),
     Absent("find", ("returnKey", "showRecordId"), "storage details of documents and indexes are not reported"),
-    Absent(
-        "find",
-        ("tailable", "awaitData", "oplogReplay"),
-        "there are no tailable cursors: follow the collection with `watch`",
-    ),
+    Absent("find", ("oplogReplay",), "there is no oplog: follow the changes with `watch`"),
     *(Absent(name, ("customData",), "a user has no custom data") for name in ("createUser", "updateUser")),
     *(
         Absent(name, ("authenticationRestrictions",), "logins are not restricted by address: use a firewall")

@@ -91,6 +91,7 @@ NAMES: Final[Mapping[int, str]] = MappingProxyType(
     {
         1: "InternalError",
         2: "BadValue",
+        5: "GraphContainsCycle",
         6: "HostUnreachable",
         9: "FailedToParse",
         11: "UserNotFound",
@@ -127,7 +128,11 @@ NAMES: Final[Mapping[int, str]] = MappingProxyType(
         112: "WriteConflict",
         115: "CommandNotSupported",
         121: "DocumentValidationFailure",
+        136: "CappedPositionLost",
         146: "ExceededMemoryLimit",
+        165: "ViewDepthLimitExceeded",
+        166: "CommandNotSupportedOnView",
+        167: "OptionNotSupportedOnView",
         171: "CannotIndexParallelArrays",
         175: "QueryPlanKilled",
         197: "InvalidIndexSpecificationOption",
@@ -143,6 +148,7 @@ NAMES: Final[Mapping[int, str]] = MappingProxyType(
         286: "ChangeStreamHistoryLost",
         291: "NoQueryExecutionPlans",
         292: "QueryExceededMemoryLimitNoDiskUseAllowed",
+        361: "CollectionUUIDMismatch",
         462: "IngressRequestRateLimitExceeded",
         10334: "BSONObjectTooLarge",
         11000: "DuplicateKey",
@@ -200,6 +206,7 @@ WRITES: Final = ("documents", "updates", "deletes", "ops", "index")
 """The fields that hold the list of writes of a command."""
 OF_CATALOG: Final = frozenset(
     {"create", "collMod", "drop", "renameCollection", "createIndexes", "dropIndexes", "deleteIndexes", "dropDatabase"}
+    | {"convertToCapped", "cloneCollectionAsCapped"}
     | {"createUser", "updateUser", "dropUser", "grantRolesToUser", "revokeRolesFromUser"}
     | {"createRole", "updateRole", "dropRole"}
 )

@@ -78,7 +78,7 @@ async def _any_collection(database: Database, command: Command, gone: set[str]) 
         infos = await database.collections(command.step(), command.database)
     except NotFound:
         return None
-    names = [info.name for info in infos if info.name not in gone]
+    names = [info.name for info in infos if info.name not in gone and "view_on" not in info.options]
     return next(
         (name for name in names if caller is None or caller.rights.may(Verb.READ, command.database, name)), None
     )

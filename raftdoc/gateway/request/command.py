@@ -22,7 +22,7 @@ from raftdoc.errors import InvalidName, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import json_of
 from raftdoc.gateway.options.collations import AS_STORED, Collation
-from raftdoc.gateway.options.concerns import check_read_form, nodes_of
+from raftdoc.gateway.options.concerns import WITHOUT_CONCERNS, check_no_concerns, check_read_form, nodes_of
 from raftdoc.gateway.options.drivers import Driver
 from raftdoc.gateway.options.field_types import KINDS, OF_COMMANDS, check_cursor, check_hint, check_types, number_in
 from raftdoc.gateway.options.field_types import shown_bson as shown_bson  # noqa: PLC0414 - handlers get it here
@@ -198,6 +198,8 @@ class Command:
             check_read_concern(body)
         if body.get("writeConcern"):
             self.nodes_wanted = nodes_of(body["writeConcern"])
+        if self.name in WITHOUT_CONCERNS:
+            check_no_concerns(self.name, body)
         if "collation" in body and self.name not in WITH_COLLATION and not self.collation().is_simple:
             raise CommandRefused(f"{self.name} can only have the collation simple", INVALID_OPTIONS)
         if "maxTimeMS" in body and self.name != "getMore" and (limit_ms := self.integer("maxTimeMS", 0)):

@@ -19,8 +19,7 @@ from raftdoc.gateway.request.command import Command, shown_bson
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
 from raftdoc.query.indexes.hashed import HASHED_WORD
 from raftdoc.query.plans.planner import NO_PLAN
-
-NATURAL = "$natural"
+from raftdoc.query.sort import NATURAL
 
 
 class UnusableIndex(CommandRefused):
@@ -28,15 +27,10 @@ class UnusableIndex(CommandRefused):
 
 
 def in_order(sort: JsonValue, hint: object = None) -> JsonValue:
-    """Return a sort in raftdoc's terms: the natural order of documents is that of their ids.
-
-    Where there is no sort, a hint can reverse that order.
-    """
-    if isinstance(sort, dict) and sort.keys() == {NATURAL}:
-        return {"_id": sort[NATURAL]}
+    """Return the sort of a command. Where it has none, a hint can reverse the natural order, or that of the ids."""
     if not sort and isinstance(hint, dict) and len(hint) == 1 and next(iter(hint)) in (NATURAL, "_id"):
-        (direction,) = hint.values()
-        return {"_id": -1} if number_in(direction) == -1 else sort
+        ((name, direction),) = hint.items()
+        return {name: -1} if number_in(direction) == -1 else sort
     return sort
 
 

@@ -16,7 +16,7 @@ from raftdoc.database.read_set import ReadSet
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.document import DocumentId, JsonValue, id_key
-from raftdoc.errors import InvalidQuery, NotFound, QueryOverBudget
+from raftdoc.errors import InvalidQuery, IsView, NotFound, QueryOverBudget
 from raftdoc.gateway.request.command import Command
 from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions, seeing
 from raftdoc.gateway.transactions.write_set import WriteSet
@@ -104,10 +104,14 @@ class Pending:
             read_set = ReadSet(self._database, request, database, collection, search.read)
         try:
             with seeing():
-                answer = await self._database.run_query(request, database, collection, work, max_time_ms=None)
+                answer = await self._database.run_without_views(request, database, collection, work, max_time_ms=None)
                 if read_set is not None:
                     search.reads = await read_set.of(answer, search.limit)
             return answer
+        except IsView:
+            # The caller reads the collections below the view instead.
+            search.reads, request.joined_reads = [], None
+            raise
         finally:
             for name, filter in read_by(collection, search.read.body) if search.reads is None else search.reads:
                 self._transactions.note_read(transaction, name, filter, request)

@@ -21,6 +21,8 @@ from raftdoc.query.indexes.work import DocumentWork
 
 ID_INDEX_NAME: Final = "_id_"
 """MongoDB's name for the order of the documents themselves."""
+EXPIRY_INDEX_NAME: Final = "$expiry"
+"""The index that the option `expire_after_s` of a collection brings. Users do not see it, and cannot make it."""
 
 IndexState = Literal["building", "ready", "failed"]
 IndexFields: TypeAlias = tuple[tuple[str, int | str], ...]
@@ -131,7 +133,7 @@ class IndexDefinition(NamedTuple):
     @property
     def is_usable(self) -> bool:
         """Whether queries may read it."""
-        return self.state == "ready" and not self.hidden
+        return self.state == "ready" and not self.hidden and self.name != EXPIRY_INDEX_NAME
 
     @property
     def rejects_duplicates(self) -> bool:
@@ -162,6 +164,8 @@ class IndexDefinition(NamedTuple):
         Raises:
             InvalidQuery: its partial filter compares with a value that no document has.
         """
+        if self.name == EXPIRY_INDEX_NAME:
+            raise invalid_index(f"{EXPIRY_INDEX_NAME} is reserved for the expiry of a collection", "/name")
         if self.partial is not None:
             check_new_partial(self.partial, "/partial")
         return self

@@ -17,7 +17,14 @@ from raftdoc.document.names import is_plain_name, parse_index_name
 from raftdoc.errors import InvalidName, UnknownOption, escaped, shown
 from raftdoc.limits import INDEX_DEFINITION_BYTES_MAX, INDEX_FIELDS_MAX, TTL_S_MAX
 from raftdoc.query.filters.ast import And, Compare, Exists, In, Node, Or, TypeIs
-from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, IndexFields, IndexKind, invalid_index
+from raftdoc.query.indexes.definition import (
+    EXPIRY_INDEX_NAME,
+    ID_INDEX_NAME,
+    IndexDefinition,
+    IndexFields,
+    IndexKind,
+    invalid_index,
+)
 from raftdoc.query.indexes.hashed import HASHED
 from raftdoc.query.indexes.ordered import ORDERED
 from raftdoc.query.indexes.partial_filters import parse_partial
@@ -98,7 +105,7 @@ def _name(value: JsonValue, fields: IndexFields, pointer: str) -> str:
     if name == ID_INDEX_NAME:
         raise invalid_index(f"{ID_INDEX_NAME} is reserved: it names the order of the documents by _id", pointer)
     try:
-        return parse_index_name(name)
+        return name if name == EXPIRY_INDEX_NAME else parse_index_name(name)
     except InvalidName as error:
         raise invalid_index(error.detail, pointer) from None
 
@@ -146,7 +153,8 @@ def _check_together(definition: IndexDefinition, pointer: str) -> None:
         raise invalid_index(
             "an index cannot be both sparse and partial: use a partial filter with $exists", f"{pointer}/sparse"
         )
-    if definition.expire_after_s is not None and (len(definition.fields) > 1 or definition.fields[0][0] == "_id"):
+    is_by_id = definition.fields[0][0] == "_id" and definition.name != EXPIRY_INDEX_NAME
+    if definition.expire_after_s is not None and (len(definition.fields) > 1 or is_by_id):
         raise invalid_index(
             "a time-to-live index must have exactly one field, and not _id", f"{pointer}/expire_after_s"
         )

@@ -18,6 +18,7 @@ from raftdoc.document.path import MISSING, parse_path
 from raftdoc.errors import NotIndexable, escaped
 from raftdoc.limits import DOCUMENT_BYTES_CEILING
 from raftdoc.query.indexes.definition import (
+    EXPIRY_INDEX_NAME,
     IndexDefinition,
     IndexEntries,
     IndexFields,
@@ -52,7 +53,7 @@ class OrderedKind:
             at = f"{pointer}/fields/{escaped(path)}"
             parse_path(path, at)
             fields.append((path, parse_direction(direction, at)))
-        if [path for path, _ in fields] == ["_id"]:
+        if [path for path, _ in fields] == ["_id"] and specification.get("name") != EXPIRY_INDEX_NAME:
             detail = "an index on _id alone is not needed: documents are already in the order of their ids"
             raise invalid_index(detail, f"{pointer}/fields")
         return tuple(fields), {}

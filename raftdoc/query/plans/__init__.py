@@ -11,6 +11,7 @@ Execution, from ranges to rows:
 - `entries`, `first_entries`, `key_fields`            entries in chunks, one for each document
 - `index_order`, `sorted_ids`                         the same in the promised order
 - `execute`, `race`, `counters`                       documents are fetched and tested
+- `insertion_order`                                   the order of a capped collection
 - `position_token`                                    where a page ends
 - `inline_cost`                                       whether all this may run on the event loop
 

@@ -60,6 +60,8 @@ class Plan:
     """The plans for the branches of an `$or`. They have one order, in which they are merged."""
     searched_paths: tuple[Path, ...] = ()
     """If the index computes its keys: the paths whose conditions narrow the ranges."""
+    insertions: Literal["forward", "backward"] | None = None
+    """The direction in which its documents are put in the order of their inserts: see `insertion_order`."""
 
     @property
     def name(self) -> str:
@@ -110,7 +112,7 @@ class Plan:
         described = {
             "access": access,
             "index": None if self.is_full_scan else self.name,
-            "direction": "backward" if self.reverse else "forward",
+            "direction": self.insertions or ("backward" if self.reverse else "forward"),
             "range_count": sum(len(each.ranges) for each in self.branches or (self,)),
             "ranges": shown,
             "sort": self.sort,

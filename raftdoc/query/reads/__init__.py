@@ -11,6 +11,7 @@
     by_index      the documents that a join needs
     prefixes      the documents that a limit leaves, as a filter
     paging        results that are computed once and read in pages
+    viewed        the requests as pipelines, for views
     advice        the index that would help a query
 
 Where it is decided:

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 import orjson
 
 from raftdoc.document.json_writer import encode_json
+from raftdoc.document.tagged import date_ms_of
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
 from raftdoc.limits import DOCUMENT_ROOM_BYTES, LIST_BYTES_MAX, SCAN_SLICE_BYTES, VIOLATIONS_EXAMINED_MAX
@@ -97,6 +98,8 @@ def violations_work(query: ViolationsQuery) -> Work[FindAnswer]:
             yield FindAnswer([], None, Stats(0, 0, None))
             return
         check_origin(query.after, reader.epoch)
+        assert isinstance(context.now, dict), context.now
+        now_ms = date_ms_of(context.now)
         # Checking a document against a schema cannot be interrupted.
         context.budget.on_loop = False
         yield None
@@ -108,7 +111,7 @@ def violations_work(query: ViolationsQuery) -> Work[FindAnswer]:
             if row_filter is not None and not row_filter.matches(orjson.loads(body)):
                 yield None
                 continue
-            fault = rules.fault(body)
+            fault = rules.fault(body, now_ms)
             if fault is not None:
                 told = {"pointer": fault.pointer, "rule": fault.rule, "detail": fault.text}
                 found.append(encode_json({"_id": orjson.loads(body)["_id"], **told}))

@@ -14,17 +14,19 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from raftdoc.document.path import Path
-from raftdoc.errors import InvalidCursor, InvalidQuery
+from raftdoc.errors import InvalidCursor, InvalidQuery, PositionLost
+from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.limits import LIST_BYTES_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.execute import Row, Rows, Skip
+from raftdoc.query.plans.insertion_order import number_at, position_of
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.planner import candidates
 from raftdoc.query.plans.position_token import KINDS_OF_INDEXES, Position
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.projections.projection import Projection
-from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reader import DocumentReader, InsertionOrder
 from raftdoc.query.reads.selection import Plans, Run, Selection, plans_for
 from raftdoc.query.reads.sorted_rows import sorted_rows
 from raftdoc.query.sort import Sort
@@ -45,6 +47,8 @@ class FindQuery(Selection):
     after: Position | None = None
     bytes_max: int = LIST_BYTES_MAX
     """The approximate size of the documents in a page."""
+    is_tailing: bool = False
+    """Whether the last page of a capped collection also has a position, from which later inserts can be read."""
 
 
 class FoundPage(NamedTuple):
@@ -138,6 +142,7 @@ def find(
 ) -> Iterator[FoundPage | None]:
     """Yield None as pauses, and at last the page. Raises the errors of `choose`, the filter and the projection."""
     counters = Counters(documents_max=query.documents_max, budget=context.budget)
+    end = _end_of_tail(query, reader) if query.is_tailing else None
     skip = Skip(query.skip if query.after is None else 0)
     run, rows = ordered_rows(plans or choose(query, reader, None, context), query, reader, context, counters, skip)
     documents: list[bytes] = []
@@ -153,10 +158,38 @@ def find(
         if len(documents) >= query.limit or byte_count >= query.bytes_max:
             # Documents that are examined from here on do not count for the query.
             counters.documents_max = None
-            after = with_origin(_position(row, query), reader.epoch) if may_go_on(rows) else None
+            after = with_origin(_position(row, query), reader.epoch) if may_go_on(rows) else end
             yield FoundPage(documents, after, run.plan, counters)
             return
-    yield FoundPage(documents, None, run.plan, counters)
+    yield FoundPage(documents, end, run.plan, counters)
+
+
+def _end_of_tail(query: FindQuery, reader: DocumentReader) -> Position | None:
+    """Return the position behind the newest insert. None: as in MongoDB, an empty collection has no tail yet.
+
+    Raises:
+        InvalidQuery: the collection is not capped.
+        PositionLost: it has deleted documents behind the position of the query.
+    """
+    order = insertion_order_of(reader)
+    check_origin(query.after, reader.epoch)
+    if query.after is not None and number_at(query.after) < order.evicted:
+        raise PositionLost("the collection has deleted documents that the cursor has not read yet: begin anew")
+    is_empty = query.after is None and not reader.document_count
+    return None if is_empty else with_origin(position_of(order.last), reader.epoch)
+
+
+def insertion_order_of(reader: DocumentReader) -> InsertionOrder:
+    """Return the order of a collection whose tail is asked for.
+
+    Raises:
+        InvalidQuery: the collection is not capped.
+    """
+    if reader.insertion_order is None:
+        raise InvalidQuery(
+            "only a capped collection has a tail: follow this one with a feed", pointer="/tail", mongo_code=BAD_VALUE
+        )
+    return reader.insertion_order
 
 
 def ordered_rows(

@@ -147,7 +147,7 @@ class HeadRun:
         head, wanted = self._head, self.wanted
         if _counting(self._next) is not None:
             self.wanted = wanted._replace(sort=None, row_count=None, paths=(), skip=0, is_ordered=False)
-        elif not head.skip and head.limit is None and (ends := ends_of(self._next, head.sort)) is not None:
+        elif not head.skip and head.limit is None and (ends := self._ends_of_groups()) is not None:
             plans = plans_for(self._query, self._reader, wanted._replace(sort=ends.sort), explains=explains)
             known = (plans.chosen, *plans.rejected)
             # The costs are those without jumps. With them, an exact plan reads little more than the answer.
@@ -156,6 +156,12 @@ class HeadRun:
                     self._ends = ends
                     return Plans(plan, tuple([each for each in known if each is not plan]))
         return plans_for(self._query, self._reader, self.wanted, explains=explains)
+
+    def _ends_of_groups(self) -> Ends | None:
+        """Return the ends that the next stage needs. An index cannot give those in the order of the inserts."""
+        sort = self._head.sort
+        is_by_insertion = (sort is None or sort.is_natural) and self._reader.insertion_order is not None
+        return None if is_by_insertion else ends_of(self._next, sort)
 
     def output(self) -> tuple[Rows, Pipeline]:
         """Return rows, and the stages that make the result of the whole pipeline from them."""

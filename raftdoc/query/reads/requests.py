@@ -30,7 +30,7 @@ Body = dict[str, Any]
 Query = TypeVar("Query")
 
 BUDGETS: Final = ("hint", "max_time_ms", "max_docs_examined", "require_index")
-FIND_MEMBERS: Final = ("filter", "sort", "projection", "limit", "skip", "cursor", *BUDGETS)
+FIND_MEMBERS: Final = ("filter", "sort", "projection", "limit", "skip", "cursor", "tail", *BUDGETS)
 COUNT_MEMBERS: Final = ("filter", *BUDGETS)
 DISTINCT_MEMBERS: Final = ("field", "filter", *BUDGETS)
 AGGREGATE_MEMBERS: Final = ("pipeline", *BUDGETS)
@@ -112,12 +112,16 @@ def _find_query(body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: int = LI
     if body.get("projection") is not None:
         projection = parse_projection(body["projection"], "/projection")
         projection.check_filter(selection.filter)
+    sort, is_tailing = _sort(body), _flag(body, "tail")
+    if is_tailing and sort is not None and (not sort.is_natural or sort.fields[0].is_descending):
+        raise _wrong("the tail of a collection is read in the order of the inserts, so it cannot be sorted", "/sort")
     return FindQuery(
         filter=selection.filter,
         hint=selection.hint,
         require_index=selection.require_index,
         documents_max=selection.documents_max,
-        sort=_sort(body),
+        sort=sort,
+        is_tailing=is_tailing,
         projection=projection,
         limit=_integer(body, "limit", 1, LIST_LIMIT_MAX) or limit,
         skip=_integer(body, "skip", 0, SKIP_MAX) or 0,

@@ -12,6 +12,7 @@ from raftdoc.query.filters.filter import Filter
 from raftdoc.query.plans.costs import LARGE_RANGE_KEYS
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.execute import Rows, Skip, run_plan
+from raftdoc.query.plans.insertion_order import in_insertion_order
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.planner import NO_PLAN, best, candidates
 from raftdoc.query.plans.position_token import KINDS_OF_INDEXES, Position
@@ -59,6 +60,11 @@ def plans_for(
         IndexRequired: it would read the whole collection, although the request does not allow that.
         InvalidQuery: the hint names no index that can answer the request.
     """
+    is_natural = wanted.is_ordered and (wanted.sort is None or wanted.sort.is_natural)
+    if is_natural and reader.insertion_order is not None:
+        plan = plans_for(query, reader, wanted._replace(sort=None, row_count=None, is_ordered=False)).chosen
+        is_backward = wanted.sort is not None and wanted.sort.fields[0].is_descending
+        return Plans(replace(plan, insertions="backward" if is_backward else "forward"), ())
     avoids_scan = query.require_index or (query.documents_max is not None and wanted.sort is None)
     plans = candidates(wanted, reader) if explains or avoids_scan else best(wanted, reader)
     if avoids_scan:
@@ -95,7 +101,8 @@ class Run:
         # A budget for documents only makes sense if an index restricts them.
         may_race = plans.rejected and row_count is not None and query.documents_max is None
         self._contention = _contention(plans) if may_race else None
-        self._predicate = query.filter.bind(context) if plan.needs_predicate or self._contention else None
+        may_scan = self._contention or (plan.insertions and not query.filter.is_everything)
+        self._predicate = query.filter.bind(context) if plan.needs_predicate or may_scan else None
 
     @property
     def plan(self) -> Plan:
@@ -107,7 +114,9 @@ class Run:
         reading = self._reader, self._predicate, self._counters, after
         skip = skip or Skip()
         is_of_index = after is not None and after.kind in KINDS_OF_INDEXES
-        if self._contention is not None and self._row_count is not None and not is_of_index:
+        if self._plan.insertions:
+            rows = in_insertion_order(self._plan, *reading)
+        elif self._contention is not None and self._row_count is not None and not is_of_index:
             scan, index = self._contention
             rows = race(scan, index, *reading, row_count=self._row_count, skip=skip)
         else:

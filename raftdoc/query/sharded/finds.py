@@ -23,7 +23,7 @@ from raftdoc.query.plans.execute import Skip
 from raftdoc.query.plans.position_token import Position, decode_position
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import FindAnswer, Stats, Steps
-from raftdoc.query.reads.find import FindQuery, may_go_on, ordered_rows, projected
+from raftdoc.query.reads.find import FindQuery, insertion_order_of, may_go_on, ordered_rows, projected
 from raftdoc.query.reads.long_finds import sorted_answer
 from raftdoc.query.reads.paging import NO_LIMIT, Pager, Paging
 from raftdoc.query.reads.selection import seen
@@ -111,6 +111,9 @@ def find_share(
 
     def work(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
         counters = Counters(documents_max=query.documents_max, budget=context.budget)
+        if query.is_tailing:
+            # A capped collection is in one group, which is not asked for a share of its tail.
+            insertion_order_of(reader)
         selected = seen(query, reader)
         skip, chosen = Skip(passed), plans.choose(selected, reader, None, context)
         sends_all = is_long or (long_count > 0 and chosen.chosen.sort == "memory")
@@ -153,9 +156,9 @@ def find_share(
 def _merge_key(row: Found, query: FindQuery) -> tuple[bytes, bytes]:
     """Return the sort key and the id key of a row, whichever plan found it."""
     position = row.position
-    if query.sort is None:
-        return b"", position.id_key
-    return position.first if position.kind == "s" else query.sort.key(row.decoded()), position.id_key
+    if position.kind == "s":
+        return position.first, position.id_key
+    return b"" if query.sort is None else query.sort.key(row.decoded()), position.id_key
 
 
 def _merge_key_of_id(id_key: bytes, query: FindQuery, reader: DocumentReader) -> bytes:

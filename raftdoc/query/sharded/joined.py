@@ -209,9 +209,10 @@ def joined_by(stages: Sequence[Stage]) -> tuple[str, ...]:
         if isinstance(stage, Lookup | UnionWith):
             join = stage.join if isinstance(stage, Lookup) else stage
             names.append(join.collection)
-            pipelines = [join.pipeline]
+            pipelines = [join.pipeline, stage.join.own if isinstance(stage, Lookup) else None]
         elif isinstance(stage, GraphLookup):
             names.append(stage.collection)
+            pipelines = [stage.source]
         elif isinstance(stage, Facet):
             pipelines = [pipeline for _, pipeline in stage.pipelines]
         left += [inner for pipeline in pipelines if pipeline is not None for inner in pipeline.stages]

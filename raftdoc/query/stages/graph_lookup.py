@@ -20,7 +20,7 @@ from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.expressions.scope import Value
 from raftdoc.query.stages.join_notes import note_join
 from raftdoc.query.stages.join_source import ON_LOOP_VALUES_MAX, TABLE_BYTES_MAX, finder_of, read
-from raftdoc.query.stages.joins import collection_of
+from raftdoc.query.stages.joins import THROUGH, collection_of, parse_through
 from raftdoc.query.stages.plain import Match, build_match
 from raftdoc.query.stages.stage import (
     FIELD_BYTES,
@@ -29,6 +29,7 @@ from raftdoc.query.stages.stage import (
     Equality,
     Items,
     Meter,
+    Runnable,
     Setting,
     evaluator,
 )
@@ -40,7 +41,7 @@ from raftdoc.query.values.order import identity_key
 from raftdoc.query.values.type_names import type_name
 
 _PATHS: Final = ("as", "connectFromField", "connectToField")
-_NAMES: Final = frozenset({*_PATHS, "from", "startWith", "maxDepth", "depthField", "restrictSearchWithMatch"})
+_NAMES: Final = frozenset({*_PATHS, "from", "startWith", "maxDepth", "depthField", "restrictSearchWithMatch", THROUGH})
 _SMALLER_SEARCH: Final = "use maxDepth or restrictSearchWithMatch"
 
 
@@ -55,6 +56,8 @@ class GraphLookup:
     depth_path: Path | None
     restriction: Match | None
     pointer: str
+    source: Runnable | None = None
+    """The collection behind the stages of `through`."""
 
     def run(self, documents: Iterable[Document | None], context: Context) -> Items:
         start_of, graph = evaluator(self.start, context), None
@@ -83,7 +86,7 @@ class _Graph:
         self._context = context
         self._restrictions = () if stage.restriction is None else (stage.restriction,)
         self._note([])
-        self._finder = finder_of(stage.collection, context)
+        self._finder = finder_of(stage.collection, context) if stage.source is None else None
         self._nodes: dict[Hashable, list[_Node]] = {}
         """All documents that have a value in `connectToField`, by the key of the value."""
         self._meter = Meter(stage.pointer, help=_SMALLER_SEARCH)
@@ -151,7 +154,9 @@ class _Graph:
         if self._may_read_whole and (finder is None or finder.prefers_whole):
             self._may_read_whole = False
             yield from self._clear()
-            self._is_whole = yield from self._fill(read(self._context, self._stage.collection), None)
+            source = self._stage.source
+            documents = read(self._context, self._stage.collection) if source is None else source.run((), self._context)
+            self._is_whole = yield from self._fill(documents, None)
         if self._is_whole:
             return
         assert finder is not None, self._stage.pointer
@@ -225,6 +230,7 @@ def build_graph_lookup(spec: Value, pointer: str, setting: Setting) -> GraphLook
         depth_path=parse_path(spec["depthField"], f"{pointer}/depthField") if "depthField" in spec else None,
         restriction=_restriction(spec, pointer, setting),
         pointer=pointer,
+        source=parse_through(collection, spec[THROUGH], pointer, setting) if THROUGH in spec else None,
     )
 
 

@@ -61,7 +61,8 @@ class Join(NamedTuple):
     let: tuple[tuple[str, Expression], ...]
     pipeline: Runnable | None
     own: Runnable | None
-    """The `$documents` of the pipeline. It is removed from the pipeline if its documents are joined by fields."""
+    """The `$documents` of the pipeline. It is removed from the pipeline if its documents are joined by fields. Or the
+    collection behind the stages of `through`."""
     pointer: str
     draws: bool
     """Whether the result of the pipeline depends on chance."""
@@ -150,7 +151,8 @@ class JoinSource:
         """Yield each document with the others, and None as pauses."""
         join = self._join
         # `$documents` may make other documents each time, so no table can keep them.
-        varies = join.own is not None and (bool(join.let) or join.draws) and not join.own.is_constant_source
+        is_made = join.own is not None and join.own.is_source and not join.own.is_constant_source
+        varies = is_made and (bool(join.let) or join.draws)
         if join.fields is not None and not varies:
             return _ByEquality(join, join.fields[1], self._context).joined(documents)
         if join.correlation is not None:

@@ -20,6 +20,8 @@ from raftdoc.query.values.extent import encode_result
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.type_names import type_name
 
+THROUGH: Final = "through"
+"""The member of a join with stages that the other collection passes before its values are compared, as in a view."""
 _REFERENCE_BYTES: Final = 8
 
 
@@ -52,7 +54,7 @@ class Lookup:
                 yield with_value(joined.document, self.target, found)
 
 
-_LOOKUP_NAMES: Final = frozenset({"from", "localField", "foreignField", "as", "let", "pipeline"})
+_LOOKUP_NAMES: Final = frozenset({"from", "localField", "foreignField", "as", "let", "pipeline", THROUGH})
 
 
 def build_lookup(spec: Value, pointer: str, setting: Setting) -> Lookup:
@@ -86,6 +88,8 @@ def build_lookup(spec: Value, pointer: str, setting: Setting) -> Lookup:
         pipeline = _parse_inner(stages, f"{pointer}/pipeline", setting, {name for name, _ in let}, collection)
         if fields is not None and pipeline.is_source:
             own, pipeline = pipeline.split()
+    if THROUGH in spec:
+        own = parse_through(None if fields is None else collection, spec[THROUGH], pointer, setting)
     assert target is not None
     draws = setting.reading.draw_count > draw_count
     correlation = None
@@ -93,6 +97,16 @@ def build_lookup(spec: Value, pointer: str, setting: Setting) -> Lookup:
         correlation = correlation_of(pipeline, setting.variables | {name for name, _ in let})
     join = Join(collection, fields, let, pipeline, own, pointer, draws, correlation)
     return Lookup(parse_path(target, f"{pointer}/as"), join)
+
+
+def parse_through(collection: str | None, stages: Value, pointer: str, setting: Setting) -> Runnable:
+    """Return a pipeline without input, which makes what some stages make of a collection."""
+    below = f"{pointer}/{THROUGH}"
+    if collection is None:
+        raise fault(f"{THROUGH} needs from, localField and foreignField", below, FAILED_TO_PARSE)
+    return setting.parse(
+        [{"$unionWith": {"coll": collection, "pipeline": stages}}], below, setting.below("$lookup", below)
+    )
 
 
 def _parse_inner(

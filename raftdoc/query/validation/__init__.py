@@ -1,6 +1,7 @@
 """Validates documents against the JSON Schema of their collection, with the same result on every replica and release.
 
-    rules         the options of a collection, with its schema: the entry point
+    rules         all that a collection demands of a document: the entry point
+    validator     a filter that documents have to match; it decides what such a filter may have
     schema        a whole schema, compiled
     keywords      the keywords about one value
     applicators   the keywords that contain schemas

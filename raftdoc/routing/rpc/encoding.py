@@ -82,7 +82,8 @@ def encode_call(kind: Kind[Any], database: str, arguments: Sequence[Any], reques
     pin = None if request.snapshot is None else request.snapshot.pin
     terms = request.consistency, request.max_staleness_ms, request.min_index, request.idempotency, sender, pin
     # Nodes of cluster version 2 take no further terms, and no request has any at that version.
-    later = () if request.joined_reads is None else (True,)
+    wanted = request.joined_reads is not None, not request.validates
+    later = wanted if any(wanted) else ()
     arguments = kind.encode_arguments(arguments)
     return _pack((kind.name, database, arguments, (*terms, request.attempt, request.now_ms, *later)))
 
@@ -102,6 +103,7 @@ def decode_call(data: bytes, kinds: Mapping[str, Kind[Any]], deadline_ns: int) -
 def _decode_call(data: bytes, kinds: Mapping[str, Kind[Any]], deadline_ns: int) -> Call:
     name, database, arguments, terms = msgpack.unpackb(data, strict_map_key=False)
     consistency, max_staleness_ms, min_index, idempotency, sender, pin, attempt, now_ms, *later = terms
+    notes_joins, is_unvalidated = later or (False, False)
     kind = kinds[name]
     request = Request(
         deadline_ns,
@@ -112,7 +114,8 @@ def _decode_call(data: bytes, kinds: Mapping[str, Kind[Any]], deadline_ns: int) 
         is_forwarded=True,
         attempt=attempt,
         now_ms=now_ms,
-        joined_reads=JoinedReads() if later else None,
+        joined_reads=JoinedReads() if notes_joins else None,
+        validates=not is_unvalidated,
         snapshot=None if pin is None else ConsistentSnapshot(Pin(*pin)),
         cancellation=Cancellation() if kind.is_write else None,
     )

@@ -9,8 +9,9 @@ A change is one record. It is written in the same batch as the change itself:
     CHANGE | position -> msgpack [operation, collection id, collection, id key, revision, log time, command,
                                   document or nil, and where old documents are kept: old document or nil]
 
-The command is its number in the entry; in a cross-shard transaction [number, transaction]. A deletion has the
-JSON of its id in the place of the document, if the id is not text and old documents are not kept.
+The command is its number in the entry; in a cross-shard transaction [number, transaction]; for a document of a
+capped collection [number, empty, the number of its insert]. A deletion has the JSON of its id
+in the place of the document, if the id is not text and old documents are not kept.
 
 A position is `log index << 20 | ordinal`. Ordinals count from 1, so `index << 20` is before all changes of an entry. A
 change gets its position when it becomes visible, but its revision when it was decided. They are not the same.
@@ -91,6 +92,8 @@ class Change(NamedTuple):
     """The id of the cross-shard transaction that it belongs to, if it does."""
     id: bytes | None = None
     """The JSON of the id as a deleted document had it, where neither `old` nor the key tells that."""
+    order: int = 0
+    """The number of the document's insert, if it is stored in a capped collection."""
 
     @property
     def byte_count(self) -> int:
@@ -127,13 +130,17 @@ class ChangeWriter:
         revision: int,
         document: bytes | None,
         old: bytes | None,
+        order: int = 0,
     ) -> None:
-        """Add a change. `old` is the stored value before it."""
+        """Add a change. `old` is the stored value before it; `order`: see `Change`."""
         staged.spend(CHANGE)
         if operation == DELETE and old is not None and not self._keeps_old:
             # A key does not tell 1 from 1.0, nor how a date was written. Readers find their copy by the id's JSON.
             id = stored_id(memoryview(old)[DOCUMENT_HEADER.size :])
             document = None if id is None or id.startswith(b'"') else id
+        command: Any = staged.command if staged.transaction is None else (staged.command, staged.transaction)
+        if order:
+            command = staged.command, staged.transaction or b"", order
         fields: tuple[Any, ...] = (
             operation,
             collection.id,
@@ -141,7 +148,7 @@ class ChangeWriter:
             id_key,
             revision,
             staged.time_ms,
-            staged.command if staged.transaction is None else (staged.command, staged.transaction),
+            command,
             document,
         )
         if self._keeps_old:
@@ -275,7 +282,7 @@ def decode_change(position: int, value: bytes) -> tuple[Change, int]:
     """
     try:
         operation, collection_id, name, id_key, revision, time_ms, command, document, *old = msgpack.unpackb(value)
-        number, transaction = command if isinstance(command, list) else (command, b"")
+        number, transaction, *order = command if isinstance(command, list) else (command, b"")
         change = Change(
             position,
             OPERATIONS[operation],
@@ -289,6 +296,7 @@ def decode_change(position: int, value: bytes) -> tuple[Change, int]:
             1,
             transaction,
             document if operation == DELETE else None,
+            *order,
         )
     except (ValueError, TypeError, IndexError) as error:
         raise StateCorrupt(f"the change at position {position} cannot be read: {error}") from error

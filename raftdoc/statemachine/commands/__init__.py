@@ -60,6 +60,7 @@ from raftdoc.statemachine.commands.catalog import (
 )
 from raftdoc.statemachine.commands.collections import (
     build_index,
+    copy_capped,
     create_collection,
     create_index,
     create_indexes,
@@ -67,10 +68,12 @@ from raftdoc.statemachine.commands.collections import (
     drop_failed_index,
     drop_index,
     drop_index_of,
+    encode_collection_options,
     expire,
     rename_collection,
     set_collection,
     set_index,
+    set_order,
     sweep,
 )
 from raftdoc.statemachine.commands.databases import (
@@ -146,6 +149,7 @@ __all__ = [
     "change_roles",
     "claim",
     "close_database",
+    "copy_capped",
     "create",
     "create_collection",
     "create_database",
@@ -161,6 +165,7 @@ __all__ = [
     "drop_index",
     "drop_index_of",
     "drops_documents",
+    "encode_collection_options",
     "encode_options",
     "end_rebalancing",
     "expected_revision",
@@ -199,6 +204,7 @@ __all__ = [
     "set_fence",
     "set_index",
     "set_node_state",
+    "set_order",
     "set_role",
     "set_user",
     "settle",

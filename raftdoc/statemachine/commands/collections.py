@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raftdoc.document.json_writer import encode_json
-from raftdoc.levels import LEVEL_MIN
+from raftdoc.query.collections.options import OPTIONS, level_of
 from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.statemachine.commands.envelope import encode, encode_options
+from raftdoc.statemachine.commands.envelope import encode, encode_options, in_order
 from raftdoc.statemachine.commands.ops import (
     Op,
 )
@@ -18,15 +18,41 @@ from raftdoc.statemachine.outcome import Idempotency
 def create_collection(
     name: str, options: dict[str, Any] | None = None, *, idempotency: Idempotency | None = None
 ) -> bytes:
-    """Create a collection. Outcome: ok, created or not, data = its id; conflict (other options); limit_reached."""
-    needs = 2 if options else LEVEL_MIN
-    return encode(Op.CREATE_COLLECTION, idempotency, name, encode_options(options), needs=needs)
+    """Create a collection. Outcome: ok, created or not, data = its id; conflict (other options); limit_reached;
+    invalid_query with the reason (a view would read itself)."""
+    options = options or {}
+    return encode(Op.CREATE_COLLECTION, idempotency, name, encode_collection_options(options), needs=level_of(options))
 
 
 def set_collection(name: str, changes: dict[str, Any], *, idempotency: Idempotency | None = None) -> bytes:
     """Change options of a collection; null removes one. Outcome: ok, data = its id; collection_not_found;
     invalid_request with the reason (the resulting options contradict each other)."""
-    return encode(Op.SET_COLLECTION, idempotency, name, encode_options(changes))
+    needs = max(level_of(changes), Op.SET_COLLECTION.level)
+    return encode(Op.SET_COLLECTION, idempotency, name, encode_collection_options(changes), needs=needs)
+
+
+def encode_collection_options(options: Mapping[str, Any]) -> bytes:
+    """Return options as the bytes that are compared and stored. Names are sorted wherever their order means nothing."""
+    ordered = {name for name in options if name in OPTIONS and OPTIONS[name].keeps_order}
+    return encode_json(
+        {name: options[name] if name in ordered else in_order(options[name]) for name in sorted(options)}
+    )
+
+
+def copy_capped(name: str, to: str, bytes_max: int, *, idempotency: Idempotency | None = None) -> bytes:
+    """Make a capped collection of the newest documents of another one, without its indexes. `to` may be `name`.
+
+    Outcome: ok, data = its id; collection_not_found; conflict, is_view, limit_reached or one_part_only with a reason.
+    """
+    return encode(Op.COPY_CAPPED, idempotency, name, to, bytes_max)
+
+
+def set_order(name: str, numbers: Sequence[tuple[bytes, int]]) -> bytes:
+    """Give documents, by their id keys, the numbers that their inserts had in the database that is restored.
+
+    Outcome: ok; collection_not_found; conflict with the reason (the collection is not capped).
+    """
+    return encode(Op.SET_ORDER, None, name, numbers)
 
 
 def drop_collection(name: str, *, idempotency: Idempotency | None = None) -> bytes:

@@ -10,13 +10,14 @@ import msgpack
 from raftdoc.document import DocumentId, id_key
 from raftdoc.document.types import KEY_OBJECT
 from raftdoc.errors import TooLarge
-from raftdoc.levels import LEVEL_MIN
+from raftdoc.levels import KINDS_SINCE, LEVEL_MIN
 from raftdoc.limits import DOCUMENT_BYTES_MAX
 from raftdoc.statemachine.commands.envelope import encode
 from raftdoc.statemachine.commands.ops import (
     TRANSACTION_OPS,
     Op,
 )
+from raftdoc.statemachine.documents.guards import UNVALIDATED
 from raftdoc.statemachine.documents.update_steps import (
     ATOMIC_STEPS_MAX,
     PREFIX_LEVEL,
@@ -168,11 +169,14 @@ def write_many(
     return encode(Op.WRITE_MANY, idempotency, *fields, needs=PREFIX_LEVEL if mode == Mode.PREFIX else needs)
 
 
-def guarded(command: bytes, guard: Callable[[str], bytes | None]) -> bytes:
+def guarded(
+    command: bytes, guard: Callable[[str], bytes | None], validates: Callable[[str], bool] | None = None
+) -> bytes:
     """Return a command that writes documents for a user who may not write all of them.
 
     `guard` returns the filter for the documents of a collection that the user may write, as JSON. None: all of them.
-    The outcome is that of the command, or access_denied.
+    If `validates` is false for all its collections, no schema or validator refuses them. The outcome is that of the
+    command, or access_denied.
     """
     op, level, request, named, *fields = msgpack.unpackb(command, use_list=False)
     names = [named]
@@ -181,6 +185,8 @@ def guarded(command: bytes, guard: Callable[[str], bytes | None]) -> bytes:
         _, _, steps, *_ = fields
         names = [named[position] for position in sorted({position for position, _ in steps})]
     guards = tuple([(name, filter) for name in names if (filter := guard(name)) is not None])
+    if validates is not None and not any(map(validates, names)):
+        guards, level = (*guards, (UNVALIDATED, b"")), max(level, KINDS_SINCE)
     if not guards:
         return command
     inner = op, level, None, named, *fields

@@ -61,11 +61,11 @@ def batch(commands: Sequence[bytes], level: int = LEVEL_MAX) -> bytes:
 
 def encode_options(options: dict[str, Any] | None) -> bytes:
     """Return options as the bytes that are compared and stored."""
-    return encode_json(_in_order(options or {}))
+    return encode_json(in_order(options or {}))
 
 
-def _in_order(value: Any) -> Any:
+def in_order(value: Any) -> Any:
     """Return a value with the members of all objects in the order of their names."""
     if isinstance(value, list):
-        return [_in_order(element) for element in value]
-    return {name: _in_order(value[name]) for name in sorted(value)} if isinstance(value, dict) else value
+        return [in_order(element) for element in value]
+    return {name: in_order(value[name]) for name in sorted(value)} if isinstance(value, dict) else value

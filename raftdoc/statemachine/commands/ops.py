@@ -142,6 +142,10 @@ class Op(IntEnum):
     PUT_MANY = Row(12, level=3, traits=Trait.WRITES | Trait.OVERWRITES)
     """collection, [[idempotency key, fingerprint, id key, document]]. The handler of PUT does each, with its checks of
     locks and shards"""
+    SET_ORDER = Row(19, level=3, traits=Trait.OWN_ENTRY)
+    """collection, [[id key, number of its insert]]"""
+    COPY_CAPPED = Row(20, level=3, traits=Trait.DEFINES | Trait.OWN_ENTRY)
+    """collection, the capped one that is made of it (the same name: it is replaced), its bytes at most"""
 
     CREATE_INDEXES = Row(24, level=3, traits=Trait.DEFINES)
     """collection, [specifications (JSON)], [[name, created ms] of each index that the proposer has seen failed]"""

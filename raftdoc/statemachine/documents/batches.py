@@ -52,7 +52,7 @@ def create_together(
 ) -> range | None:
     """Create documents (normal JSON), and return their revisions."""
     staged, count, byte_count = target.staged, len(documents), sum(map(len, documents))
-    if not _is_ordinary(target, count) or collection.rules is not None or byte_count > BATCH_BYTES_MAX:
+    if not _is_ordinary(target, collection, count) or collection.rules is not None or byte_count > BATCH_BYTES_MAX:
         return None
     staged.afford(DOCUMENT * count)
     keys = [collection.prefix + id_key for id_key in id_keys]
@@ -74,7 +74,7 @@ def _delete_together(
 ) -> bool:
     """Delete documents, if all exist and have their expected revisions."""
     staged, count = target.staged, len(id_keys)
-    if not _is_ordinary(target, count) or len(set(id_keys)) < count:
+    if not _is_ordinary(target, collection, count) or len(set(id_keys)) < count:
         return False
     if count * collection.document_bytes > BATCH_BYTES_MAX * collection.document_count:
         return False
@@ -95,7 +95,9 @@ def _delete_together(
     return True
 
 
-def _is_ordinary(target: DatabaseSlice, count: int) -> bool:
+def _is_ordinary(target: DatabaseSlice, collection: Collection, count: int) -> bool:
+    if collection.order is not None or collection.is_view:
+        return False
     return count >= DOCUMENTS_MIN and target.guards is None and has_index_room(target.staged)
 
 

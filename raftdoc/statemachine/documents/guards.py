@@ -25,6 +25,8 @@ from raftdoc.statemachine.refusal import Refused
 from raftdoc.statemachine.staging import Staged
 
 FILTERS_KEPT: Final = 256
+UNVALIDATED: Final = ""
+"""From cluster version 3 on, a guard with this name for its collection switches off schemas and validators."""
 
 REASON: Final = {"detail": "the user may not write this document, as it is or as it would be"}
 
@@ -34,6 +36,7 @@ class Guards(NamedTuple):
 
     staged: Staged
     filters: Mapping[str, Filter]
+    validates: bool = True
 
     def hides(self, collection: str, stored: bytes | None) -> bool:
         """Return whether there is a document that this command must not see."""
@@ -70,10 +73,12 @@ def read_guards(staged: Staged, guards: Sequence[tuple[str, bytes]]) -> Guards:
     """
     try:
         level = staged.progress.feature_level
-        filters = {name: filter_of_grants(as_read_at(level, filter_)) for name, filter_ in guards}
+        filters = {
+            name: filter_of_grants(as_read_at(level, filter_)) for name, filter_ in guards if name != UNVALIDATED
+        }
     except InvalidRequest as error:
         raise Refused(Outcome("access_denied", data={"detail": error.detail}, time_ms=staged.time_ms)) from None
-    return Guards(staged, filters)
+    return Guards(staged, filters, all(name != UNVALIDATED for name, _ in guards))
 
 
 @lru_cache(maxsize=FILTERS_KEPT)

@@ -10,8 +10,9 @@ from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.documents.atomic_limit import TOO_MANY_KEYS, key_count_min, keys_max
 from raftdoc.statemachine.documents.batches import create_together
-from raftdoc.statemachine.documents.guards import read_guards
+from raftdoc.statemachine.documents.guards import UNVALIDATED, read_guards
 from raftdoc.statemachine.documents.results import ItemResult
+from raftdoc.statemachine.documents.validation import refusal_of_view
 from raftdoc.statemachine.documents.writes import check_room, create_plain, delete_document, write_document
 from raftdoc.statemachine.indexes.room import check_index_room, has_insert_room
 from raftdoc.statemachine.outcome import OK, Outcome
@@ -115,6 +116,8 @@ def delete(target: DatabaseSlice, command: Command) -> Outcome:
     collection = target.collection(name)
     if collection is None:
         return Outcome("collection_not_found", time_ms=staged.time_ms)
+    if collection.is_view:
+        raise refusal_of_view(staged, name)
     old = staged.get(collection.prefix + id_key)
     if target.guards is not None and target.guards.hides(name, old):
         old = None
@@ -162,7 +165,7 @@ def _first_existing(target: DatabaseSlice, name: str, id_keys: tuple[bytes, ...]
 def do_guarded(target: DatabaseSlice, command: Command) -> Outcome:
     """Do the inner command for a user who may not write every document."""
     _, level, _, guards, (op, _, _, *fields) = command
-    missing = [name for name, _ in guards if target.collection(name) is None]
+    missing = [name for name, _ in guards if name != UNVALIDATED and target.collection(name) is None]
     savepoint = target.savepoint() if missing else None
     try:
         target.guards = read_guards(target.staged, guards)

@@ -34,6 +34,7 @@ from raftdoc.statemachine.documents.update_steps import (
     encode_results,
     stored_reason,
 )
+from raftdoc.statemachine.documents.validation import refusal_of_view
 from raftdoc.statemachine.documents.writes import check_room, delete_document, write_document
 from raftdoc.statemachine.effort import ENDLESS, effort_of_change, effort_of_parsing, effort_of_updates
 from raftdoc.statemachine.indexes.room import check_index_room, has_index_room
@@ -139,6 +140,8 @@ class Run:
         kind, id_key = step[:2]
         collection = self._target.collection(self._name)
         old = None if collection is None else self._target.staged.get(collection.prefix + id_key)
+        if old is None and collection is not None and collection.is_view:
+            raise refusal_of_view(self._target.staged, self._name)
         self._target.staged.work_bytes += 0 if old is None else len(old)
         guards = self._target.guards
         if guards is not None and kind != StepKind.INSERT and guards.hides(self._name, old):

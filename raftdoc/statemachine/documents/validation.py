@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
-from raftdoc.query.validation.rules import CollectionRules
+import orjson
+
+from raftdoc.errors import InvalidDocument, IsView
+from raftdoc.query.validation.rules import MODERATE, OFF, CollectionRules
 from raftdoc.statemachine.effort import BYTES_PER_US, RULE_STEP, VALIDATION
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import Refused
@@ -12,23 +16,39 @@ from raftdoc.statemachine.staging import Staged
 
 TEXT_MAX: Final = 200
 """The number of characters in the description of a violation. It is remembered with the outcome."""
-HAS_SCHEMA: Final = b'"schema":'
 
 
 def rules_of(options: bytes) -> CollectionRules | None:
-    """Return the schema in the options of a collection. None: it has no schema."""
-    return CollectionRules(options) if HAS_SCHEMA in options else None
+    """Return the rules in the options of a collection. None: it has none."""
+    if b'"on_violation":' not in options and b'"time_series":' not in options:
+        return None
+    return (
+        None if orjson.loads(options).keys().isdisjoint(("on_violation", "time_series")) else CollectionRules(options)
+    )
 
 
-def check_document(staged: Staged, rules: CollectionRules, document: bytes) -> None:
-    """Check a document before it is stored. Note a violation that does not prevent that.
+def refusal_of_view(staged: Staged, name: str) -> Refused:
+    """Return the refusal of a command that would give a view documents or indexes."""
+    return Refused(Outcome(IsView.code, data={"detail": IsView.of(name).detail}, time_ms=staged.time_ms))
+
+
+def check_document(
+    staged: Staged, rules: CollectionRules, document: bytes, old: bytes | None = None, *, validates: bool = True
+) -> None:
+    """Check a document before it replaces the body `old`. Note a violation that does not prevent that.
 
     Raises:
         Refused: the document violates the schema. Nothing was changed.
     """
     staged.spend(VALIDATION + len(document) // BYTES_PER_US + rules.preparation_us)
-    fault = rules.fault(document, lambda steps: staged.spend(steps * RULE_STEP))
-    if fault is None:
+    if rules.lacks_time(document):
+        detail = f"a document of a time series must have a date in {rules.time_field}"[:TEXT_MAX]
+        raise Refused(Outcome(InvalidDocument.code, data={"detail": detail}, time_ms=staged.time_ms))
+    if rules.validation == OFF or not validates:
+        return
+    fault_of = partial(rules.fault, now_ms=staged.time_ms, report=lambda steps: staged.spend(steps * RULE_STEP))
+    fault = fault_of(document)
+    if fault is None or (rules.validation == MODERATE and old is not None and fault_of(old) is not None):
         return
     if rules.is_warning:
         staged.note_violation(fault.text[:TEXT_MAX])

@@ -6,11 +6,12 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftdoc.limits import ENTRY_WORK_BYTES_MAX
+from raftdoc.statemachine.capped.order import Order
 from raftdoc.statemachine.changes.log import DELETE, INSERT, REPLACE
 from raftdoc.statemachine.collection import DOCUMENT_FORMAT, DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.documents.results import ItemResult
-from raftdoc.statemachine.documents.validation import check_document
+from raftdoc.statemachine.documents.validation import check_document, refusal_of_view
 from raftdoc.statemachine.effort import DOCUMENT
 from raftdoc.statemachine.indexes.maintenance import maintain
 from raftdoc.statemachine.outcome import OK, Outcome
@@ -18,6 +19,8 @@ from raftdoc.statemachine.refusal import LOCKED, Refused, Undecided
 from raftdoc.statemachine.staging import digest_of
 
 TAKEN: Final = "duplicate_key", 0
+EVICTING_ORDINAL_MAX: Final = 1 << 16
+"""When an entry has changed this many documents, each insert deletes at most one: its revisions are limited."""
 
 
 def check_room(target: DatabaseSlice) -> None:
@@ -57,7 +60,10 @@ def write_document(
         target.guards.check(collection.name, old, document)
     violations = staged.violations
     if collection.rules is not None and not decided:
-        check_document(staged, collection.rules, document)
+        validates = target.guards is None or target.guards.validates
+        check_document(staged, collection.rules, document, old and old[DOCUMENT_HEADER.size :], validates=validates)
+    elif collection.is_view:
+        raise refusal_of_view(staged, collection.name)
     if collection.indexes:
         try:
             maintain(target, collection, id_key, old, document, is_decided=decided != 0)
@@ -71,6 +77,9 @@ def write_document(
         collection.remove(key, old)
     collection.add(key, value)
     staged.changes[key] = value
+    number, order = 0, collection.order
+    if order is not None:
+        number = order.add(staged, id_key) if old is None else order.number_of(staged, id_key)
     if target.writer is not None:
         target.writer.add(
             staged,
@@ -80,8 +89,33 @@ def write_document(
             revision,
             document,
             old,
+            number,
         )
+    if order is not None and old is None and not target.is_restoring:
+        make_room(target, collection, order, len(document))
     return revision
+
+
+def make_room(target: DatabaseSlice, collection: Collection, order: Order, inserted_bytes: int) -> None:
+    """Delete the oldest documents of a capped collection after an insert, until the others fit.
+
+    An insert pays for its own room. If the cap was lowered by much, it leaves some of that work to later inserts.
+    """
+    staged, guards = target.staged, target.guards
+    # The cap holds for the whole collection, whichever documents the sender may write.
+    target.guards = None
+    owed_bytes, is_first = inserted_bytes, True
+    while order.is_exceeded(collection.document_count, collection.document_bytes):
+        has_room = owed_bytes > 0 or staged.entry_work_bytes < ENTRY_WORK_BYTES_MAX
+        if not is_first and not (has_room and staged.ordinal < EVICTING_ORDINAL_MAX):
+            break
+        id_key = order.take_oldest(staged)
+        old = staged.get(collection.prefix + id_key)
+        assert old is not None, (collection.name, id_key)
+        delete_document(target, collection, id_key, old)
+        staged.work_bytes += 0 if owed_bytes > 0 else len(old)
+        owed_bytes, is_first = owed_bytes - (len(old) - DOCUMENT_HEADER.size), False
+    target.guards = guards
 
 
 def create_plain(target: DatabaseSlice, collection: Collection, items: Sequence[bytes]) -> tuple[ItemResult, ...]:
@@ -123,6 +157,8 @@ def delete_document(target: DatabaseSlice, collection: Collection, id_key: bytes
         target.guards.check(collection.name, old, None)
     if collection.indexes:
         maintain(target, collection, id_key, old, None)
+    if collection.order is not None:
+        collection.order.remove(staged, id_key)
     collection.remove(key, old)
     staged.changes[key] = None
     # A deletion is a change of the document like any other, and uses a revision.

@@ -39,7 +39,11 @@ def do_fenced(target: DatabaseSlice, command: Command) -> Outcome:
     elif token != _fence(target)[0]:
         return Outcome("database_not_found", time_ms=target.staged.time_ms)
     op, _, *rest = msgpack.unpackb(inner, use_list=False)
-    return target.handlers[op](target, (op, level, *rest))
+    target.is_restoring = not isinstance(token, tuple)
+    try:
+        return target.handlers[op](target, (op, level, *rest))
+    finally:
+        target.is_restoring = False
 
 
 def _fence(target: DatabaseSlice) -> tuple[str | None, int, int]:

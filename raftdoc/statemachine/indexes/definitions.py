@@ -13,13 +13,14 @@ import orjson
 from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import InvalidRequest
 from raftdoc.limits import INDEXES_MAX
-from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.definition import EXPIRY_INDEX_NAME, IndexDefinition
 from raftdoc.query.indexes.kinds import changed_definition, parse_index_definition
 from raftdoc.statemachine.changes.log import CREATE_INDEX, DROP_INDEX
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.documents.update_steps import stored_reason
+from raftdoc.statemachine.documents.validation import refusal_of_view
 from raftdoc.statemachine.indexes.handlers import add_index, remove_index, request_id
 from raftdoc.statemachine.indexes.records import CollectionIndex
 from raftdoc.statemachine.outcome import OK, Outcome
@@ -28,6 +29,8 @@ from raftdoc.statemachine.outcome import OK, Outcome
 def create_indexes(target: DatabaseSlice, command: Command) -> Outcome:
     _, _, _, name, specifications, failed = command
     staged, collection = target.staged, target.collection(name)
+    if collection is not None and collection.is_view:
+        raise refusal_of_view(staged, name)
     stored = [] if collection is None else collection.indexes
     wanted = [parse_index_definition(orjson.loads(each)) for each in specifications]
     # Only the proposer knows that an index of the primary shard has failed in another shard.
@@ -79,7 +82,7 @@ def set_index(target: DatabaseSlice, command: Command) -> Outcome:
     time_ms, collection = target.staged.time_ms, target.collection(name)
     if collection is None:
         return Outcome("collection_not_found", time_ms=time_ms)
-    index = collection.index(index_name)
+    index = None if index_name == EXPIRY_INDEX_NAME else collection.index(index_name)
     if index is None or index.definition.state == "failed":
         return Outcome("index_not_found", time_ms=time_ms)
     before, changes = index.definition, orjson.loads(encoded)

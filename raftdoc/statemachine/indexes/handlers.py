@@ -19,12 +19,13 @@ from raftdoc.document.json_writer import encode_json
 from raftdoc.document.tagged import date_value
 from raftdoc.document.types import KEY_DATE
 from raftdoc.limits import EXPIRE_BYTES_MAX, INDEXES_MAX
-from raftdoc.query.indexes.definition import IndexDefinition, IndexFields, IndexState
+from raftdoc.query.indexes.definition import EXPIRY_INDEX_NAME, IndexDefinition, IndexFields, IndexState
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine.changes.log import CREATE_INDEX, DROP_INDEX
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.documents.validation import refusal_of_view
 from raftdoc.statemachine.documents.writes import delete_document
 from raftdoc.statemachine.indexes.batches import build_together
 from raftdoc.statemachine.indexes.maintenance import DOCUMENT_BODY, add_document, is_indexable
@@ -46,6 +47,8 @@ def create_index(target: DatabaseSlice, command: Command) -> Outcome:
     collection = target.collection(name) or target.create_collection(name)
     if collection is None:
         return Outcome("limit_reached", time_ms=time_ms)
+    if collection.is_view:
+        raise refusal_of_view(target.staged, name)
     known = collection.index(definition.name)
     if known is not None and known.definition.state != "failed":
         is_same = known.definition.is_same_index(definition) and known.definition.has_same_switches(definition)
@@ -84,7 +87,9 @@ def drop_index(target: DatabaseSlice, command: Command) -> Outcome:
     collection = target.collection(name)
     if collection is None:
         return Outcome("collection_not_found", time_ms=time_ms)
-    index = collection.index(index_name)
+    if collection.is_view:
+        raise refusal_of_view(target.staged, name)
+    index = None if index_name == EXPIRY_INDEX_NAME else collection.index(index_name)
     if index is None or (condition and not _is_meant(index, *condition)):
         return Outcome("index_not_found", time_ms=time_ms)
     remove_index(target, collection, index)

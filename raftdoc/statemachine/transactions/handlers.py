@@ -87,9 +87,16 @@ def validate_checks(target: DatabaseSlice, fields: Transaction) -> Outcome | Non
     for position, (collection, *check) in enumerate(fields.checks):
         name, (kind, subject, argument, *_) = fields.collections[collection], check
         try:
+            known = target.peek(name)
+            if known is not None and known.is_view:
+                # Safety: no change is ever logged under this name, so the check would always hold.
+                raise InvalidRequest(f"{name} is a view: read and check the collections below it")
             if kind == CheckKind.SINCE:
                 staged.spend(PARSED_UPDATE + effort_of_parsing(subject))
                 condition = subject and as_read_at(staged.progress.feature_level, subject)
+                if known is not None and known.order is not None:
+                    # Safety: a read that a limit has ended names a range of ids, but this collection has another order.
+                    condition = None
                 queries.append(query_of(position, name, condition, dict(argument).get(staged.keys.group)))
             elif not _holds(target, name, check):
                 failed.add(position)

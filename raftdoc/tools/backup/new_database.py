@@ -37,7 +37,7 @@ from raftdoc.document import check_id, id_key, is_same_json
 from raftdoc.document.names import cut_name
 from raftdoc.errors import DuplicateKey, TooLarge
 from raftdoc.limits import NAME_LENGTH_MAX
-from raftdoc.query.validation.rules import SPREADING, needs_whole
+from raftdoc.query.collections.options import as_whole, changeable, first_options, kind_of, needs_whole
 from raftdoc.statemachine.catalog.records import ATTEMPT, NO_ATTEMPT, RESTORING_SUFFIX, attempt_of
 from raftdoc.statemachine.checksum import Checksum
 from raftdoc.tools.backup.manifest import ArchiveFault, StoredCollection
@@ -52,6 +52,7 @@ JSON: Final = "application/json"
 WRITE_TIMEOUT_S: Final = 120.0
 BATCHES_IN_FLIGHT: Final = 4
 CREATED_AT_ONCE: Final = 1000
+ORDERED_AT_ONCE: Final = 250
 PAUSE_S: Final = 0.5
 VIOLATION: Final = "schema_violation"
 PASSING: Final = frozenset({HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT})
@@ -67,7 +68,7 @@ class CannotFollow(ArchiveFault):
 class Rule(NamedTuple):
     collection: str
     index_name: str | None
-    """None: the schema."""
+    """None: the schema and the validator."""
 
 
 class Refused(ArchiveFault):
@@ -229,13 +230,17 @@ class NewDatabase:
         is_whole = self._has_shards and needs_whole(collection.indexes)
         if is_whole and not collection.options.get("whole"):
             self._unsharded.add(collection.name)
-        await self._make(collection.name, {"whole": True} if is_whole else collection.options)
+        await self._make(collection.name, as_whole(collection.options) if is_whole else collection.options)
 
     async def _make(self, collection: str, options: Mapping[str, Any]) -> None:
-        """Create a collection, if it is missing, with the options that say how it is sharded."""
-        spreading = {name: value for name, value in options.items() if name in SPREADING}
+        """Create a collection, if it is missing, with the options that cannot be set later.
+
+        A view waits for `align`: a collection may have had its name before.
+        """
+        if "view_on" in options:
+            return
         try:
-            await self._send_call("PUT", f"/collections/{segment_of(collection)}", orjson.dumps(spreading))
+            await self._send_call("PUT", f"/collections/{segment_of(collection)}", orjson.dumps(first_options(options)))
         except Conflict as error:
             # It may be there, and have more options already.
             if error.code != "conflict":
@@ -330,6 +335,19 @@ class NewDatabase:
             there.append(record)
         if there:
             _check(await self._write(collection, there))
+        await self._put_in_order(collection, records)
+
+    async def _put_in_order(self, collection: str, records: Sequence[Record]) -> None:
+        """Give the stored documents of a capped collection their places. They were sent in any order."""
+        pairs = [(record.id, record.order) for record in records if record.order]
+        try:
+            for start in range(0, len(pairs), ORDERED_AT_ONCE):
+                body = orjson.dumps({"order": pairs[start : start + ORDERED_AT_ONCE]})
+                await self._send_call("PUT", f"/collections/{segment_of(collection)}/order", body)
+        except Conflict as error:
+            # It is not capped here, because its options are lost. `complete` or the restore tells the user.
+            if error.code != "conflict":
+                raise
 
     async def settle(self, left: int = 0) -> None:
         """Wait until all documents are stored, or until no more than `left` requests are in flight."""
@@ -395,6 +413,8 @@ class NewDatabase:
                 await self._write(collection, [record._replace(operation="delete") for record in again])
             for collection, run in groupby(rivals, key=attrgetter("collection")):
                 refused += await self._write(collection, list(run))
+        for collection, records in newest.items():
+            await self._put_in_order(collection, list(records.values()))
         _check(refused)
 
     async def _write(self, collection: str, records: list[Record]) -> list[tuple[Record, dict[str, Any]]]:
@@ -520,8 +540,8 @@ class NewDatabase:
         """
         for name in await self.align(collections):
             complain(
-                f"{name} has other options near and whole than in the database that is copied: it was renamed or "
-                "replaced meanwhile. They cannot be set later: if you need them, copy the database again"
+                f"{name} is of another kind, or sharded otherwise, than in the database that is copied: it was renamed "
+                "or replaced meanwhile. That cannot be changed later: if you need it, copy the database again"
             )
         for name in [collection.name for collection in collections if collection.indexes]:
             while building := [index["name"] for index in await self._indexes(name) if index["state"] == "building"]:
@@ -531,14 +551,14 @@ class NewDatabase:
                 if index["state"] == "failed":
                     complain(f"the index {index['name']} of {name} cannot be built: {index['failure']}")
 
-    async def align(self, collections: Iterable[StoredCollection]) -> list[str]:
-        """Give collections these options and these indexes, and no others; return those that are sharded differently.
+    async def align(self, collections: Collection[StoredCollection]) -> list[str]:
+        """Give collections these options and these indexes, and no others. Return those whose options it cannot set.
 
         Raises:
             CannotFollow: this database has shards, and cannot have a unique index.
         """
-        differing = []
-        for collection in collections:
+        differing = await self._align_views([each for each in collections if "view_on" in each.options])
+        for collection in [each for each in collections if "view_on" not in each.options]:
             await self._make_like(collection)
             path = f"/collections/{segment_of(collection.name)}"
             found = await self._read(self._path + path)
@@ -548,12 +568,13 @@ class NewDatabase:
                 collection.options.get("whole") or collection.options.get("near") != there.get("near")
             ):
                 differing.append(collection.name)
-            ruling, known = (
-                {name: value for name, value in options.items() if name not in SPREADING}
-                for options in (collection.options, there)
-            )
-            if not is_same_json(ruling, known):
-                await self._send_call("PATCH", path, orjson.dumps({"schema": None} | ruling))
+            if kind_of(there) != kind_of(collection.options):
+                differing.append(collection.name)
+                continue
+            wanted, known = changeable(collection.options), changeable(there)
+            if not is_same_json(wanted, known):
+                gone = dict.fromkeys(known.keys() - {"on_violation"})
+                await self._send_call("PATCH", path, orjson.dumps(gone | wanted))
             left = {
                 # One that could not be built may be possible now.
                 index["name"]: None if index["state"] == "failed" else definition_of(index)
@@ -575,13 +596,35 @@ class NewDatabase:
                 detail = f"{collection.name} has got a unique index, which a copy with several shards cannot have"
                 raise CannotFollow(detail) from None
         self.has_lifted = False
-        return differing
+        return [*dict.fromkeys(differing)]
+
+    async def _align_views(self, views: Sequence[StoredCollection]) -> list[str]:
+        """Have views with these definitions. Return those whose name a collection has here."""
+        if not views:
+            return []
+        found = await self._read(f"{self._path}/collections")
+        there = {info["name"]: info["options"] for info in found.member("collections", list)}
+        taken = [view.name for view in views if "view_on" not in there.get(view.name, view.options)]
+        changed = [
+            view for view in views if view.name not in taken and not is_same_json(there.get(view.name), view.options)
+        ]
+        # All go first: an old definition could form a cycle with a new one.
+        for view in changed:
+            await self._drop(view.name)
+        if any(view.name in there for view in changed):
+            # Safety: a late deletion would delete the new view.
+            await self._shut_out_late_writes()
+        for view in changed:
+            await self._send_call("PUT", f"/collections/{segment_of(view.name)}", orjson.dumps(view.options))
+        return taken
 
     async def _lift(self, rule: Rule) -> None:
         """Take a schema or an index away, until `align` brings it back."""
         self.has_lifted = True
         if rule.index_name is None:
-            await self._send_call("PATCH", f"/collections/{segment_of(rule.collection)}", b'{"schema":null}')
+            path = f"/collections/{segment_of(rule.collection)}"
+            there = (await self._read(self._path + path)).member("options", dict)
+            await self._send_call("PATCH", path, orjson.dumps(dict.fromkeys(there.keys() & {"schema", "validator"})))
         else:
             await self._delete(
                 f"/collections/{segment_of(rule.collection)}/indexes/{path_end(rule.index_name, 'name_type')}"

@@ -40,6 +40,8 @@ class Record(NamedTuple):
     """Its JSON as it was stored; None: it is gone."""
     line: bytes
     to: str = ""
+    order: int = 0
+    """The number of the document's insert, if its collection is capped."""
 
     @property
     def is_of_snapshot(self) -> bool:
@@ -81,6 +83,8 @@ def parse_record(line: bytes) -> Record:
         raise ValueError(f"a member has the wrong type: {error}") from None
     if not (type(record.operation) is type(record.collection) is type(record.to) is str):
         raise ValueError("op, collection and to must be text")
+    if type(record.order) is not int:
+        raise ValueError("order must be a number")
     if type(record.time_ms) is not int or (record.time_ms | record.revision) >> NUMBER_BITS:
         raise ValueError(f"time_ms and etag must be numbers of {NUMBER_BITS} bits")
     return record
@@ -100,6 +104,7 @@ def _record_of(line: bytes) -> Record:
         document,
         line,
         members.get("to", ""),
+        members.get("order", 0),
     )
 
 

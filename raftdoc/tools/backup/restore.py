@@ -186,7 +186,16 @@ def _without_later_expiry(collection: StoredCollection, moment: RestorePoint) ->
             f"the index {index['name']} of {collection.name} is left out: it deletes documents, and may not have "
             f"been there at this moment. If you want it, create it again: {orjson.dumps(index).decode()}"
         )
-    return collection._replace(indexes=[index for index in collection.indexes if index not in later])
+    options = dict(collection.options)
+    seconds = {
+        each.options.get("expire_after_s") for end in ends for each in end.collections if each.id == collection.id
+    }
+    if len(seconds) > 1 and "expire_after_s" in options:
+        complain(
+            f"expire_after_s of {collection.name} is left out: it deletes documents, and may not have been "
+            f"{options.pop('expire_after_s')} at this moment. If you want it, set it again"
+        )
+    return collection._replace(options=options, indexes=[index for index in collection.indexes if index not in later])
 
 
 def _has_index(backup: Manifest, collection: StoredCollection, index: dict[str, Any]) -> bool:

@@ -19,7 +19,7 @@ from raftdoc.client.options import CallOptions, indexes_of_documents
 from raftdoc.database.backups.options import SECOND_MS
 from raftdoc.document.shard_hash import spans
 from raftdoc.ids import REVISION_ORDINAL_BITS
-from raftdoc.query.validation.rules import SPREADING, needs_whole
+from raftdoc.query.collections.options import as_whole, first_options, needs_whole
 from raftdoc.tools.backup.archive import Archive, Listing
 from raftdoc.tools.backup.chains import digests_of, earliest_end_behind, manual_end, rank_of_base
 from raftdoc.tools.backup.manifest import (
@@ -567,7 +567,7 @@ class BackupReader:
         """Return `options_of` for a sharded copy, where only a `whole` collection can have a unique index."""
         with missing_is_answer("collection_not_found"):
             if needs_whole(await self._indexes(collection)):
-                return {"whole": True}
+                return as_whole(await self.options_of(collection))
         return await self.options_of(collection)
 
     async def _options_of_renamed(self, collection: str) -> dict[str, Any]:
@@ -577,8 +577,8 @@ class BackupReader:
             each["name"]: each["options"] for each in response.member("collections", list)
         }
         positions = await self.positions_of(response)
-        # With shards nothing is renamed. All options but those for sharding can be set later.
-        if PRIMARY in positions or not any(name in each for each in options.values() for name in SPREADING):
+        # With shards nothing is renamed. Most options can be set later.
+        if PRIMARY in positions or not any(map(first_options, options.values())):
             return {}
         ahead = BackupReader(self._client, self._database, token=self.token)
         # Not with `until`: the feed refuses that while it has documents to send.

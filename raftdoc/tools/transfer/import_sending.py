@@ -20,9 +20,9 @@ from raftdoc.client.exchange import is_undecided, results_of, violation_of
 from raftdoc.client.options import CallOptions
 from raftdoc.client.values import OperationResult
 from raftdoc.document import DocumentId, id_key, is_same_json, with_id
-from raftdoc.errors import DuplicateKey, KeyReused, TooLarge
+from raftdoc.errors import DuplicateKey, IsView, KeyReused, TooLarge
 from raftdoc.limits import DOCUMENT_BYTES_CEILING
-from raftdoc.query.validation.rules import SPREADING
+from raftdoc.query.collections.options import RULING
 from raftdoc.tools.batches import BATCH_TIMEOUT_S, until_decided
 from raftdoc.tools.console import complain
 from raftdoc.tools.failures import first_fault
@@ -245,10 +245,12 @@ class Import:
         """Drop the collection. Its successor gets the same placement, because that cannot be set later."""
         database = self._client.database(self._database)
         options = next((info.options for info in await database.collections() if info.name == self._collection), {})
+        if "view_on" in options:
+            raise IsView.of(self._collection)
         await self._check_may_replace_all()
         await database.drop_collection(self._collection)
-        if placement := {name: options[name] for name in SPREADING if name in options}:
-            await database.create_collection(self._collection, placement)
+        if kept := {name: value for name, value in options.items() if name not in RULING}:
+            await database.create_collection(self._collection, kept)
 
     async def _check_may_replace_all(self) -> None:
         """Check the rights before a drop. Safety: a user may be allowed to drop, but not to write or to export all

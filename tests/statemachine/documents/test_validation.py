@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 from raftdoc.document import id_key, with_id
 from raftdoc.errors import InvalidCursor
 from raftdoc.limits import APPLY_EFFORT_US_MAX
+from raftdoc.query.collections.options import merged_options
 from raftdoc.query.context import Context
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.reads.answers import FindAnswer, violations_work
 from raftdoc.query.reads.requests import ViolationsQuery
-from raftdoc.query.validation.rules import merged_options
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest

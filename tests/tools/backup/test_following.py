@@ -345,7 +345,7 @@ class Strict:
 
     async def call(self, method: str, path: str, *_: Any, body: bytes = b"", **__: Any) -> Response:
         if method == "GET":
-            return Response(200, {}, b'{"indexes":[{"name":"mail"},{"name":"other"}]}')
+            return Response(200, {}, b'{"options":{"schema":{}},"indexes":[{"name":"mail"},{"name":"other"}]}')
         if method != "POST":
             self.changed.append(f"{method} {path.partition('/collections/')[2]} {body.decode()}".strip())
             del self.errors[:1]

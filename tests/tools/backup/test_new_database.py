@@ -75,7 +75,7 @@ async def test_a_collection_that_is_spread_in_another_way_is_named(
 
     new = NewDatabase(cast(AsyncClient, Cluster()), "shop")
     await new.complete([StoredCollection("lines", 1, wanted, [], 0, 0, "")], Progress("records"))
-    assert ("lines has other options near and whole" in capsys.readouterr().err) == is_named
+    assert ("lines is of another kind, or sharded otherwise" in capsys.readouterr().err) == is_named
 
 
 @pytest.mark.parametrize(("value", "is_sent"), [(1, False), (True, True)])

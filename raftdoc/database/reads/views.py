@@ -1,0 +1,109 @@
+"""Reads of views. A replica refuses them with `IsView`, and the node that has the request sends a pipeline instead.
+
+That pipeline runs with the rights of the caller. So the caller needs the right to read the view and everything below
+it, and all its row filters apply: those for a view to the documents that the view makes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+from raftdoc.access.grants import Verb
+from raftdoc.auth.permissions import filter_of, reads_all
+from raftdoc.database import rpcs
+from raftdoc.database.reads.results import Results
+from raftdoc.errors import AccessDenied, InvalidCursor
+from raftdoc.query.collections.views import View, expanded, joined_names, view_of
+from raftdoc.query.plans.position_token import Position
+from raftdoc.query.reads import answers, requests
+from raftdoc.query.reads.answers import FindAnswer, Stats, ValuesAnswer
+from raftdoc.query.reads.find import FindQuery
+from raftdoc.query.reads.paging import Paging
+from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.viewed import as_pipeline, found_stages, values_in
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.requests import Request
+
+Run: TypeAlias = Callable[[str, PreparedRead[Any]], Awaitable[Any]]
+"""Runs a read over a collection."""
+
+KINDS: Final = frozenset({"find", "count", "distinct", "aggregate", "explain"})
+"""The kinds of reads that a view can answer."""
+OFFSET_BYTES: Final = 8
+NO_STATS: Final = Stats(0, 0, None)
+
+
+class Views:
+    def __init__(self, dispatcher: RpcDispatcher, results: Results) -> None:
+        self._dispatcher = dispatcher
+        self._results = results
+
+    async def expanded(
+        self, request: Request, database: str, collection: str, stages: list[Any]
+    ) -> tuple[str, list[Any]]:
+        """Return a collection and a pipeline that name no view, and give the caller the same documents as these.
+
+        Raises:
+            AccessDenied: the caller may not read one of the views, or what they read.
+        """
+        views: dict[str, View] = {}
+        names = [*dict.fromkeys([collection, *joined_names(stages)])]
+        for name in names:
+            readable = filter_of(request, Verb.READ, database, name)
+            step = self._dispatcher.own_step(request)
+            step.consistency, step.min_index = request.consistency, request.min_index
+            for info in await self._dispatcher.do(rpcs.COLLECTIONS, step, database, name):
+                if (view := view_of(info.options)) is not None:
+                    views[name] = view if readable is None else View(view.source, [*view.stages, {"$match": readable}])
+                    names += [each for each in dict.fromkeys(view.reads) if each not in names]
+        return expanded(collection, stages, views)
+
+    async def read(self, run: Run, request: Request, database: str, collection: str, read: PreparedRead[Any]) -> Any:
+        """Return the answer to a read that names a view, or joins one. Its kind is one of `KINDS`.
+
+        Raises:
+            NotFound: the collection below the view does not exist.
+        """
+        kind, body, _, pending = read.value
+        if kind == "find":
+            # One more document than the page holds shows whether there is another page.
+            stages = found_stages(body, _offset_of(read.query), read.query.limit + 1)
+        else:
+            stages = as_pipeline(kind, body)
+        source, stages = await self.expanded(request, database, collection, stages)
+        knows_costs = reads_all(request, database, source)
+        if not knows_costs and (kind == "explain" or body.get("max_docs_examined") is not None):
+            raise AccessDenied(f"you may read some documents of {source} only, and the costs would tell of the others")
+        asked = {name: body[name] for name in requests.AGGREGATE_MEMBERS if name in body} | {"pipeline": stages}
+        parsed = replace(requests.parse_aggregate(asked), pending=pending)
+        if kind == "explain":
+            return await run(source, PreparedRead.of(replace(parsed, kind=kind), answers.explain_work))
+        prepared = PreparedRead.of(parsed, answers.aggregate_work)
+        if kind == "find":
+            found = await self._page(partial(run, source), prepared, read.query)
+        else:
+            found = await run(source, prepared if read.paging is None else prepared.paged(read.paging))
+        stats = found.stats if knows_costs else NO_STATS
+        if kind in ("count", "distinct"):
+            return ValuesAnswer(values_in(kind, found.documents), stats)
+        return found._replace(stats=stats)
+
+    async def _page(
+        self, run: Callable[[PreparedRead[Any]], Awaitable[FindAnswer]], pipeline: PreparedRead[Any], query: FindQuery
+    ) -> FindAnswer:
+        """Return a page of a find. The documents of a view need no id, so its position is the number before it."""
+        found = await run(pipeline.paged(Paging(query.limit, query.bytes_max)))
+        self._results.close(found.rest)
+        offset = (_offset_of(query) + len(found.documents)).to_bytes(OFFSET_BYTES, "big")
+        return FindAnswer(found.documents, None if found.rest is None else Position("s", 0, offset, b"\0"), found.stats)
+
+
+def _offset_of(query: FindQuery) -> int:
+    if query.after is None:
+        return query.skip
+    if query.after.origin or len(query.after.first) != OFFSET_BYTES:
+        raise InvalidCursor("the collection was deleted since the last page, and a view has its name: begin anew")
+    return int.from_bytes(query.after.first, "big")

@@ -1,0 +1,240 @@
+"""The commands that create, change, rename and drop collections and views."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+from bson.binary import UUID_SUBTYPE, Binary
+
+from raftdoc.access.grants import Verb
+from raftdoc.database.database import Database
+from raftdoc.database.store import ensure_collection
+from raftdoc.errors import Conflict, InvalidName, InvalidQuery, InvalidRequest, NotFound
+from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
+from raftdoc.gateway.commands.catalog import uuid_of
+from raftdoc.gateway.commands.index_changes import INDEX_FIELDS, change_index
+from raftdoc.gateway.options.collection_options import (
+    OF_CREATE,
+    OF_MODIFY,
+    cap_bytes_of,
+    changed_options,
+    created_options,
+)
+from raftdoc.gateway.options.field_types import NUMBER, coerced, shown_bson
+from raftdoc.gateway.protocol.failures import ILLEGAL_OPERATION, MISSING_FIELD, NAMESPACE_NOT_FOUND, CommandRefused
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.reads.listed_indexes import listed
+from raftdoc.gateway.request.command import Command, Row, checked_namespace, parse_namespace
+from raftdoc.gateway.request.databases import in_database
+from raftdoc.gateway.transactions.open_transactions import Transactions
+from raftdoc.levels import KINDS_SINCE
+from raftdoc.query.collections.options import SPREADING, check_options, new_options
+from raftdoc.statemachine.commands import encode_collection_options
+from raftdoc.statemachine.outcome import CollectionInfo
+
+NAMESPACE_EXISTS: Final = 48
+UUID_MISMATCH: Final = 361
+
+
+class Collections:
+    def __init__(self, database: Database, transactions: Transactions) -> None:
+        self._database = database
+        self._transactions = transactions
+
+    def rows(self) -> Mapping[str, Row]:
+        schema = (Verb.SCHEMA,)
+        return {
+            "create": Row(self.create, frozenset(OF_CREATE), schema),
+            "collMod": Row(self.modify, INDEX_FIELDS.union(OF_MODIFY), schema),
+            "drop": Row(self.drop, needs=schema),
+            "renameCollection": Row(self.rename, frozenset({"to", "dropTarget", "collectionUUID"}), does=schema),
+            "convertToCapped": Row(self.convert, frozenset({"size"}), schema),
+            "cloneCollectionAsCapped": Row(self.clone, frozenset({"toCollection", "size"}), schema),
+        }
+
+    async def _found(self, command: Command, database: str, collection: str) -> CollectionInfo | None:
+        with suppress(NotFound):
+            return next(iter(await self._database.collections(command.request, database, collection)), None)
+        return None
+
+    def _storable(self, options: dict[str, Any]) -> dict[str, Any]:
+        """Return options without those that have no effect, if the cluster version cannot keep these."""
+        is_early = self._database.level < KINDS_SINCE
+        return {name: value for name, value in options.items() if not (is_early and name == "annotations")}
+
+    async def create(self, command: Command) -> Body:
+        collection = command.collection()
+        options = self._storable(created_options(command.body, self._database.wall_ms()))
+        with _refusing_options():
+            check_options(options)
+            wanted = new_options(options)
+        found = await self._found(command, command.database, collection)
+        if (transaction := self._transactions.around(command)) is not None:
+            # Safety: another client may drop a collection that exists now, and no check would notice.
+            self._transactions.make_later(transaction, self.create, command)
+            if found is None:
+                return {"ok": 1.0}
+        if found is None and await create_collection(self._database, command, collection, options):
+            await self._index_series(command, collection, options.get("time_series", {}))
+        elif found is None or _comparable(found.options) != _comparable(wanted):
+            raise CommandRefused(f"Collection {command.namespace(collection)} already exists.", NAMESPACE_EXISTS)
+        return {"ok": 1.0}
+
+    async def _index_series(self, command: Command, collection: str, series: Mapping[str, str]) -> None:
+        """Give a new time series the index that it has in MongoDB."""
+        if "meta_field" in series:
+            index: dict[str, object] = {"fields": {series["meta_field"]: 1, series["time_field"]: 1}}
+            await self._database.create_index(command.step(), command.database, collection, index)
+
+    async def modify(self, command: Command) -> Body:
+        """Change the options of a collection, or an index. An empty validator removes the one that it has."""
+        collection = command.collection()
+        found = await self._found(command, command.database, collection)
+        if found is None:
+            raise _missing(command, collection)
+        changes = self._storable(changed_options(command.body, found.options, self._database.wall_ms()))
+        if "view_on" in found.options and command.body.get("index") is not None:
+            raise CommandRefused("a view has no indexes", INVALID_OPTIONS)
+        with _refusing_options():
+            check_options(changes)
+        answer = {**await change_index(self._database, command, collection), "ok": 1.0}
+        if command.body.get("index") is not None and not changes:
+            return answer
+        try:
+            with _refusing_options():
+                await self._database.set_collection(command.request, command.database, collection, changes)
+        except NotFound as error:
+            # If the options were set, somebody else has dropped or renamed the collection since then.
+            if error.outcome != "applied":
+                raise _missing(command, collection) from None
+        return answer
+
+    async def drop(self, command: Command) -> Body:
+        collection, index_count = command.collection(), 1
+        with suppress(NotFound):
+            index_count += len(listed(await self._database.list_indexes(command.step(), command.database, collection)))
+        try:
+            await self._database.drop_collection(command.request, command.database, collection)
+        except NotFound:
+            return {"ok": 1.0}
+        return {"nIndexesWas": index_count, "ns": command.namespace(collection), "ok": 1.0}
+
+    async def rename(self, command: Command) -> Body:
+        """Rename a collection. The command is sent to `admin`, and has the names with their databases."""
+        (database, collection), (other, to) = (parse_namespace(_text(command, name)) for name in (command.name, "to"))
+        command.to = f"{other}.{to}"
+        drop_target = command.body.get("dropTarget", False)
+        if drop_target is None:
+            raise CommandRefused("dropTarget must be true, false or a UUID, not null", TYPE_MISMATCH)
+        if database != other:
+            detail = (
+                f"a collection cannot be renamed from {database} to {other}, as that would copy it during writes: "
+                'copy it with {$out: {db: "...", coll: "..."}}, and drop it when no client writes to it any more'
+            )
+            raise CommandRefused(detail, ILLEGAL_OPERATION)
+        await self._database.refuse_unfinished(command.request, database)
+        await self._check_uuid(command, database, collection, command.body.get("collectionUUID"))
+        await self._check_uuid(command, database, to, None if isinstance(drop_target, bool) else drop_target)
+        if to == collection or to.startswith("system.") or collection.startswith("system."):
+            raise CommandRefused(f"{collection} cannot be renamed to {to}", ILLEGAL_OPERATION)
+        with _making(f"Source collection {database}.{collection} does not exist"):
+            await self._database.rename_collection(
+                command.request, database, collection, to, drop_target=bool(drop_target)
+            )
+        return {"ok": 1.0}
+
+    async def _check_uuid(self, command: Command, database: str, collection: str, uuid: object) -> None:
+        """Refuse a command if it names another collection by its UUID than by its name."""
+        if uuid is None:
+            return
+        if not isinstance(uuid, Binary) or uuid.subtype != UUID_SUBTYPE:
+            raise CommandRefused(f"a collection must be named by a UUID here, not {shown_bson(uuid)}", TYPE_MISMATCH)
+        found = await self._found(command, database, collection)
+        if found is None or uuid_of(found) != uuid:
+            raise CommandRefused(f"{database}.{collection} does not have this UUID", UUID_MISMATCH)
+
+    async def convert(self, command: Command) -> Body:
+        collection = command.collection()
+        return await self._copy_capped(command, collection, collection)
+
+    async def clone(self, command: Command) -> Body:
+        for name in (command.name, "toCollection"):
+            if not isinstance(value := command.body.get(name), str):
+                raise CommandRefused(f"{name} must be a string, not {shown_bson(value)}", TYPE_MISMATCH)
+        collection, to = command.collection(), checked_namespace(command.database, command.body["toCollection"])
+        command.to = command.namespace(to)
+        if to == collection and await self._found(command, command.database, to) is not None:
+            raise CommandRefused(f"Collection {command.to} already exists.", NAMESPACE_EXISTS)
+        return await self._copy_capped(command, collection, to)
+
+    async def _copy_capped(self, command: Command, collection: str, to: str) -> Body:
+        size = command.body.get("size")
+        if not NUMBER.takes(size) or coerced(size) < 1:
+            raise CommandRefused(f"size must be a number of 1 or more, not {shown_bson(size)}", INVALID_OPTIONS)
+        bytes_max = cap_bytes_of(size, "size")
+        with _making(f"Source collection {command.namespace(collection)} does not exist"):
+            await self._database.copy_capped(command.request, command.database, collection, to, bytes_max)
+        return {"ok": 1.0}
+
+
+async def create_collection(database: Database, command: Command, collection: str, options: dict[str, object]) -> bool:
+    """Create a collection. If its database does not exist, create that first.
+
+    Return False if another client has created it meanwhile, with other options.
+    """
+    return await in_database(
+        database,
+        command,
+        lambda: ensure_collection(database, command.step(), command.database, collection, options),
+    )
+
+
+def _comparable(options: Mapping[str, Any]) -> bytes:
+    """Return the stored form of what a driver can ask for: a schema for 1 differs from one for true."""
+    return encode_collection_options({name: value for name, value in options.items() if name not in SPREADING})
+
+
+def _missing(command: Command, collection: str) -> CommandRefused:
+    return CommandRefused(f"ns does not exist: {command.namespace(collection)}", NAMESPACE_NOT_FOUND)
+
+
+def _text(command: Command, name: str) -> str:
+    value = command.body.get(name)
+    if not isinstance(value, str):
+        detail = "renameCollection and to must be strings: a database, a dot, a collection"
+        raise CommandRefused(detail, MISSING_FIELD if value is None else TYPE_MISMATCH)
+    return value
+
+
+@contextmanager
+def _refusing_options() -> Iterator[None]:
+    """Give the errors of options, which have no number of their own, that of MongoDB."""
+    try:
+        yield
+    except InvalidName as error:
+        raise CommandRefused(f"Invalid namespace: {error.detail}", INVALID_NAMESPACE) from None
+    except InvalidRequest as error:
+        if isinstance(error, InvalidQuery) or error.code not in (InvalidRequest.code, "unknown_option"):
+            raise
+        code = FAILED_TO_PARSE if (error.pointer or "").startswith("/schema") else INVALID_OPTIONS
+        refusal = CommandRefused(error.detail, code)
+        refusal.pointer = error.pointer
+        raise refusal from None
+
+
+@contextmanager
+def _making(missing: str) -> Iterator[None]:
+    """Report the errors of a command that makes one collection of another. `missing`: the text if there is none."""
+    try:
+        yield
+    except NotFound as error:
+        # If it was done, somebody else has dropped or renamed the new one since then.
+        if error.outcome != "applied":
+            raise CommandRefused(missing, NAMESPACE_NOT_FOUND) from None
+    except Conflict as error:
+        if error.code != Conflict.code:
+            # Something else than the new name is in the way.
+            raise
+        raise CommandRefused(f"target namespace exists: {error.detail}", NAMESPACE_EXISTS) from None

@@ -1,0 +1,71 @@
+"""The batches of a tailable cursor. It stays open at the end of a capped collection, and can wait there for inserts."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from raftdoc.errors import InvalidCursor
+from raftdoc.gateway.commands.batches import RunFind, Sources
+from raftdoc.gateway.protocol.failures import QUERY_PLAN_KILLED, CommandRefused
+from raftdoc.gateway.reads.cursors import Batch
+from raftdoc.gateway.request.command import Command
+from raftdoc.limits import LIST_LIMIT_MAX, NS_PER_MS
+from raftdoc.query.reads.answers import FindAnswer
+from raftdoc.query.reads.find import FindQuery
+from raftdoc.query.reads.paging import NO_LIMIT
+from raftdoc.query.reads.requests import ReadRequest, go_on
+
+AWAIT_MS: Final = 1000
+"""How long a `getMore` without `maxTimeMS` waits."""
+STOP_CHECK_NS: Final = 250 * NS_PER_MS
+"""A cursor that waits looks this often whether its client or its node has left."""
+
+
+class Tail:
+    def __init__(
+        self, sources: Sources, run: RunFind, request: ReadRequest[FindQuery], limit: int, *, waits: bool
+    ) -> None:
+        """`waits`: a `getMore` that finds nothing waits for an insert."""
+        self._database, self._converter, _ = sources
+        self._run = run
+        self._request = request
+        self._left = limit or NO_LIMIT
+        self._waits = waits
+
+    async def fetch(self, command: Command, size: int | None) -> Batch:
+        database, query = self._database, self._request.query
+        command.is_feed = self._waits and command.name == "getMore"
+        wait_ms = command.integer("maxTimeMS", 0) or AWAIT_MS if command.is_feed else 0
+        until_ns = database.now_ns() + wait_ms * NS_PER_MS
+        query = replace(query, limit=min(size or LIST_LIMIT_MAX, self._left, LIST_LIMIT_MAX))
+        while True:
+            page = await self._page(command, query)
+            if page is None:
+                return Batch([], is_last=True)
+            now_ns, session = database.now_ns(), command.session
+            is_leaving = session.is_gone or not session.may_wait or database.is_stopping
+            if page.documents or page.after is None or now_ns >= until_ns or is_leaving:
+                break
+            query = go_on(query, page.after)
+            await database.await_change(command.request, min(until_ns, now_ns + STOP_CHECK_NS))
+            command.prolong(database.now_ns())
+            # The rights of the caller may have changed meanwhile.
+            command.request.caller = database.access.renewed(command.request.caller)
+        documents = await self._converter.convert(page.documents, command.request.deadline_ns)
+        self._left -= len(page.documents)
+        if page.after is not None:
+            self._request = replace(self._request, query=go_on(query, page.after))
+        return Batch(documents, is_last=page.after is None or not self._left)
+
+    async def _page(self, command: Command, query: FindQuery) -> FindAnswer | None:
+        """Return the next documents. None: there never was such a collection."""
+        command.request.indexes = command.request.oldest = ()
+        try:
+            page = await self._run(command, replace(self._request, query=query), None)
+        except InvalidCursor:
+            # Another collection has the name.
+            page = None
+        if page is None and query.after is not None:
+            raise CommandRefused("the collection of the cursor was dropped", QUERY_PLAN_KILLED)
+        return page

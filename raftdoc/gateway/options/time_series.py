@@ -1,0 +1,73 @@
+"""The option `timeseries`. Documents are stored one by one, so the span of buckets is only checked, kept and listed."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from raftdoc.errors.mongo_codes import BAD_VALUE, INVALID_OPTIONS
+from raftdoc.gateway.options.field_types import NUMBER, STRING, check_known, check_types, coerced, shown_bson
+from raftdoc.gateway.protocol.failures import MISSING_FIELD, CommandRefused
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.query.collections.options import BUCKET_S_MAX, GRANULARITIES
+
+SPAN: Final = "bucketMaxSpanSeconds"
+ROUNDING: Final = "bucketRoundingSeconds"
+_OF_BUCKETS: Final = {"granularity": STRING, SPAN: NUMBER, ROUNDING: NUMBER}
+_FIELDS: Final = {"timeField": "time_field", "metaField": "meta_field"}
+
+
+def new_time_series(given: Body) -> dict[str, Any]:
+    """Return the option `time_series` for that of a `create`.
+
+    Raises:
+        CommandRefused: it is not valid.
+    """
+    check_known("timeseries", given, (*_FIELDS, *_OF_BUCKETS))
+    check_types(given, _OF_BUCKETS | dict.fromkeys(_FIELDS, STRING))
+    if given.get("timeField") is None:
+        raise CommandRefused("BSON field 'timeseries.timeField' is missing but a required field", MISSING_FIELD)
+    fields = {own: given[name] for name, own in _FIELDS.items() if given.get(name)}
+    if any("\0" in field for field in fields.values()):
+        raise CommandRefused("the name of a field cannot have a null character", BAD_VALUE)
+    return fields | (_buckets(given) or {"granularity": "seconds"})
+
+
+def changed_time_series(given: Body, known: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return the option after a `collMod`. Raises as `new_time_series` does."""
+    check_known("timeseries", given, _OF_BUCKETS)
+    check_types(given, _OF_BUCKETS)
+    buckets = _buckets(given)
+    if known is None:
+        raise CommandRefused("timeseries can only be changed if the collection is a time series", INVALID_OPTIONS)
+    if buckets and _span_s(buckets) < _span_s(known):
+        raise CommandRefused("the buckets of a time series cannot become shorter", INVALID_OPTIONS)
+    return {own: known[own] for own in _FIELDS.values() if own in known} | buckets if buckets else dict(known)
+
+
+def shown_time_series(known: Mapping[str, Any]) -> Body:
+    """Return the option as `listCollections` shows it."""
+    fields = {name: known[own] for name, own in _FIELDS.items() if own in known}
+    buckets = (
+        {ROUNDING: known["bucket_s"]} if "bucket_s" in known else {"granularity": known.get("granularity", "seconds")}
+    )
+    return {**fields, **buckets, SPAN: _span_s(known)}
+
+
+def _span_s(option: Mapping[str, Any]) -> int:
+    return int(option.get("bucket_s") or GRANULARITIES[option.get("granularity", "seconds")])
+
+
+def _buckets(given: Body) -> dict[str, Any]:
+    granularity = given.get("granularity")
+    if granularity is not None and granularity not in GRANULARITIES:
+        detail = f"granularity must be one of {', '.join(GRANULARITIES)}, not {shown_bson(granularity)}"
+        raise CommandRefused(detail, BAD_VALUE)
+    span, rounding = (None if given.get(name) is None else coerced(given[name]) for name in (SPAN, ROUNDING))
+    if not all(each is None or 1 <= each <= BUCKET_S_MAX for each in (span, rounding)):
+        raise CommandRefused(f"{SPAN} and {ROUNDING} must be from 1 to {BUCKET_S_MAX}", BAD_VALUE)
+    if granularity is not None and rounding is None and span in (None, GRANULARITIES[granularity]):
+        return {"granularity": granularity}
+    if granularity is not None or span != rounding:
+        raise CommandRefused(f"give a granularity, or else the same number for {SPAN} and {ROUNDING}", INVALID_OPTIONS)
+    return {} if span is None else {"bucket_s": span}

@@ -1,0 +1,157 @@
+"""Views. A read of a view is a pipeline over the collection below it, with the stages of the view in front.
+
+    collection, stages = expanded("open_orders", [{"$count": "n"}], views)
+
+A view that is joined is expanded in the same way. A pipeline here is JSON, so that it can be sent to the shards.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final, NamedTuple
+
+from raftdoc.errors import InvalidQuery
+from raftdoc.errors.mongo_codes import INVALID_NAMESPACE
+from raftdoc.query.aggregate import WRITING, parse_pipeline
+from raftdoc.query.stages.joins import THROUGH
+
+DEPTH_MAX: Final = 20
+"""The most views that lie on each other, or join each other."""
+EXPANSIONS_MAX: Final = 1000
+"""How often one read may go through views. A few views that each join the next one twice would make millions."""
+CYCLE: Final = 5
+TOO_DEEP: Final = 165
+NOT_FOR_VIEWS: Final = 167
+
+_JOINS: Final = {"$lookup": "from", "$graphLookup": "from", "$unionWith": "coll"}
+
+
+class View(NamedTuple):
+    source: str
+    """The collection or the view that it reads."""
+    stages: list[Any]
+
+    @property
+    def reads(self) -> list[str]:
+        """The names that it reads directly."""
+        return [self.source, *joined_names(self.stages)]
+
+
+def view_of(options: Mapping[str, Any]) -> View | None:
+    """Return the view that the options of a collection define, or None."""
+    return View(options["view_on"], options["pipeline"]) if "view_on" in options else None
+
+
+def check_pipeline(stages: Any, pointer: str) -> None:
+    """Refuse a pipeline that cannot be that of a view.
+
+    Raises:
+        InvalidQuery: it is not valid, it writes, or it does not read its source.
+    """
+    for position, stage in enumerate(stages if isinstance(stages, list) else ()):
+        if isinstance(stage, dict) and len(stage) == 1 and stage.keys() <= WRITING:
+            detail = f"the pipeline of a view cannot write: it has {next(iter(stage))}"
+            raise InvalidQuery(detail, pointer=f"{pointer}/{position}", mongo_code=NOT_FOR_VIEWS)
+    if parse_pipeline(stages, pointer).is_source:
+        detail = "the pipeline of a view cannot begin with $documents"
+        raise InvalidQuery(detail, pointer=f"{pointer}/0", mongo_code=INVALID_NAMESPACE)
+
+
+def check_graph(views: Mapping[str, View]) -> None:
+    """Refuse views that read themselves, or lie too deep on each other. This runs inside apply.
+
+    Raises:
+        InvalidQuery: they do.
+    """
+    depths: dict[str, int] = {}
+
+    def depth_of(name: str, path: tuple[str, ...]) -> int:
+        if name in path:
+            detail = f"a view cannot read itself: {' reads '.join([*path[path.index(name) :], name])}"
+            raise InvalidQuery(detail, pointer="/view_on", mongo_code=CYCLE)
+        if name in views and name not in depths and len(path) <= DEPTH_MAX:
+            depths[name] = 1 + max([depth_of(each, (*path, name)) for each in views[name].reads])
+        if len(path) + depths.get(name, 0) > DEPTH_MAX:
+            raise _too_deep()
+        return depths.get(name, 0)
+
+    for name in sorted(views):
+        depth_of(name, ())
+
+
+def _too_deep() -> InvalidQuery:
+    detail = f"views can lie at most {DEPTH_MAX} deep, and a read can go through {EXPANSIONS_MAX} of them"
+    return InvalidQuery(detail, pointer="/view_on", mongo_code=TOO_DEEP)
+
+
+def joined_names(stages: list[Any]) -> Iterator[str]:
+    """Yield the collections that a valid pipeline joins, also in the pipelines inside it."""
+    for stage in stages:
+        ((name, spec),) = stage.items()
+        if name == "$facet":
+            for inner in spec.values():
+                yield from joined_names(inner)
+        elif name in _JOINS:
+            spec = _spelled_out(spec)
+            if _JOINS[name] in spec:
+                yield spec[_JOINS[name]]
+            yield from joined_names([*spec.get(THROUGH, ()), *spec.get("pipeline", ())])
+
+
+def _spelled_out(spec: Any) -> dict[str, Any]:
+    return {"coll": spec} if isinstance(spec, str) else dict(spec)
+
+
+def expanded(collection: str, stages: list[Any], views: Mapping[str, View]) -> tuple[str, list[Any]]:
+    """Return a collection and a pipeline that give the same documents as these, and name no view.
+
+    Raises:
+        InvalidQuery: that takes too many views.
+    """
+    left = EXPANSIONS_MAX
+
+    def below(name: str, depth: int) -> tuple[str, list[Any]]:
+        nonlocal left
+        if name not in views:
+            return name, []
+        left -= 1
+        # The definitions were read one after the other, so they may form a cycle that was never stored.
+        if left < 0 or depth > DEPTH_MAX:
+            raise _too_deep()
+        source, first = below(views[name].source, depth + 1)
+        return source, [*first, *_with_joins(views[name].stages, lambda joined: below(joined, depth + 1))]
+
+    source, first = below(collection, 0)
+    own = _with_joins(stages, lambda joined: below(joined, 0))
+    return source, own if own and "$documents" in own[0] else [*first, *own]
+
+
+def _with_joins(stages: list[Any], below: Callable[[str], tuple[str, list[Any]]]) -> list[Any]:
+    """Return stages whose joins read the collections below the views that they name."""
+    made = []
+    for stage in stages:
+        ((name, spec),) = stage.items()
+        if name == "$facet":
+            spec = {field: _with_joins(inner, below) for field, inner in spec.items()}
+        elif name in _JOINS:
+            spec = _spelled_out(spec)
+            spec |= {member: _with_joins(spec[member], below) for member in (THROUGH, "pipeline") if member in spec}
+            if _JOINS[name] in spec:
+                spec[_JOINS[name]], first = below(spec[_JOINS[name]])
+                spec |= _in_front(first, name, spec)
+        made.append({name: spec})
+    return made
+
+
+def _in_front(first: list[Any], name: str, spec: dict[str, Any]) -> dict[str, Any]:
+    """Return the members by which a join passes the other collection through some stages first."""
+    if not first:
+        return {}
+    # Filters may as well come after the look-up by value, which can then use an index.
+    only_filters = all("$match" in stage for stage in first) and THROUGH not in spec
+    if name == "$graphLookup" and only_filters:
+        filters = [*[stage["$match"] for stage in first], spec.get("restrictSearchWithMatch", {})]
+        return {"restrictSearchWithMatch": {"$and": filters}}
+    if name != "$graphLookup" and (only_filters or (spec.get("localField") is None and THROUGH not in spec)):
+        return {"pipeline": [*first, *spec.get("pipeline", ())]}
+    return {THROUGH: [*first, *spec.get(THROUGH, ())]}

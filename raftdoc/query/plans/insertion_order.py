@@ -1,0 +1,95 @@
+"""Reads a capped collection in the order of its inserts.
+
+The position of a row is that of a sort, whose key is the number of the insert. If an index finds few documents, they
+are sorted by these numbers. Otherwise the collection is read in its order, and each document is tested.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable
+from typing import Final
+
+import orjson
+
+from raftdoc.errors import InvalidCursor
+from raftdoc.limits import SCAN_SLICE_BYTES
+from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.execute import PAUSE_ROWS, Predicate, Row, Rows, run_plan
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
+from raftdoc.query.plans.plan import Plan
+from raftdoc.query.plans.position_token import Position
+from raftdoc.query.reader import DocumentReader, InsertionOrder
+
+SORTED_MAX: Final = 2000
+"""The most documents that are taken from an index. Each page reads all of them again."""
+NUMBER_BYTES: Final = 8
+NO_ID: Final = b"\0"
+
+
+def position_of(number: int, id_key: bytes = NO_ID) -> Position:
+    """Return the position behind an insert."""
+    return Position("s", 0, number.to_bytes(NUMBER_BYTES, "big"), id_key)
+
+
+def number_at(position: Position) -> int:
+    """Return the number of the insert at a position.
+
+    Raises:
+        InvalidCursor: it is no position in a capped collection.
+    """
+    if len(position.first) != NUMBER_BYTES:
+        raise InvalidCursor("the cursor belongs to a query with another order")
+    return int.from_bytes(position.first, "big")
+
+
+def in_insertion_order(
+    plan: Plan, reader: DocumentReader, predicate: Predicate | None, counters: Counters, after: Position | None
+) -> Rows:
+    """Yield the documents that match after a position. `plan` finds them in any order, and has the direction."""
+    order, is_reverse = reader.insertion_order, plan.insertions == "backward"
+    assert order is not None, plan
+    last = None if after is None else number_at(after)
+    few = None
+    # A reader that is near the end, as that of a tailable cursor is, has little left to read.
+    if plan.is_bounded and (last is None or is_reverse or order.last - last > SORTED_MAX):
+        few = yield from _few(run_plan(plan, reader, predicate, counters), order)
+    counters.begin(plan)
+    if few is None:
+        yield from _rows(order.scan(last, reverse=is_reverse), reader, predicate, counters)
+        return
+    left = [each for each in few if last is None or (each[0] < last if is_reverse else each[0] > last)]
+    yield from _rows(sorted(left, reverse=is_reverse), reader, None, Counters(budget=counters.budget))
+
+
+def _few(rows: Rows, order: InsertionOrder) -> Generator[None, None, list[tuple[int, bytes]] | None]:
+    """Return the number and the id key of each row. None: there are too many."""
+    found: list[tuple[int, bytes]] = []
+    for row in rows:
+        if row is None:
+            yield None
+        elif len(found) == SORTED_MAX:
+            return None
+        else:
+            found.append((order.number_of(row.position.id_key), row.position.id_key))
+    return found
+
+
+def _rows(
+    inserts: Iterable[tuple[int, bytes]], reader: DocumentReader, predicate: Predicate | None, counters: Counters
+) -> Rows:
+    budget, row_count, byte_count = counters.budget, 0, 0
+    for number, id_key in inserts:
+        body = reader.get(id_key)
+        assert body is not None, (number, id_key)
+        counters.examine()
+        if len(body) > LARGE_DOCUMENT_BYTES and budget.on_loop:
+            budget.on_loop = False
+            yield None
+        if predicate is None:
+            yield Row(position_of(number, id_key), body, None)
+        elif predicate(document := orjson.loads(body)):
+            yield Row(position_of(number, id_key), body, document)
+        row_count, byte_count = row_count + 1, byte_count + len(body)
+        if budget.rest() or row_count >= PAUSE_ROWS or byte_count >= SCAN_SLICE_BYTES:
+            row_count = byte_count = 0
+            yield None

@@ -1,0 +1,51 @@
+"""The read requests as pipelines. A view answers them in this form."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import orjson
+
+from raftdoc.query.aggregate import split_writing
+from raftdoc.query.sort import NATURAL
+
+
+def as_pipeline(kind: str, body: Mapping[str, Any]) -> list[Any]:
+    """Return the stages for the valid body of a count, a distinct, an aggregate or an explain."""
+    if "pipeline" in body:
+        return [*split_writing(body["pipeline"])[0]]
+    if kind == "count":
+        return [*_filtering(body), {"$count": "count"}]
+    if kind == "distinct":
+        return [*_filtering(body), *_distinct_stages(body["field"])]
+    return found_stages(body, body.get("skip") or 0, body.get("limit") or 0)
+
+
+def found_stages(body: Mapping[str, Any], skip: int, limit: int) -> list[Any]:
+    """Return the stages for the valid body of a find. A limit of 0 is none."""
+    sort = None if body.get("sort") == {NATURAL: 1} else body.get("sort")
+    stages = {"$sort": sort, "$skip": skip, "$limit": limit, "$project": body.get("projection")}
+    return [*_filtering(body), *[{name: spec} for name, spec in stages.items() if spec]]
+
+
+def values_in(kind: str, documents: list[bytes]) -> dict[str, Any]:
+    """Return the members of the answer to a count or a distinct, from the result of its pipeline."""
+    if kind == "count":
+        return {"count": orjson.loads(documents[0])["count"] if documents else 0}
+    return {"values": [orjson.loads(document)["_id"] for document in documents]}
+
+
+def _filtering(body: Mapping[str, Any]) -> list[Any]:
+    return [{"$match": body["filter"]}] if body.get("filter") else []
+
+
+def _distinct_stages(field: str) -> list[Any]:
+    """Return the stages that make one document of each value at a path. The elements of arrays count as values."""
+    stages: list[Any] = []
+    for depth, name in enumerate(field.split(".")):
+        member = {"$getField": {"field": {"$literal": name}, "input": "$v" if depth else "$$ROOT"}}
+        if depth:
+            stages.append({"$match": {"$expr": {"$eq": [{"$type": "$v"}, "object"]}}})
+        stages += [{"$replaceWith": {"v": member}}, {"$unwind": {"path": "$v", "preserveNullAndEmptyArrays": True}}]
+    return [*stages, {"$match": {"v": {"$exists": True}}}, {"$group": {"_id": "$v"}}, {"$sort": {"_id": 1}}]

@@ -1,0 +1,88 @@
+"""A validator: a filter that every document of a collection has to match.
+
+Apply evaluates it. So it can only have what every replica decides alike: no chance, no time zone, no table of Unicode,
+no rounding by the machine's library, and only the regular expressions that a schema can have. What an operator that is
+listed here does must not change without a cluster version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import fields, is_dataclass
+from typing import Any, Final
+
+from raftdoc.document.tagged import tag_of
+from raftdoc.document.value import JsonValue
+from raftdoc.errors import InvalidQuery, InvalidRequest
+from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.query.filters.ast import ExprMatch
+from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.spec_size import SHORT
+from raftdoc.query.validation.patterns import compile_rule_pattern
+from raftdoc.query.values.regex import Pattern
+
+OPERATORS: Final = frozenset(
+    {
+        "$eq", "$ne", "$gt", "$gte", "$lt", "$lte", "$cmp", "$and", "$or", "$not", "$cond", "$ifNull", "$switch",
+        "$let", "$literal", "$type", "$isArray", "$isNumber", "$getField",
+        "$add", "$subtract", "$multiply", "$divide", "$mod", "$abs", "$ceil", "$floor", "$sum", "$avg", "$min", "$max",
+        "$size", "$in", "$arrayElemAt", "$first", "$last", "$slice", "$indexOfArray", "$concatArrays", "$map",
+        "$filter", "$objectToArray", "$allElementsTrue", "$anyElementTrue",
+        "$setEquals", "$setIsSubset", "$setUnion", "$setIntersection", "$setDifference",
+        "$concat", "$strLenBytes", "$strLenCP", "$substrCP", "$indexOfCP", "$split",
+    }
+)  # fmt: skip
+"""The operators that `$expr` may use in a validator."""
+PATTERN_OPTIONS: Final = frozenset("ims")
+
+
+def compile_validator(spec: JsonValue, pointer: str) -> Filter:
+    """Return the filter of a validator.
+
+    Raises:
+        InvalidQuery: it is not a filter, or replicas could decide it differently.
+    """
+    parsed = parse_filter(spec, pointer, limits=SHORT).checked()
+    for part in _parts(parsed.root):
+        if isinstance(part, Pattern):
+            _check_pattern(part, pointer)
+        elif name := next((each for each in _operators(part.spec) if each not in OPERATORS), None):
+            detail = f"a validator cannot use {name}, because replicas could compute it differently"
+            raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
+    return parsed
+
+
+def _parts(node: Any) -> Iterator[Pattern | ExprMatch]:
+    """Yield the patterns and expressions anywhere in a parsed filter, also in a schema."""
+    left = [node]
+    while left:
+        each = left.pop()
+        if isinstance(each, Pattern | ExprMatch):
+            yield each
+        elif is_dataclass(each):
+            left += [getattr(each, field.name) for field in fields(each)]
+        elif isinstance(each, tuple | dict):
+            left += each.values() if isinstance(each, dict) else each
+
+
+def _operators(spec: JsonValue) -> Iterator[str]:
+    if isinstance(spec, list):
+        for element in spec:
+            yield from _operators(element)
+    elif isinstance(spec, dict) and tag_of(spec) is None:
+        for name, operand in spec.items():
+            if name.startswith("$"):
+                yield name
+            if name != "$literal":
+                yield from _operators(operand)
+
+
+def _check_pattern(pattern: Pattern, pointer: str) -> None:
+    try:
+        compile_rule_pattern(pattern.source, pointer)
+    except InvalidRequest as error:
+        raise InvalidQuery(error.detail, pointer=pointer, mongo_code=BAD_VALUE) from None
+    is_folded_by_table = "i" in pattern.options and not pattern.source.isascii()
+    if pattern.backtracker is not None or is_folded_by_table or not PATTERN_OPTIONS.issuperset(pattern.options):
+        detail = "a pattern in a validator can only have the options m and s, and i if it is ASCII"
+        raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)

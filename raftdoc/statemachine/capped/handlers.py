@@ -1,0 +1,97 @@
+"""Applies SET_ORDER, by which a restore keeps the order of a capped collection, and COPY_CAPPED."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import orjson
+
+from raftdoc.errors import IsView, LimitReached, OnePartOnly
+from raftdoc.limits import MIB
+from raftdoc.query.collections.options import RULING
+from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, revision_of
+from raftdoc.statemachine.commands import encode_collection_options
+from raftdoc.statemachine.commands.ops import Command
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.documents.writes import write_document
+from raftdoc.statemachine.effort import DOCUMENT, READ_BYTES_PER_US
+from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.storage.keyspace import prefix_stop
+
+COPIED_DOCUMENTS_MAX: Final = 100_000
+COPIED_BYTES_MAX: Final = 64 * MIB
+"""The largest collection that is copied. Every replica holds it in memory, and other writes of the database wait."""
+KEPT_OPTIONS: Final = (*RULING, "collation")
+
+
+def set_order(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, name, numbers = command
+    staged, collection = target.staged, target.collection(name)
+    if collection is None:
+        return Outcome("collection_not_found", time_ms=staged.time_ms)
+    if collection.order is None or collection.order.evicted:
+        return _refusal(target, "conflict", f"{name} is not a capped collection that is being restored")
+    for id_key, number in numbers:
+        if staged.get(collection.prefix + id_key) is not None:
+            collection.order.remove(staged, id_key)
+            collection.order.add(staged, id_key, number)
+    return Outcome(OK, time_ms=staged.time_ms)
+
+
+def copy_capped(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, name, to, bytes_max = command
+    staged, source, other = target.staged, target.collection(name), target.collection(to)
+    if source is None:
+        return Outcome("collection_not_found", time_ms=staged.time_ms)
+    options = orjson.loads(source.options)
+    if source.is_view or "time_series" in options or (other is not None and other.is_view):
+        return _refusal(target, IsView.code, "a view or a time series cannot be capped")
+    if other is not None and other is not source:
+        return _refusal(target, "conflict", f"there is a collection {to} already")
+    if source.document_count > COPIED_DOCUMENTS_MAX or source.document_bytes > COPIED_BYTES_MAX:
+        detail = (
+            f"{name} has more than {COPIED_DOCUMENTS_MAX} documents or {COPIED_BYTES_MAX} bytes: create a capped "
+            "collection, and insert the documents that it is to have"
+        )
+        return _refusal(target, LimitReached.code, detail)
+    documents = _newest(target, source, bytes_max)
+    if other is not None:
+        target.drop_collection(other)
+    made = {"cap_bytes": bytes_max, "whole": True}
+    collection = target.create_collection(to, encode_collection_options(made))
+    if collection is None:
+        return Outcome(LimitReached.code, time_ms=staged.time_ms)
+    for id_key, document in documents:
+        write_document(target, collection, id_key, document, None)
+    # The rules come last: the documents may be older than they are.
+    target.set_options(collection, made | {option: options[option] for option in KEPT_OPTIONS if option in options})
+    return Outcome(OK, created=True, data=collection.id, time_ms=staged.time_ms)
+
+
+def refuse_to_copy(target: DatabaseSlice, _: Command) -> Outcome:
+    detail = "a collection of a sharded database cannot be capped later: create a capped one, and insert the documents"
+    return _refusal(target, OnePartOnly.code, detail)
+
+
+def _newest(target: DatabaseSlice, source: Collection, bytes_max: int) -> list[tuple[bytes, bytes]]:
+    """Return the id key and the body of the newest documents that fit into a cap, the oldest first.
+
+    An ordinary collection does not know the order of its inserts. The order of the last writes comes closest.
+    """
+    staged, prefix, order = target.staged, source.prefix, source.order
+    staged.spend(DOCUMENT * source.document_count + source.document_bytes // READ_BYTES_PER_US)
+    staged.work_bytes += source.document_bytes
+    stored = [(key[len(prefix) :], value) for key, value in staged.pairs(prefix, prefix_stop(prefix))]
+    stored.sort(key=lambda pair: revision_of(pair[1]) if order is None else order.number_of(staged, pair[0]))
+    kept: list[tuple[bytes, bytes]] = []
+    while stored:
+        id_key, value = stored.pop()
+        bytes_max -= len(value) - DOCUMENT_HEADER.size
+        if bytes_max < 0 and kept:
+            break
+        kept.append((id_key, value[DOCUMENT_HEADER.size :]))
+    return kept[::-1]
+
+
+def _refusal(target: DatabaseSlice, code: str, detail: str) -> Outcome:
+    return Outcome(code, data={"detail": detail}, time_ms=target.staged.time_ms)

@@ -1,0 +1,134 @@
+"""The order of the inserts of a capped collection. Each insert gets the next number, and an update keeps it.
+
+The order is stored as the index with the id 0, so snapshots, digests and the sweep after a drop treat it like any
+index. A document has two entries:
+
+    prefix | "n" | number (8 B) | id key   ->   nothing
+    prefix | "i" | id key                  ->   number (8 B)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from struct import Struct
+from typing import Final
+
+from raftdoc.statemachine.effort import INDEX_ENTRY
+from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, Staged, digest_of
+from raftdoc.storage.engine import EngineSnapshot
+from raftdoc.storage.keyspace import prefix_stop
+
+ORDER_INDEX_ID: Final = 0
+ORDER_NAME: Final = "$natural"
+"""Its name in the digest."""
+ORDER_TOTALS: Final = Struct(f">QQ{DIGEST_BYTES}s")
+"""`last`, `evicted` and `digest`."""
+ENTRIES_PER_DOCUMENT: Final = 2
+NUMBER_MAX: Final = (1 << 53) - 1
+ORDERED_AT_ONCE_MAX: Final = 1000
+"""The documents in one SET_ORDER."""
+LOOK_AHEAD_MAX: Final = 1024
+
+_NUMBER: Final = Struct(">Q")
+
+
+@dataclass(slots=True)
+class Order:
+    prefix: bytes
+    bytes_max: int
+    documents_max: int | None
+    last: int = 0
+    """The number of the newest insert."""
+    evicted: int = 0
+    """The number of the newest document that was deleted to make room. All that are left have higher ones."""
+    digest: int = 0
+    _oldest: list[bytes] = field(default_factory=list)
+    """The keys of some of the oldest documents, the oldest last. A search goes over all changes of the slice."""
+    _look_ahead: int = 1
+
+    def copy(self) -> Order:
+        return Order(self.prefix, self.bytes_max, self.documents_max, self.last, self.evicted, self.digest)
+
+    def is_exceeded(self, document_count: int, byte_count: int) -> bool:
+        """Return whether so many documents are more than the cap. One document never is."""
+        is_too_many = self.documents_max is not None and document_count > self.documents_max
+        return document_count > 1 and (is_too_many or byte_count > self.bytes_max)
+
+    def number_of(self, reader: Staged | EngineSnapshot, id_key: bytes) -> int:
+        """Return the number of a stored document."""
+        stored = reader.get(self.prefix + b"i" + id_key)
+        assert stored is not None, id_key
+        return int.from_bytes(stored, "big")
+
+    def add(self, staged: Staged, id_key: bytes, number: int = 0) -> int:
+        """Give a document its number, by default the next one, and return that."""
+        if number:
+            self._oldest.clear()
+        number = number or self.last + 1
+        self.last = max(self.last, number)
+        for key, value in self._entries(staged, id_key, number):
+            staged.changes[key] = value
+            self.digest = (self.digest + digest_of(key, value)) & DIGEST_MASK
+        return number
+
+    def remove(self, staged: Staged, id_key: bytes) -> None:
+        for key, value in self._entries(staged, id_key, self.number_of(staged, id_key)):
+            staged.changes[key] = None
+            self.digest = (self.digest - digest_of(key, value)) & DIGEST_MASK
+
+    def take_oldest(self, staged: Staged) -> bytes:
+        """Return the id key of the oldest document. The caller has to delete it."""
+        while True:
+            if not self._oldest:
+                self._look_ahead = min(2 * self._look_ahead, LOOK_AHEAD_MAX)
+                self._oldest = staged.first_keys(*self.range_after(self.evicted), self._look_ahead)[::-1]
+            key = self._oldest.pop()
+            if staged.get(key) is not None:
+                self.evicted, id_key = self.parse(key)
+                return id_key
+
+    def range_after(self, number: int) -> tuple[bytes, bytes]:
+        """Return the (start, stop) of the keys of later inserts."""
+        numbers = self.prefix + b"n"
+        return numbers + _NUMBER.pack(number + 1), prefix_stop(numbers)
+
+    def parse(self, key: bytes) -> tuple[int, bytes]:
+        """Return the number and the id key in such a key."""
+        start = len(self.prefix) + 1
+        return _NUMBER.unpack_from(key, start)[0], key[start + _NUMBER.size :]
+
+    def encode_totals(self) -> bytes:
+        return ORDER_TOTALS.pack(self.last, self.evicted, self.digest.to_bytes(DIGEST_BYTES, "big"))
+
+    def load_totals(self, stored: bytes) -> None:
+        self.last, self.evicted, digest = ORDER_TOTALS.unpack(stored)
+        self.digest = int.from_bytes(digest, "big")
+
+    def _entries(self, staged: Staged, id_key: bytes, number: int) -> tuple[tuple[bytes, bytes], ...]:
+        staged.spend(ENTRIES_PER_DOCUMENT * INDEX_ENTRY)
+        packed = _NUMBER.pack(number)
+        return (self.prefix + b"n" + packed + id_key, b""), (self.prefix + b"i" + id_key, packed)
+
+
+class OrderReader:
+    """See `query.reader.InsertionOrder`."""
+
+    __slots__ = ("_order", "_snapshot", "evicted", "last")
+
+    def __init__(self, order: Order, snapshot: EngineSnapshot) -> None:
+        self._order = order
+        self._snapshot = snapshot
+        self.last = order.last
+        self.evicted = order.evicted
+
+    def number_of(self, id_key: bytes) -> int:
+        return self._order.number_of(self._snapshot, id_key)
+
+    def scan(self, after: int | None, *, reverse: bool) -> Iterator[tuple[int, bytes]]:
+        order = self._order
+        # A scan from the very first key would go over all that were deleted.
+        start, stop = order.range_after(self.evicted if reverse or after is None else max(after, self.evicted))
+        if reverse and after is not None:
+            stop = max(start, order.range_after(after - 1)[0])
+        return (order.parse(key) for key, _ in self._snapshot.scan(start, stop, reverse=reverse))
