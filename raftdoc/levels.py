@@ -149,6 +149,8 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "indexes: the commands CREATE_INDEXES and SET_INDEX; ALIGN has cohorts, and changes options in place",
                 "peers: a query can ask what its joins have read",
                 "names: databases, collections and indexes may have those of MongoDB, also in grants and roles",
+                "indexes: a collation, with the version of its tables",
+                "peers: queries and updates with a collation; nodes tell each other the version of their tables",
             ),
         ),
     }

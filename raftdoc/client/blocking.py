@@ -31,7 +31,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, over
 from raftdoc.client.client import AsyncClient, AsyncClientView
 from raftdoc.client.collection import AsyncCollection, Filter
 from raftdoc.client.copies import copied
-from raftdoc.client.cursor import AsyncCursor, Sort, has_last_page
+from raftdoc.client.cursor import AsyncCursor, Collation, Sort, has_last_page
 from raftdoc.client.database import AsyncDatabase
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.exchange import Projection
@@ -367,6 +367,7 @@ class Collection(PymongoNames, Generic[DocumentT]):
         sort: Sort | None = None,
         limit: int = 0,
         skip: int = 0,
+        collation: Collation | None = None,
         hint: str | None = None,
         max_time_ms: int | None = None,
         max_docs_examined: int | None = None,
@@ -379,6 +380,7 @@ class Collection(PymongoNames, Generic[DocumentT]):
             sort=sort,
             limit=limit,
             skip=skip,
+            collation=collation,
             hint=hint,
             max_time_ms=max_time_ms,
             max_docs_examined=max_docs_examined,

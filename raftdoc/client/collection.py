@@ -17,6 +17,7 @@ from raftdoc.client.copies import copied
 from raftdoc.client.cursor import (
     PAGE_DOCUMENTS,
     AsyncCursor,
+    Collation,
     QueryOptions,
     Sort,
     check_count,
@@ -246,6 +247,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         upsert: bool = False,
         array_filters: Sequence[Filter] | None = None,
         sort: Sort | None = None,
+        collation: Collation | None = None,
     ) -> UpdateResult:
         """Update the first matching document, in the order of `sort`, or else of the ids.
 
@@ -254,7 +256,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         """
         check_update(update)
         members = {"filter": filter, "update": update, "upsert": upsert, "array_filters": array_filters}
-        return await self._update({**members, "sort": optional_sort(sort)})
+        return await self._update({**members, "collation": collation, "sort": optional_sort(sort)})
 
     async def update_many(
         self,
@@ -264,6 +266,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         upsert: bool = False,
         array_filters: Sequence[Filter] | None = None,
         atomic: bool = False,
+        collation: Collation | None = None,
     ) -> UpdateResult:
         """Update all matching documents. The update of each is atomic; with `atomic`, so is the update of all.
 
@@ -273,21 +276,28 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         """
         check_update(update)
         members = {"filter": filter, "update": update, "upsert": upsert, "array_filters": array_filters}
-        return await self._update({**members, "multi": True}, atomic=atomic)
+        return await self._update({**members, "collation": collation, "multi": True}, atomic=atomic)
 
-    async def replace_one(self, filter: Filter, replacement: DocumentT, *, upsert: bool = False) -> UpdateResult:
+    async def replace_one(
+        self, filter: Filter, replacement: DocumentT, *, upsert: bool = False, collation: Collation | None = None
+    ) -> UpdateResult:
         """Replace the first document that matches; its `_id` does not change."""
         check_replacement(replacement)
-        return await self._update({"filter": filter, "update": replacement, "upsert": upsert})
+        return await self._update({"filter": filter, "update": replacement, "upsert": upsert, "collation": collation})
 
-    async def delete_one(self, filter: Filter, *, sort: Sort | None = None) -> DeleteResult:
+    async def delete_one(
+        self, filter: Filter, *, sort: Sort | None = None, collation: Collation | None = None
+    ) -> DeleteResult:
         """Delete the first matching document, in the order of `sort`, or else of the ids."""
-        members = {"filter": chosen_by(filter), "sort": optional_sort(sort)}
+        members = {"filter": chosen_by(filter), "sort": optional_sort(sort), "collation": collation}
         return DeleteResult((await self._write("delete", members)).member("deleted", int))
 
-    async def delete_many(self, filter: Filter, *, atomic: bool = False) -> DeleteResult:
+    async def delete_many(
+        self, filter: Filter, *, atomic: bool = False, collation: Collation | None = None
+    ) -> DeleteResult:
         """Delete all documents that match."""
-        response = await self._write("delete", {"filter": chosen_by(filter), "multi": True}, atomic=atomic)
+        members = {"filter": chosen_by(filter), "multi": True, "collation": collation}
+        response = await self._write("delete", members, atomic=atomic)
         return DeleteResult(response.member("deleted", int))
 
     async def find_one_and_update(
@@ -300,6 +310,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         upsert: bool = False,
         array_filters: Sequence[Filter] | None = None,
         return_after: bool = False,
+        collation: Collation | None = None,
     ) -> DocumentT | None:
         """Update the first matching document, and return its old version, or with `return_after` its new one.
 
@@ -309,7 +320,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         check_update(update, "find_one_and_replace")
         members = {"filter": filter, "update": update, "upsert": upsert, "array_filters": array_filters}
         returned = "after" if return_after else "before"
-        return await self._find_and_modify({**members, "return": returned}, projection, sort)
+        return await self._find_and_modify({**members, "return": returned, "collation": collation}, projection, sort)
 
     async def find_one_and_replace(
         self,
@@ -320,18 +331,24 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         sort: Sort | None = None,
         upsert: bool = False,
         return_after: bool = False,
+        collation: Collation | None = None,
     ) -> DocumentT | None:
         """Replace the first matching document, and return its old version, or with `return_after` its new one."""
         check_replacement(replacement, "find_one_and_update")
         members = {"filter": filter, "update": replacement, "upsert": upsert}
         returned = "after" if return_after else "before"
-        return await self._find_and_modify({**members, "return": returned}, projection, sort)
+        return await self._find_and_modify({**members, "return": returned, "collation": collation}, projection, sort)
 
     async def find_one_and_delete(
-        self, filter: Filter, *, projection: Projection | None = None, sort: Sort | None = None
+        self,
+        filter: Filter,
+        *,
+        projection: Projection | None = None,
+        sort: Sort | None = None,
+        collation: Collation | None = None,
     ) -> DocumentT | None:
         """Delete the first document that matches, and return it."""
-        return await self._find_and_modify({"filter": filter, "delete": True}, projection, sort)
+        return await self._find_and_modify({"filter": filter, "delete": True, "collation": collation}, projection, sort)
 
     async def bulk_write(
         self, operations: Iterable[Operation], *, ordered: bool = True, atomic: bool = False
@@ -397,6 +414,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         expire_after_s: int | None = None,
         projection: Mapping[str, Any] | None = None,
         hidden: bool = False,
+        collation: Collation | None = None,
         wait: bool = True,
         wait_timeout_s: float = 3600.0,
     ) -> str:
@@ -420,6 +438,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
             "expire_after_s": expire_after_s,
             "projection": projection,
             "hidden": hidden or None,
+            "collation": collation,
         }
         body = self._encode({member: value for member, value in members.items() if value is not None})
         response = await self._call("POST", f"{self._path}/indexes", is_write=True, body=body)
@@ -553,6 +572,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         sort: Sort | None = None,
         limit: int = 0,
         skip: int = 0,
+        collation: Collation | None = None,
         hint: str | None = None,
         max_time_ms: int | None = None,
         max_docs_examined: int | None = None,
@@ -565,6 +585,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
             sort=optional_sort(sort),
             limit=limit,
             skip=skip,
+            collation=copied(collation),
             hint=hint,
             max_time_ms=max_time_ms,
             max_docs_examined=max_docs_examined,
@@ -587,7 +608,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     ) -> int:
         """Return the number of matching documents after `skip`, up to `limit`. A `limit` of 0 means no limit.
 
-        `options` may be `hint`, `max_time_ms`, `max_docs_examined` and `require_index`.
+        `options` may be `collation`, `hint`, `max_time_ms`, `max_docs_examined` and `require_index`.
         """
         check_count("limit", limit)
         check_count("skip", skip)

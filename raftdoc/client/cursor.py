@@ -22,6 +22,8 @@ QUERY_BYTES_PER_DOCUMENT: Final = 4
 QUICK_SHARE: Final = 0.1
 """The next page may be larger if the last one took less than this share of the call's time."""
 
+Collation: TypeAlias = Mapping[str, Any]
+"""How strings are compared, such as `{"locale": "en", "strength": 2}`."""
 Sort: TypeAlias = "str | Sequence[str | tuple[str, int]] | Mapping[str, int]"
 """A field, or fields with 1 (ascending) or -1 (descending)."""
 
@@ -66,6 +68,7 @@ class QueryOptions:
     sort: dict[str, int] | None
     limit: int
     skip: int
+    collation: Collation | None
     hint: str | None
     max_time_ms: int | None
     max_docs_examined: int | None
@@ -77,6 +80,7 @@ class QueryOptions:
             "filter": self.filter,
             "projection": self.projection,
             "sort": self.sort,
+            "collation": self.collation,
             "hint": self.hint,
             "max_time_ms": self.max_time_ms,
             "max_docs_examined": self.max_docs_examined,

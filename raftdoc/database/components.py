@@ -21,6 +21,7 @@ from raftdoc.database.changes.settings import ChangeSettings
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.dependencies import NodeSettings, Platform
 from raftdoc.database.indexes.changes import IndexChanges
+from raftdoc.database.indexes.collations import IndexCollations
 from raftdoc.database.indexes.indexes import Indexes
 from raftdoc.database.operations import DatabaseOperations, Operations
 from raftdoc.database.reads.documents import Reads
@@ -131,8 +132,9 @@ class Components:
         self.writes = writes = Writes(directory, router, placements, self.primary)
         self.shared_puts = SharedPuts(directory, router, placements, writes)
         self.collection_writes = CollectionWrites(placements, dispatcher, reads, writes)
-        self.indexes = Indexes(directory, reads, writes)
-        self.index_changes = IndexChanges(placements, dispatcher, writes)
+        collations = IndexCollations(directory, dispatcher, self.diagnostics.nodes)
+        self.indexes = Indexes(directory, reads, writes, collations)
+        self.index_changes = IndexChanges(placements, dispatcher, writes, collations)
         self.statuses = RequestStatuses(directory, reads, router, node.passed_time_ms)
         self.document_holds = Holds(node)
         hold_rpcs = HoldRpcs(node, directory, dispatcher, janitor.begin)

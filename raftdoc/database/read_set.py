@@ -28,6 +28,7 @@ from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.prefixes import Prefix, prefix_of
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import AggregateQuery, ReadRequest, parse_find
+from raftdoc.read_sets.collations import is_collated
 from raftdoc.read_sets.dependencies import Read, own_filter, read_by
 from raftdoc.routing.requests import Request
 
@@ -43,7 +44,8 @@ class ReadSet:
         self._database = database
         self._collection = collection
         self._read = read
-        self._is_narrowed = store.level >= NARROWED_SINCE
+        # Safety: apply compares by code point, so other strings may equal those that a collation has looked up.
+        self._is_narrowed = store.level >= NARROWED_SINCE and not is_collated(read.body)
         is_pipeline = isinstance(read.query, AggregateQuery)
         self._joined = request.joined_reads = JoinedReads() if self._is_narrowed and is_pipeline else None
         # A second query must evaluate the filter in the same way.

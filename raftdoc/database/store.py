@@ -56,6 +56,7 @@ from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.query.sort import by_id_if_natural
 from raftdoc.query.spill import Spill
+from raftdoc.query.values.collation import COLLATIONS_SINCE, is_simple
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
@@ -211,6 +212,8 @@ class Store:
     async def change_documents(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> Changed:
         if spec.sort is not None and self.level < KINDS_SINCE:
             spec = replace(spec, sort=by_id_if_natural(spec.sort))
+        if spec.collation is not None and self._must_omit(spec.collation, database):
+            spec = replace(spec, collation=None)
         return await self._dispatcher.do(CHANGE, request, database, collection, spec)
 
     async def run_query(
@@ -239,6 +242,9 @@ class Store:
             work = _for_older_nodes(work, self._directory.level)
         if isinstance(work, PreparedRead) and work.value.pending is not None:
             commands.refuse_early(work.value.pending, self._directory.level)
+        if isinstance(work, PreparedRead) and self._must_omit(work.value.body.get("collation"), database):
+            body = {name: value for name, value in work.value.body.items() if name != "collation"}
+            work = work.with_body(body)
         found: Found = await self._dispatcher.do(rpcs.QUERY, request, database, collection, work, max_time_ms)
         return found
 
@@ -252,6 +258,18 @@ class Store:
             # The next read tells whether something is wrong with the replica.
             with suppress(DeadlineExceeded, Unavailable):
                 await self._node.wait_applied(replica, Index(index + 1), until_ns)
+
+    def _must_omit(self, collation: JsonValue, database: str) -> bool:
+        """Return whether a request has to go without its collation, the simple one: older nodes know none.
+
+        Raises:
+            UpgradeUnfinished: it is another one, and the request needs other nodes.
+        """
+        if collation is None or self.level >= COLLATIONS_SINCE:
+            return False
+        if not is_simple(collation) and self._directory.replica(database) is None:
+            raise UpgradeUnfinished(COLLATIONS_SINCE, self.level)
+        return is_simple(collation)
 
     async def follow(self, request: Request, database: str, scope: Scope, since: Since, *, wait_ms: int) -> FeedBatch:
         """Return what comes next in a feed, from a node that has the data."""

@@ -36,6 +36,7 @@
     │   ├── OnePartOnly                 409  it does not work in a database with several shards
     │   ├── IsView                      409  a view is written to, or read by id
     │   ├── PositionLost                409  a tailable cursor has fallen behind its capped collection
+    │   ├── CollationTablesDiffer       409  the nodes would make different keys for an index
     │   ├── Unfinished                  409  the database is being restored
     │   ├── UnfinishedOutput            409  an $out has broken off, or cannot be finished like this
     │   ├── PatchConflict               409  a JSON Patch whose test fails or whose path is missing
@@ -70,7 +71,7 @@
     └── Fatal                            --  the node must stop: see server/crash
         ├── LogCorrupt · StateCorrupt · HistoryDiffers · DiskFailed
         ├── WrongCluster · WrongStore · DataDirectoryLocked · FormatTooNew · InvalidSettings
-        └── NodeRemoved · JoinRefused · AddressUnusable
+        └── NodeRemoved · JoinRefused · AddressUnusable · WrongCollationTables
 
 `code` is stable and part of the HTTP contract; `retryable` says that the same request may succeed
 later; `outcome` says what became of a write: `applied`, `not_applied` or `unknown`, and is never
@@ -116,6 +117,7 @@ from raftdoc.errors.fatal import (
     NodeRemoved,
     StateCorrupt,
     WrongCluster,
+    WrongCollationTables,
     WrongStore,
 )
 from raftdoc.errors.pointers import escaped
@@ -160,6 +162,7 @@ from raftdoc.errors.state import (
     AnswerForgotten,
     Cancelled,
     ChangePending,
+    CollationTablesDiffer,
     Conflict,
     DatabaseReplaced,
     DuplicateKey,
@@ -195,6 +198,7 @@ __all__ = [
     "AnswerForgotten",
     "Cancelled",
     "ChangePending",
+    "CollationTablesDiffer",
     "Compacted",
     "Conflict",
     "DataDirectoryLocked",
@@ -278,6 +282,7 @@ __all__ = [
     "UpgradeUnfinished",
     "WrongChecksum",
     "WrongCluster",
+    "WrongCollationTables",
     "WrongStore",
     "escaped",
     "shown",

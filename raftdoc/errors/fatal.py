@@ -62,6 +62,17 @@ class FormatTooNew(Fatal):
     title = "The data directory was written by a newer version"
 
 
+class WrongCollationTables(Fatal):
+    code = "wrong_collation_tables"
+    title = "An index was built with other tables for collations"
+
+    def __init__(self, index: str, built_with: str, own: str) -> None:
+        super().__init__(
+            f"the index {index} has keys of ICU {built_with}, and this node has ICU {own}: start it with the version "
+            "that it ran before, and run `raftdoc cluster suspend-collations` before you upgrade it"
+        )
+
+
 class NodeRemoved(Fatal):
     code = "node_removed"
     title = "This node was removed from its cluster"

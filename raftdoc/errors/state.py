@@ -78,6 +78,14 @@ class PositionLost(Conflict):
     mongo_code: ClassVar[int] = 136
 
 
+class CollationTablesDiffer(Conflict):
+    code = "collation_tables_differ"
+    title = "The nodes have different tables for collations"
+
+    def __init__(self, which: str) -> None:
+        super().__init__(f"{which}: try again when all nodes run the same version of ICU")
+
+
 class Unfinished(Conflict):
     code = "unfinished"
     title = "The database is still being restored"

@@ -19,9 +19,9 @@ from raftdoc.gateway.request.hints import in_order
 from raftdoc.routing.cancellation import report_cancellation
 
 QUERY: Final = ("filter", "pipeline")
-OPTIONS: Final = ("sort", "projection", "limit", "skip")
+OPTIONS: Final = ("sort", "projection", "limit", "skip", "collation")
 """The options that have the same names in an HTTP query, which omits those that are empty or 0."""
-DRIVER_OPTIONS: Final = ("collation", "let")
+DRIVER_OPTIONS: Final = ("let",)
 """Options that HTTP lacks, but that change the meaning of a filter."""
 PROFILED: Final = ("hint", "comment")
 """Further options that the profiler shows."""

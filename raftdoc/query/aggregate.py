@@ -20,7 +20,7 @@ from raftdoc.errors import escaped, shown
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.limits import PIPELINE_STAGES_MAX
 from raftdoc.query.context import Context
-from raftdoc.query.expressions.scope import Value
+from raftdoc.query.expressions.scope import Reading, Value
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.spec_size import check_spec_size
 from raftdoc.query.stages import fields, group, plain
@@ -47,6 +47,7 @@ from raftdoc.query.stages.stage import (
 from raftdoc.query.stages.unwind import build_unwind
 from raftdoc.query.stages.windows.fill import build_fill
 from raftdoc.query.stages.windows.stage import build_set_window_fields
+from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.type_names import type_name
 
@@ -166,14 +167,16 @@ def is_writing(spec: Value) -> bool:
     return split_writing(spec)[1] is not None
 
 
-def parse_pipeline(spec: Value, pointer: str, *, variables: frozenset[str] = frozenset()) -> Pipeline:
+def parse_pipeline(
+    spec: Value, pointer: str, *, variables: frozenset[str] = frozenset(), collation: Collation | None = None
+) -> Pipeline:
     """Return the pipeline of the specification at pointer in the request.
 
     Raises:
         InvalidQuery: the specification is not a valid pipeline.
     """
     check_spec_size(spec, pointer)
-    return _parse(spec, pointer, Setting(_parse, variables))
+    return _parse(spec, pointer, Setting(_parse, variables, Reading(collation)))
 
 
 def _parse(spec: Value, pointer: str, setting: Setting) -> Pipeline:

@@ -7,6 +7,7 @@ in the order of their ids, so a sorted list can be continued after any of them.
 
 from __future__ import annotations
 
+from functools import lru_cache
 from itertools import repeat
 from typing import Any, Final, NamedTuple
 
@@ -19,11 +20,14 @@ from raftdoc.errors import InvalidQuery, shown
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
 from raftdoc.query.filters.allowance import REACHED_TESTS, Allowance
 from raftdoc.query.indexes.keys import EMPTY_ARRAY_KEY, EMPTY_ARRAY_KEY_DESCENDING
+from raftdoc.query.values.collation import Collation, Reach, reach_of, with_texts
 from raftdoc.query.values.literals import child_pointer, is_number, number_of
 from raftdoc.query.values.type_names import type_name
 
 NATURAL: Final = "$natural"
 SORT_FIELDS_MAX: Final = 32
+SORTS_MAX: Final = 256
+"""The number of sorts with a collation whose paths are kept as a tree."""
 KEY_BYTES_PER_TEST: Final = 8
 """The number of key bytes that count as one test. A number has some ten."""
 _PLAIN: Final = frozenset({str, int, float, bool, type(None)})
@@ -44,6 +48,11 @@ class Sort(NamedTuple):
     """Whether an array at the end of a path is compared element by element, and not by its least or greatest one."""
     is_natural: bool = False
     """Whether it asks for the collection's own order. That is the order of the ids, unless the collection is capped."""
+    collation: Collation | None = None
+
+    @property
+    def has_id(self) -> bool:
+        return any(field.path == ("_id",) for field in self.fields)
 
     def key(self, document: dict[str, JsonValue]) -> bytes:
         """Return bytes whose memcmp order is the order of the documents. They are equal if no field makes a difference.
@@ -51,6 +60,8 @@ class Sort(NamedTuple):
         Raises:
             QueryOverBudget: the fields go through too many elements of arrays.
         """
+        if self.collation is not None:
+            document = self._folded(self.collation, document)
         keys: list[bytes] = []
         allowance: Allowance | None = None
         for path, is_descending in self.fields:
@@ -77,6 +88,8 @@ class Sort(NamedTuple):
 
         The documents need only the members with which the paths begin.
         """
+        if self.collation is not None:
+            documents = [self._folded(self.collation, document) for document in documents]
         columns = []
         for path, is_descending in self.fields:
             if len(path) == 1:
@@ -89,8 +102,17 @@ class Sort(NamedTuple):
             columns.append([key.translate(INVERTED) for key in keys] if is_descending else keys)
         return [*map(b"".join, zip(*columns, strict=True))] if columns else [b""] * len(documents)
 
+    def _folded(self, collation: Collation, document: dict[str, JsonValue]) -> dict[str, JsonValue]:
+        folded: dict[str, JsonValue] = with_texts(document, _reach_of(self.fields), collation.key)
+        return folded
 
-def parse_sort(spec: JsonValue, pointer: str) -> Sort:
+
+@lru_cache(SORTS_MAX)
+def _reach_of(fields: tuple[SortField, ...]) -> Reach:
+    return reach_of([field.path for field in fields])
+
+
+def parse_sort(spec: JsonValue, pointer: str, collation: Collation | None = None) -> Sort:
     """Return the sort for an object of paths to 1 or -1.
 
     Raises:
@@ -108,7 +130,8 @@ def parse_sort(spec: JsonValue, pointer: str) -> Sort:
         )
     if spec.keys() == {NATURAL}:
         return Sort((_parse_field("_id", spec[NATURAL], child_pointer(pointer, NATURAL)),), is_natural=True)
-    return Sort(tuple([_parse_field(name, value, child_pointer(pointer, name)) for name, value in spec.items()]))
+    fields = tuple([_parse_field(name, value, child_pointer(pointer, name)) for name, value in spec.items()])
+    return Sort(fields, collation=collation)
 
 
 def by_id_if_natural(spec: JsonValue) -> JsonValue:

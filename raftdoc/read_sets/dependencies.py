@@ -9,8 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, TypeAlias
 
+from raftdoc.read_sets.collations import is_collated, under_any_collation
+
 Read: TypeAlias = tuple[str, dict[str, Any]]
 """A collection, and a filter for the documents that were read."""
+
 
 JOINS: Final = {"$lookup": "from", "$graphLookup": "from", "$unionWith": "coll"}
 """Stages that read another collection, and the member that names it."""
@@ -33,7 +36,8 @@ def own_filter(body: Mapping[str, Any]) -> dict[str, Any] | None:
     pipeline = body.get("pipeline") or []
     if pipeline and "$documents" in pipeline[0]:
         return None
-    return (pipeline[0].get("$match") if pipeline else body.get("filter")) or {}
+    filter = pipeline[0].get("$match") if pipeline else body.get("filter")
+    return (under_any_collation(filter) if is_collated(body) else filter) or {}
 
 
 def joined_by(part: Any) -> Iterator[str]:

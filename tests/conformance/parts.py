@@ -60,7 +60,7 @@ class PartedDatabase(Database):
             answers |= self._ask(terms, shared, collection, context)
             for step in spread.merge(answers, replace(context)):
                 if isinstance(step, Needed):
-                    others = share_of_join(step.stages, moment)
+                    others = share_of_join(step.stages, shared.value)
                     step.take(list(self._all(step.collection, others, context).values()))
                 elif isinstance(step, Again):
                     terms = step.terms

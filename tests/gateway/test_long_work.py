@@ -16,8 +16,7 @@ from raftdoc.database.transactions import cross_shard
 from raftdoc.gateway.change_streams import streams as change_streams
 from raftdoc.gateway.codec import converter, documents
 from raftdoc.gateway.codec.documents import CONVERTED_AT_ONCE_BYTES_MAX
-from raftdoc.gateway.commands import bulk_writes
-from raftdoc.gateway.options.collations import Collation
+from raftdoc.gateway.commands import bulk_writes, reads
 from raftdoc.gateway.request import command
 from raftdoc.gateway.writes import inserts, statements
 from raftdoc.gateway.writes.statements import Statements
@@ -114,7 +113,7 @@ async def test_the_loop_converts_only_a_few_distinct_values(
 ) -> None:
     values = [{"n": number, "_id": ObjectId()} for number in range(count)]
     await orders.insert_one({"values": values})
-    places = namespaces_of(monkeypatch, "different", Collation)
+    places = namespaces_of(monkeypatch, "encode_values", reads)
     # The order of the members counts too.
     assert repr(await orders.distinct("values")) == repr(values)
     assert places == {place}

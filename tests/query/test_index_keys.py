@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from raftdoc.document import compare, encode_key
 from raftdoc.document.path import MISSING, values_at
 from raftdoc.errors import NotIndexable
-from raftdoc.query.indexes.definition import KeyMaker
+from raftdoc.query.indexes.entries import KeyMaker
 from raftdoc.query.indexes.keys import decode_values, field_key
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.indexes.work import FEW_ENTRIES, SHORT_KEY_BYTES, DocumentWork

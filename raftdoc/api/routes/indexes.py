@@ -12,7 +12,18 @@ from raftdoc.api.protocol.names import checked_namespace
 from raftdoc.api.protocol.responses import json_response, location, replay_fields
 from raftdoc.api.protocol.targets import is_json_segment
 from raftdoc.api.routes.dependencies import Dependencies
-from raftdoc.api.routes.shapes import COUNT, COUNT_OR_NULL, TEXT, TIME_MS, Parameter, Schema, array_of, object_of, ref
+from raftdoc.api.routes.shapes import (
+    COLLATION,
+    COUNT,
+    COUNT_OR_NULL,
+    TEXT,
+    TIME_MS,
+    Parameter,
+    Schema,
+    array_of,
+    object_of,
+    ref,
+)
 from raftdoc.auth.permissions import reads_all
 from raftdoc.database.descriptions import IndexStatus
 from raftdoc.document import parse_json
@@ -39,6 +50,12 @@ _INDEX_OPTIONS: Final[Schema] = {
     "projection": {"type": "object", "description": "The paths that the wildcard `$**` includes, or excludes."},
     "hidden": {"type": "boolean", "description": "Whether queries go without the index."},
     "prepare_unique": {"type": "boolean", "description": "Whether it rejects new duplicates, and keeps old ones."},
+    "collation": COLLATION,
+    "tables": {
+        "type": ["string", "null"],
+        "description": "With a collation: the version of ICU that made the keys; null: the index is suspended. "
+        "A request cannot choose it.",
+    },
 }
 _CHANGES: Final[Schema] = {
     "hidden": _INDEX_OPTIONS["hidden"],
@@ -67,7 +84,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
             | {"description": "The id for `/v1/operations/{operation}`, which shows the progress of the build."},
             "failure": {"type": ["string", "null"], "description": "Why the build failed, with the documents' ids."},
         },
-        optional=("partial", "expire_after_s", "projection", "hidden", "prepare_unique"),
+        optional=("partial", "expire_after_s", "projection", "hidden", "prepare_unique", "collation", "tables"),
     ),
     "IndexesRequest": object_of({"indexes": array_of(ref("IndexRequest"))}),
     "IndexChanges": object_of(_CHANGES, optional=tuple(_CHANGES)),

@@ -35,9 +35,10 @@ from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.generated_ids import derived_line_id
 from raftdoc.api.routes.page_cursors import Continuation, decode_continuation, rows_expected, rows_wanted
 from raftdoc.api.routes.query_parameters import find_body
-from raftdoc.api.routes.shapes import COUNT, COUNT_OR_NULL, TEXT, Parameter, Schema, options_of, ref
+from raftdoc.api.routes.shapes import COLLATION, COUNT, COUNT_OR_NULL, TEXT, Parameter, Schema, options_of, ref
 from raftdoc.api.routes.transactions import read_pending
 from raftdoc.auth.permissions import reads_all
+from raftdoc.collators import tables_version
 from raftdoc.database.outputs.spec import Output, split_output
 from raftdoc.database.read_set import ReadSet
 from raftdoc.database.reads.results import STREAMED
@@ -104,6 +105,7 @@ _CURSOR: Final[Schema] = {
 }
 _PIPELINE: Final[Schema] = _OBJECTS | {"description": "Stages, each an object of one member."}
 _LIMITS: Final[Schema] = {
+    "collation": COLLATION,
     "hint": {"type": ["string", "null"], "description": "The index to use; `_id_`: read in the order of the ids."},
     "max_time_ms": {"type": ["integer", "null"], "minimum": 1, "maximum": limits.REQUEST_TIMEOUT_MS_MAX},
     "max_docs_examined": {"type": ["integer", "null"], "minimum": 1},
@@ -129,6 +131,9 @@ _PENDING: Final[Schema] = {
 }
 _BUDGETS: Final[Schema] = _LIMITS | _PENDING
 _FILTER: Final[Schema] = {"filter": {"type": ["object", "null"], "description": "The filter for the documents."}}
+_EXACT: Final[Schema] = {
+    "exact_filter": {"type": ["object", "null"], "description": "A further filter, to which no collation applies."}
+}
 _FIND: Final[Schema] = _FILTER | {
     "sort": {"type": ["object", "null"], "description": "Paths with 1 or -1. The first one is the most significant."},
     "projection": {"type": ["object", "null"], "description": "The part of each document to return."},
@@ -201,7 +206,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
             options_of({"$error": ref("ResultProblem")}, required=("$error",)),
         ],
     },
-    "QueryRequest": options_of(_FIND | {"cursor": {"type": ["string", "null"]}} | _TAIL | _BUDGETS),
+    "QueryRequest": options_of(_FIND | _EXACT | {"cursor": {"type": ["string", "null"]}} | _TAIL | _BUDGETS),
     "CountRequest": options_of(_FILTER | _BUDGETS),
     "Count": _answer({"count": COUNT}),
     "DistinctRequest": options_of({"field": {"type": "string"}} | _FILTER | _BUDGETS, required=("field",)),
@@ -623,7 +628,11 @@ class Queries:
     ) -> tuple[str, ...]:
         """Return what a cursor belongs to: the collection and all of the query that decides what comes next."""
         database, collection = call.parameters
-        asked = encode_json([body.get(name) for name in names])
+        deciding = [body.get(name) for name in names]
+        if body.get("collation") is not None or body.get("exact_filter") is not None:
+            # A position has keys of the collation, which other tables would misread.
+            deciding += [body.get("collation"), body.get("exact_filter"), tables_version()]
+        asked = encode_json(deciding)
         digest = hashlib.sha256(asked + (pending or b""))
         return checked_database(database), checked_collection(collection), digest.hexdigest()
 

@@ -58,6 +58,10 @@ ARRAY_FILTERS: Final[Schema] = {
     "items": {"type": "object"},
     "description": "The filters for `$[name]` in a path.",
 }
+COLLATION: Final[Schema] = {
+    "type": ["object", "null"],
+    "description": "How strings are compared: a `locale`, a `strength` and more. Null: as the collection says.",
+}
 UPSERT: Final[Schema] = FLAG | {"description": "Create a document if the filter matches none."}
 
 

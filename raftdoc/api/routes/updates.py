@@ -20,6 +20,7 @@ from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.generated_ids import derived_id
 from raftdoc.api.routes.shapes import (
     ARRAY_FILTERS,
+    COLLATION,
     COUNT,
     FLAG,
     ID,
@@ -39,10 +40,10 @@ from raftdoc.routing.cancellation import Cancellation
 from raftdoc.statemachine.documents.update_steps import ReturnDocument
 from raftdoc.statemachine.outcome import Outcome
 
-UPDATE_MEMBERS: Final = frozenset({"filter", "update", "array_filters", "sort", "upsert", "multi"})
-DELETE_MEMBERS: Final = frozenset({"filter", "sort", "multi"})
+UPDATE_MEMBERS: Final = frozenset({"filter", "update", "array_filters", "sort", "upsert", "multi", "collation"})
+DELETE_MEMBERS: Final = frozenset({"filter", "sort", "multi", "collation"})
 MODIFY_MEMBERS: Final = frozenset(
-    {"filter", "update", "delete", "array_filters", "sort", "projection", "upsert", "return"}
+    {"filter", "update", "delete", "array_filters", "sort", "projection", "upsert", "return", "collation"}
 )
 ANSWERS: Final = {"before": ReturnDocument.BEFORE, "after": ReturnDocument.AFTER}
 
@@ -67,10 +68,13 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "sort": _SORT,
             "upsert": UPSERT,
             "multi": _MULTI,
+            "collation": COLLATION,
         },
         required=("filter", "update"),
     ),
-    "DeleteRequest": options_of({"filter": WRITE_FILTER, "sort": _SORT, "multi": _MULTI}, required=("filter",)),
+    "DeleteRequest": options_of(
+        {"filter": WRITE_FILTER, "sort": _SORT, "multi": _MULTI, "collation": COLLATION}, required=("filter",)
+    ),
     "FindAndModifyRequest": options_of(
         {
             "filter": WRITE_FILTER,
@@ -81,6 +85,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "projection": {"type": ["object", "null"], "description": "The part of the document to return."},
             "upsert": UPSERT,
             "return": {"enum": ["before", "after"], "default": "before"},
+            "collation": COLLATION,
         },
         required=("filter",),
     ),
@@ -187,13 +192,21 @@ class Updates:
             atomic=atomic,
             new_id=self._new_id(call),
             bytes_max=self._bytes_max,
+            collation=members.optional("collation"),
         )
         return self._change(call, spec, self._updated)
 
     def _delete(self, call: Call, members: Members) -> Later:
         multi, atomic = _extent(call, members)
         sort = _sort(members, multi=multi)
-        spec = UpdateSpec(filter=members.needed("filter"), is_delete=True, sort=sort, multi=multi, atomic=atomic)
+        spec = UpdateSpec(
+            filter=members.needed("filter"),
+            is_delete=True,
+            sort=sort,
+            multi=multi,
+            atomic=atomic,
+            collation=members.optional("collation"),
+        )
         return self._change(call, spec, self._deleted)
 
     def _find_and_modify(self, call: Call, members: Members) -> Later:
@@ -214,6 +227,7 @@ class Updates:
             answer=ANSWERS[answer],
             new_id=self._new_id(call),
             bytes_max=self._bytes_max,
+            collation=members.optional("collation"),
         )
         return self._change(call, spec, self._found)
 

@@ -9,6 +9,7 @@
     slow          the slow log
     indexes       all indexes, with their sizes and their use, added up over shards
     index_uses    counts how often queries use each index
+    tables        whether all nodes have the same tables for collations
 
 Where it is decided:
 

@@ -9,6 +9,7 @@ from raftdoc.cluster.diagnostics.health import REPORT, ClusterHealth
 from raftdoc.cluster.diagnostics.indexes import INDEXES, IndexOverview
 from raftdoc.cluster.diagnostics.nodes import NodeReplies, Nodes, Topic
 from raftdoc.cluster.diagnostics.slow import SET, SLOW, SlowLog
+from raftdoc.cluster.diagnostics.tables import TABLES, tables_here
 from raftdoc.cluster.members.status import Status
 from raftdoc.limits import NODE_GROUPS_MAX
 from raftdoc.node.background_tasks import BackgroundTasks
@@ -46,6 +47,7 @@ class Diagnostics:
             INDEXES: Topic(self.indexes.indexes_here),
             SLOW: Topic(self.slow.slow_here),
             SET: Topic(self.slow.set_here),
+            TABLES: Topic(tables_here, is_same_for_all=True),
         }
 
     async def past(self, request: Request, since_ms: int, *, only: str | None) -> NodeReplies:

@@ -15,7 +15,7 @@ import orjson
 from raftdoc.database.changes.batches import BATCH_BYTES, EVENT_BYTES, Event, event_of
 from raftdoc.database.changes.scope import Scope
 from raftdoc.errors import InvalidQuery, NotIndexable, QueryOverBudget
-from raftdoc.query.indexes.definition import KeyMaker
+from raftdoc.query.indexes.entries import KeyMaker
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.indexes.work import LARGE_LEVEL, DocumentWork
 from raftdoc.statemachine.changes.log import Change

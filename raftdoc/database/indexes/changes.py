@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import orjson
 
 from raftdoc.database.descriptions import IndexStatus
+from raftdoc.database.indexes.collations import IndexCollations
 from raftdoc.database.indexes.indexes import created_index, index_of, named_index
 from raftdoc.database.rpcs import INDEXES
 from raftdoc.database.writes.writes import Writes
@@ -43,10 +45,13 @@ class ChangedIndex(NamedTuple):
 
 
 class IndexChanges:
-    def __init__(self, placements: Placements, dispatcher: RpcDispatcher, writes: Writes) -> None:
+    def __init__(
+        self, placements: Placements, dispatcher: RpcDispatcher, writes: Writes, collations: IndexCollations
+    ) -> None:
         self._placements = placements
         self._dispatcher = dispatcher
         self._writes = writes
+        self._collations = collations
 
     async def create_all(
         self, request: Request, database: str, collection: str, specifications: Sequence[Mapping[str, Any]]
@@ -60,7 +65,8 @@ class IndexChanges:
         """
         if not 0 < len(specifications) <= INDEXES_MAX:
             raise invalid_index(f"there must be 1 to {INDEXES_MAX} indexes, not {len(specifications)}", "/indexes")
-        wanted = [parse_index_definition(each, f"/indexes/{at}").checked() for at, each in enumerate(specifications)]
+        define = partial(self._collations.definition_of, request, database, collection)
+        wanted = [(await define(each, f"/indexes/{at}")).checked() for at, each in enumerate(specifications)]
         failed = await self._failed_in_shards(request, database, collection)
         command = commands.create_indexes(collection, wanted, failed, idempotency=request.idempotency)
         outcome = await self._writes.write(request, database, command, collection=collection)

@@ -14,12 +14,12 @@ from typing import Any, Final
 from raftdoc.auth.permissions import reads_all, sees
 from raftdoc.cluster.descriptions import OperationInfo, OperationState
 from raftdoc.database.descriptions import IndexStatus
+from raftdoc.database.indexes.collations import IndexCollations
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import NotFound, UpgradeUnfinished
 from raftdoc.ids import GroupId
 from raftdoc.query.indexes.definition import IndexDefinition, IndexFields, IndexState
-from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.outcomes import applied
 from raftdoc.routing.requests import Request
@@ -33,10 +33,11 @@ HIDDEN_FAILURE: Final = "a document does not fit into the index: those who may r
 
 
 class Indexes:
-    def __init__(self, directory: Directory, reads: Reads, writes: Writes) -> None:
+    def __init__(self, directory: Directory, reads: Reads, writes: Writes, collations: IndexCollations) -> None:
         self._directory = directory
         self._reads = reads
         self._writes = writes
+        self._collations = collations
 
     async def create(
         self, request: Request, database: str, collection: str, specification: Mapping[str, Any]
@@ -48,7 +49,7 @@ class Indexes:
             Conflict: the name has another index, or the index another name.
             LimitReached: the collection has as many as it may.
         """
-        definition = parse_index_definition(specification)
+        definition = await self._collations.definition_of(request, database, collection, specification)
         # A restore must bring back every index that was stored.
         if request.attempt is None:
             definition.checked()

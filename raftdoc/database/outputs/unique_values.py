@@ -16,7 +16,9 @@ from raftdoc.document import encode_json, id_key
 from raftdoc.document.path import MISSING
 from raftdoc.errors import DuplicateKey, NotIndexable
 from raftdoc.levels import LEVEL_MAX
-from raftdoc.query.indexes.definition import IndexDefinition, KeyMaker
+from raftdoc.query.indexes.collated import as_written
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.entries import KeyMaker
 from raftdoc.query.indexes.keys import decode_values
 from raftdoc.query.indexes.work import DocumentWork
 
@@ -47,7 +49,7 @@ class UniqueValues:
             self.key_counts[owner] += len(entries)
             for key, exact in entries.items():
                 if index.rejects_duplicates and owners.setdefault(key, owner) != owner:
-                    raise _duplicate(index, decode_values(key, exact))
+                    raise _duplicate(index, as_written(maker, decode_values(key, exact), document))
 
     def key_count(self, document: dict[str, Any]) -> int:
         """Return how many keys a document has: its own, and its entries in all indexes."""

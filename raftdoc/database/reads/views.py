@@ -15,8 +15,8 @@ from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import filter_of, reads_all
 from raftdoc.database import rpcs
 from raftdoc.database.reads.results import Results
-from raftdoc.errors import AccessDenied, InvalidCursor
-from raftdoc.query.collections.views import View, expanded, joined_names, view_of
+from raftdoc.errors import AccessDenied, InvalidCursor, InvalidQuery
+from raftdoc.query.collections.views import NOT_FOR_VIEWS, View, expanded, joined_names, view_of
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindAnswer, Stats, ValuesAnswer
@@ -24,6 +24,7 @@ from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.paging import Paging
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.viewed import as_pipeline, found_stages, values_in
+from raftdoc.query.values.collation import is_simple
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.requests import Request
 
@@ -42,13 +43,15 @@ class Views:
         self._results = results
 
     async def expanded(
-        self, request: Request, database: str, collection: str, stages: list[Any]
+        self, request: Request, database: str, collection: str, stages: list[Any], collation: Any
     ) -> tuple[str, list[Any]]:
         """Return a collection and a pipeline that name no view, and give the caller the same documents as these.
 
         Raises:
             AccessDenied: the caller may not read one of the views, or what they read.
         """
+        if not is_simple(collation):
+            raise InvalidQuery("a view has the collation simple", pointer="/collation", mongo_code=NOT_FOR_VIEWS)
         views: dict[str, View] = {}
         names = [*dict.fromkeys([collection, *joined_names(stages)])]
         for name in names:
@@ -73,7 +76,7 @@ class Views:
             stages = found_stages(body, _offset_of(read.query), read.query.limit + 1)
         else:
             stages = as_pipeline(kind, body)
-        source, stages = await self.expanded(request, database, collection, stages)
+        source, stages = await self.expanded(request, database, collection, stages, body.get("collation"))
         knows_costs = reads_all(request, database, source)
         if not knows_costs and (kind == "explain" or body.get("max_docs_examined") is not None):
             raise AccessDenied(f"you may read some documents of {source} only, and the costs would tell of the others")

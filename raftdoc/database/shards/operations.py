@@ -33,7 +33,6 @@ from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, id_key, is_same_json
 from raftdoc.errors import NOT_NOW, KeyExpired, Moved, NotFound, OnePartOnly, RaftdocError
 from raftdoc.ids import GroupId
-from raftdoc.query.filters.named import named_id
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import applied
@@ -77,7 +76,7 @@ class ShardedOperations:
         Raises:
             OnePartOnly: several groups may have the one document, or are to change all documents or none.
         """
-        id = named_id(spec.filter)
+        id = spec.only_id
         if id is not None:
             return await self._in_group_of(id, CHANGE, request, database, collection, spec)
         if spec.multi and not spec.atomic and not spec.upsert:

@@ -277,7 +277,7 @@ class ShardedQueries:
         """Give the merge the documents that a join may read."""
 
         async def supply(stages: list[JsonValue]) -> None:
-            others = share_of_join(stages, reading.shared.value.moment)
+            others = share_of_join(stages, reading.shared.value)
             needed.take(await self._documents(request, reading, needed.collection, others))
 
         try:

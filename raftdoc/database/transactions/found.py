@@ -42,7 +42,6 @@ from raftdoc.errors import (
     Unavailable,
 )
 from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
-from raftdoc.query.filters.named import named_id
 from raftdoc.query.reads.answers import find_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
@@ -93,7 +92,7 @@ class FoundChanges:
             AnswerForgotten: an earlier attempt did it, and its large document is not remembered.
         """
         plan: Plan | None = None
-        is_elsewhere = spec.multi or named_id(spec.filter) is not None
+        is_elsewhere = spec.multi or spec.only_id is not None
         attempt = 0
         reservation = self._updates.reservation(request, database, collection)
         async with AsyncExitStack() as turn:
@@ -189,8 +188,7 @@ class FoundChanges:
         self, request: Request, database: str, collection: str, plan: Plan, reservation: Reservation
     ) -> Found | None:
         """Return the first document that matches, with its revision."""
-        query = {"filter": plan.spec.filter, "sort": plan.spec.sort, "limit": 1}
-        body = {name: value for name, value in query.items() if value is not None}
+        body = {**plan.spec.query(), "limit": 1}
         subrequest = PreparedRead.of(
             await self._queries.aside_if_large(0, parse_find, body, is_brief=plan.is_brief), find_work
         )

@@ -6,7 +6,7 @@ time.
     plan.step(found)           for a document that was found here: guarded by its revision
     plan.upsert_step()         for none
 
-Runs at apply: what is comparison and logic. Pipelines, regular expressions and expressions run here instead, and the
+Runs at apply: what is comparison and logic. Pipelines, patterns, collations and expressions run here instead, and the
 command carries the new document: apply then checks the revision only. A filter or an update that is too large for apply
 also runs here.
 """
@@ -16,7 +16,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import orjson
 
@@ -30,16 +30,18 @@ from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import DOCUMENT_BYTES_MAX
 from raftdoc.query.context import PAUSE_STEPS, Context
 from raftdoc.query.expressions.calendar import tagged_now
+from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.ast import And, Compare, Node
-from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.filters.named import only_names_id
+from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.filters.named import named_id, only_names_id
 from raftdoc.query.filters.portable import is_portable
 from raftdoc.query.plans.inline_cost import is_brief
-from raftdoc.query.projections.projection import parse_projection
+from raftdoc.query.projections.projection import Projection, parse_projection
 from raftdoc.query.sort import Sort, parse_sort
 from raftdoc.query.spec_size import PORTABLE, fits
-from raftdoc.query.updates.update import CHECKED_LEVEL, Update, parse_encoded_update
+from raftdoc.query.updates.update import CHECKED_LEVEL, Update, parse_encoded_update, parse_update
 from raftdoc.query.updates.upsert import document_from
+from raftdoc.query.values.collation import Collation, has_text, is_simple, parse_collation
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange, ReturnDocument, Step
 from raftdoc.statemachine.effort import effort_of_change
@@ -87,6 +89,34 @@ class UpdateSpec:
     with this one (`statement_batch`). Only from cluster version 3 on."""
     is_ordered: bool = False
     """Each of `following` has to take effect after the statements before it."""
+    collation: JsonValue = None
+    """None: that of the collection."""
+
+    @property
+    def is_collated(self) -> bool:
+        """Whether it names a collation other than the simple one."""
+        return not is_simple(self.collation)
+
+    @property
+    def only_id(self) -> DocumentId | None:
+        """The id of the one document that the filter can match. None: it names none, or others may equal it."""
+        id = named_id(self.filter)
+        return None if self.collation is not None and self.is_collated and has_text(id) else id
+
+    def query(self) -> dict[str, Any]:
+        """Return the body of a find for the documents that it means."""
+        body = {"filter": self.filter, "sort": self.sort, "collation": self.collation}
+        if self.is_collated and self.own_filter is not None:
+            body |= {"filter": self.own_filter, "exact_filter": self.granted}
+        return {name: value for name, value in body.items() if value is not None}
+
+    @property
+    def granted(self) -> JsonValue:
+        """The conditions that `narrowed_to` has added. Safety: no collation may widen them."""
+        match self.filter:
+            case {"$and": [*granted, _]} if self.own_filter is not None:
+                return {"$and": granted}
+        return {}
 
     def check_not_refused(self) -> None:
         if self.refusal is not None:
@@ -98,8 +128,8 @@ class UpdateSpec:
 
     @property
     def reveals(self) -> bool:
-        """Whether the caller learns more of a document than by the filter: it is answered, or meets array filters."""
-        return self.answer is not ReturnDocument.NONE or self.array_filters is not None
+        """Whether the caller learns more of a document than by the filter: it is answered, or compared in more ways."""
+        return self.answer is not ReturnDocument.NONE or self.array_filters is not None or self.is_collated
 
 
 class Found(NamedTuple):
@@ -127,20 +157,29 @@ class Plan:
         self.context = Context(now=tagged_now(now_ms), seed=seed)
         self._rested_at = self.context.budget.steps_left
         # First, so that an error points into the request.
-        own = None if spec.own_filter is None else parse_filter(spec.own_filter, "/filter").checked()
-        self.filter = parse_filter(spec.filter, "/filter").checked()
+        collation = None if spec.collation is None else parse_collation(spec.collation, "/collation")
+        own = None if spec.own_filter is None else _filter_of(spec.own_filter, collation)
+        if own is None or collation is None:
+            self.filter = _filter_of(spec.filter, collation)
+        else:
+            self.filter = own.within(_filter_of(spec.granted, None))
         self._own_filter = own
         self._placing = own or self.filter
         """The filter that gives the positional `$` its element. Grants have no part in that."""
-        self.sort: Sort | None = None if spec.sort is None else parse_sort(spec.sort, "/sort")
-        self._projection = None if spec.projection is None else parse_projection(spec.projection, "/projection")
-        if self._projection is not None:
+        self.sort: Sort | None = None if spec.sort is None else parse_sort(spec.sort, "/sort", collation)
+        self._projection: Projection | None = None
+        if spec.projection is not None:
+            self._projection = parse_projection(spec.projection, "/projection", reading=Reading(collation))
             self._projection.check_filter(self.filter)
         self._update: Update | None = None
         self._change_size = 0
         if not spec.is_delete:
             text = encode_json(spec.update)
-            self._update = parse_encoded_update(spec.update, text, spec.array_filters, max(level, CHECKED_LEVEL))
+            level = max(level, CHECKED_LEVEL)
+            if collation is None:
+                self._update = parse_encoded_update(spec.update, text, spec.array_filters, level)
+            else:
+                self._update = parse_update(spec.update, spec.array_filters, "/update", level, collation=collation)
             self._change_size = len(text)
             if spec.multi and self._update.is_replacement:
                 detail = (
@@ -280,7 +319,7 @@ class Plan:
         there."""
         if not self.runs_at_apply or not self._has_portable_filter or self.spec.multi:
             return None
-        if self.has_to_be_shown_first or self.spec.refusal is not None:
+        if self.has_to_be_shown_first or self.spec.refusal is not None or self.spec.collation is not None:
             return None
         key = _id_key(self.filter.root)
         if key is None:
@@ -404,6 +443,10 @@ class Plan:
         return self._update.apply(
             document, filter=self._placing, context=self.context, is_insert=is_insert, bytes_max=bytes_max
         )
+
+
+def _filter_of(spec: JsonValue, collation: Collation | None) -> Filter:
+    return parse_filter(spec, "/filter", reading=None if collation is None else Reading(collation)).checked()
 
 
 def _conjuncts(node: Node) -> tuple[Node, ...]:

@@ -43,6 +43,8 @@ def _members_of(spec: UpdateSpec) -> Plain:
     members = {field.name: getattr(spec, field.name) for field in fields(spec)}
     # Nodes below cluster version 3 do not know these members.
     following, is_ordered = members.pop("following"), members.pop("is_ordered")
+    if spec.collation is None:
+        del members["collation"]
     if following:
         members |= {"following": [_members_of(each) for each in following], "is_ordered": is_ordered}
     return members

@@ -116,7 +116,7 @@ def decide(
     plans: list[Plan] = []
     with suppress(InvalidRequest, AccessDenied):
         for plan in offered:
-            if plan.sort is not None or plan.filter.uses_expressions:
+            if plan.sort is not None or plan.filter.uses_expressions or plan.spec.collation is not None:
                 break
             plans.append(plan)
             yield None

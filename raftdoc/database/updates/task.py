@@ -45,7 +45,6 @@ from raftdoc.errors import (
     TooLarge,
 )
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, COMMAND_BYTES_MAX, MIB, NS_PER_S
-from raftdoc.query.filters.named import named_id
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.routing.outcomes import error_of
 from raftdoc.routing.requests import Request
@@ -133,7 +132,7 @@ class UpdateTask:
         return changed or await change_elsewhere() or await self._change_in_turn()
 
     async def _change_in_turn(self) -> Changed:
-        id = named_id(self._plan.spec.filter)
+        id = self._plan.spec.only_id
         async with self._contention.turn(
             self._database,
             self._collection,

@@ -31,7 +31,6 @@ from raftdoc.database.updates.task import CHUNK_BYTES, UpdateTask
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.errors import Cancelled, DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError, Unavailable
-from raftdoc.query.filters.named import named_id
 from raftdoc.query.plans.inline_cost import is_long as is_long_request
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.placement import Placements
@@ -45,7 +44,7 @@ from raftdoc.statemachine.outcome import Outcome
 SPEC_PARTS_MAX: Final = 500
 """The number of values in a filter and an update that are parsed on the loop: some 3 ms."""
 LONG_LEVEL: Final = 3
-"""Below this cluster version, the leader may run a release that refuses long filters and updates."""
+"""Below this cluster version, the leader may run a release that refuses long updates, and collations."""
 
 
 class Updates:
@@ -97,7 +96,7 @@ class Updates:
             TooLarge: it is to be atomic, and more than one command can do.
         """
         plan = await self.plan(request, database, collection, spec)
-        id = None if request.shard is None else named_id(spec.filter)
+        id = None if request.shard is None else spec.only_id
         routing_key = None if id is None else id_key(id)
         if spec.following and routing_key is None and self._writes.level >= PREFIX_LEVEL:
             changed = await self._change_together(request, database, collection, plan)
@@ -182,7 +181,7 @@ class Updates:
         leader = replica.core.leader
         if request.is_forwarded or replica.is_leader or leader is None:
             return None
-        if self._writes.level < LONG_LEVEL and _is_long(spec):
+        if self._writes.level < LONG_LEVEL and (_is_long(spec) or spec.collation is not None):
             return None
         # The answer must not name the state that was read here: it comes from the leader.
         request.indexes = request.oldest = ()

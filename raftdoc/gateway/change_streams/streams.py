@@ -42,6 +42,7 @@ from raftdoc.query.aggregate import Pipeline, parse_pipeline
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.plans.inline_cost import is_brief
+from raftdoc.query.reads.requests import collation_in
 from raftdoc.query.spec_size import SHORT, check_spec_size
 from raftdoc.routing.rpc.attempts import ELSEWHERE
 from raftdoc.statemachine.documents.guards import check_size_with_grants
@@ -126,6 +127,7 @@ class ChangeStream:
         row_filter = self._find_row_filter(command)
         check_size_with_grants(row_filter)
         self._holder = Holder.of(self._name, row_filter)
+        self._collation = collation_in(command.with_collation({}))
         self._options = self._read(pipeline)
         self._since = self._options.since
         self.is_resumed = self._since != "now"
@@ -375,7 +377,7 @@ class ChangeStream:
             with_late=asked.get("fullDocument") in LATE_IMAGES,
             with_early=asked.get("fullDocumentBeforeChange") in EARLY_IMAGES,
             needs_old=WITH_OLD if asked.get("fullDocumentBeforeChange") == "required" else frozenset({"update"}),
-            pipeline=parse_pipeline(stages, "/pipeline"),
+            pipeline=parse_pipeline(stages, "/pipeline", collation=self._collation),
             is_brief=is_brief(stages),
         )
 

@@ -83,12 +83,10 @@ class Explains:
 
     async def _explain(self, name: str, inner: Command, *, is_whole: bool) -> tuple[Body, Body]:
         """Return the plans and the costs of the command `name`. `inner` is that command, or the find of a write."""
-        if not inner.collation().is_simple:
-            raise CommandRefused("a query with a collation cannot be explained", NOT_SUPPORTED)
         collection = inner.collection()
         # The collection is in the nested command, so the dispatcher has not checked the privileges for it.
         is_hidden = filter_of(inner.request, Verb.READ, inner.database, collection) is not None
-        body = {**_query(inner), **await self._hint(inner, collection)}
+        body = inner.with_collation({**_query(inner), **await self._hint(inner, collection)})
         if inner.name == "aggregate" and isinstance(body["pipeline"], list):
             body["pipeline"] = await self._hints.narrowed_pipeline(inner, collection, body["pipeline"])
         elif inner.name != "aggregate" and (

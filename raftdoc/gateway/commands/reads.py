@@ -150,10 +150,6 @@ class Reads:
             sort = in_order(sort, asked.get("hint"))
         if "hint" in asked or "min" in asked or "max" in asked:
             filter_ = await self._hints.narrowed(command, collection, filter_)
-        if "collation" in asked:
-            collation = command.collation()
-            collation.check_projection(projection)
-            filter_, sort = collation.filter(filter_), collation.sort(sort, filter_)
         if not sort and "hint" in asked:
             sort = await self._hints.sort(command, collection)
         body: dict[str, Any] = {
@@ -196,7 +192,9 @@ class Reads:
 
     async def _in_view(self, command: Command, collection: str, stages: list[Any], body: dict[str, Any]) -> FindAnswer:
         """Return the first page of a pipeline that reads a view. `body` has the other members of the read."""
-        source, stages = await self._database.views.expanded(command.request, command.database, collection, stages)
+        source, stages = await self._database.views.expanded(
+            command.request, command.database, collection, stages, command.collation()
+        )
         asked = {name: body[name] for name in requests.AGGREGATE_MEMBERS if name in body} | {"pipeline": stages}
         return await self._over(command, source, asked)
 
@@ -277,6 +275,8 @@ class Reads:
         self, command: Command, collection: str, parse: Callable[[dict[str, Any]], ReadRequest[Q]], body: dict[str, Any]
     ) -> ReadRequest[Q]:
         given = {name: value for name, value in body.items() if value is not None}
+        if "collation" in command.body:
+            given = command.with_collation(given)
         request = await self._parser.run(
             partial(parse, given),
             command.size,
@@ -323,7 +323,6 @@ class Reads:
             # Safety: these stages see no held writes, and the commit could not check what they have read.
             for name in pipeline[0].keys() & {STAGE, COLLECTION_STATS}:
                 raise CommandRefused(f"{name} cannot be in a multi-document transaction.", NOT_IN_TRANSACTIONS)
-        pipeline = command.collation().pipeline(pipeline, COUNT_GROUP)
         collection = None if command.body[command.name] == 1 else command.collection()
         if pipeline and STAGE in pipeline[0]:
             return await self._watch(command, collection, pipeline)
@@ -408,8 +407,7 @@ class Reads:
     async def count(self, command: Command) -> Body:
         collection = command.collection()
         skip, limit = command.integer("skip", 0), command.integer("limit", 0)
-        filter_ = await self._hints.narrowed(command, collection, command.json("query"))
-        filter_ = command.collation().filter(filter_) or None
+        filter_ = await self._hints.narrowed(command, collection, command.json("query")) or None
         body = {"filter": filter_, "hint": await self._hints.name(command, collection)}
         n = max(0, await self._count(command, collection, body, skip + limit if limit else None) - skip)
         return {"n": min(n, limit) if limit else n, "ok": 1.0}
@@ -440,18 +438,15 @@ class Reads:
         return {} if answer is None else answer.members
 
     async def distinct(self, command: Command) -> Body:
-        collection, collation = command.collection(), command.collation()
+        collection = command.collection()
         body = {
             "field": command.json("key"),
-            "filter": collation.filter(await self._hints.narrowed(command, collection, command.json("query"))) or None,
+            "filter": await self._hints.narrowed(command, collection, command.json("query")) or None,
             "hint": await self._hints.name(command, collection),
         }
         request = await self._parse(command, collection, requests.parse_distinct, body)
         values = (await self._values(command, collection, request, answers.distinct_work)).get("values", [])
-
-        def convert() -> list[Any]:
-            return encode_values(collation.different(values))
-
+        convert = partial(encode_values, values)
         return {"values": convert() if is_brief(values) else await self._parser.run_in_turn(convert), "ok": 1.0}
 
 

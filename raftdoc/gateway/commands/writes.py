@@ -18,7 +18,7 @@ from raftdoc.database.updates.results import Changed
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
 from raftdoc.gateway.codec.documents import CONVERTED_AT_ONCE_BYTES_MAX, changed_document
 from raftdoc.gateway.codec.values import bson_of
-from raftdoc.gateway.options.collations import Collation
+from raftdoc.gateway.options.collations import collation_of
 from raftdoc.gateway.options.field_types import check_known
 from raftdoc.gateway.options.variables import Variables, has_expression
 from raftdoc.gateway.protocol.failures import MISSING_FIELD, CommandRefused
@@ -145,9 +145,10 @@ class Writes:
             new_id=timed_id() if command.flag("upsert") else "",
             is_refusal_final=True,
             bytes_max=self._bytes_max,
+            collation=command.collation(),
         )
         _check_upsert(wanted)
-        return asked, _collated(_with_values(wanted, command.variables(now_ms)), command.collation())
+        return asked, _with_values(wanted, command.variables(now_ms))
 
 
 def asked_to_modify(command: Command) -> Body:
@@ -173,16 +174,6 @@ def _with_values(wanted: UpdateSpec, variables: Variables) -> UpdateSpec:
     )
 
 
-def _collated(wanted: UpdateSpec, collation: Collation) -> UpdateSpec:
-    """Return the update spec with the collation applied."""
-    if collation.is_simple:
-        return wanted
-    collation.check_update(wanted.update, wanted.array_filters, upsert=wanted.upsert)
-    collation.check_projection(wanted.projection)
-    sort = collation.sort(wanted.sort, wanted.filter) or None
-    return replace(wanted, filter=collation.filter(wanted.filter), sort=sort)
-
-
 def update_spec(
     command: Command, bytes_max: int, variables: Variables, asked: Body, position: int, *, now_ms: int
 ) -> UpdateSpec:
@@ -205,9 +196,10 @@ def update_spec(
         new_id="" if not is_upsert else object_id(command, position) if is_multi else timed_id(),
         is_refusal_final=not is_multi,
         bytes_max=bytes_max,
+        collation=collation_of(asked["collation"]) if "collation" in asked else None,
     )
     _check_upsert(wanted)
-    return _collated(_with_values(wanted, variables), Collation(asked.get("collation")))
+    return _with_values(wanted, variables)
 
 
 def deletion_spec(variables: Variables, asked: Body, _: int) -> UpdateSpec:
@@ -221,8 +213,11 @@ def deletion_spec(variables: Variables, asked: Body, _: int) -> UpdateSpec:
     if limit not in (0, 1):
         raise CommandRefused(f"The limit field in delete objects must be 0 or 1. Got {limit}", FAILED_TO_PARSE)
     sort = in_order(None, asked.get("hint")) if limit else None
-    wanted = UpdateSpec(filter=asked["q"], is_delete=True, multi=limit == 0, sort=sort, is_refusal_final=limit == 1)
-    return _collated(_with_values(wanted, variables), Collation(asked.get("collation")))
+    collation = collation_of(asked["collation"]) if "collation" in asked else None
+    wanted = UpdateSpec(
+        filter=asked["q"], is_delete=True, multi=limit == 0, sort=sort, is_refusal_final=limit == 1, collation=collation
+    )
+    return _with_values(wanted, variables)
 
 
 def check_members(parent: str, asked: Body, known: Collection[str], needed: Sequence[str]) -> None:

@@ -6,7 +6,7 @@ field_types  the types of options
 concerns     the form of read and write concerns
 collection_options, time_series
              the options of `create` and `collMod`
-collations   the supported collations
+collations   the collations of drivers
 variables    substitutes the variables of `let`
 index_names  the index names that drivers derive from fields
 index_specifications  the options and keys of indexes, in both directions

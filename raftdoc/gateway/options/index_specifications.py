@@ -12,7 +12,7 @@ from raftdoc.document.strict_json import is_too_deep
 from raftdoc.errors import InvalidQuery, UnknownOption
 from raftdoc.errors.mongo_codes import BAD_VALUE, CANNOT_CREATE_INDEX, FAILED_TO_PARSE, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import bson_of, json_of
-from raftdoc.gateway.options.collations import Collation
+from raftdoc.gateway.options.collations import collation_of, shown_collation
 from raftdoc.gateway.options.field_types import OBJECT, STRING, TRUTH, Kind, check_types, number_in, shown_bson
 from raftdoc.gateway.options.index_names import shown_name, with_stored_name
 from raftdoc.gateway.protocol.failures import CommandRefused
@@ -23,6 +23,7 @@ from raftdoc.query.indexes.hashed import HASHED_WORD
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.indexes.partial_filters import with_earlier_numbers
 from raftdoc.query.indexes.wildcard import WILDCARD_NAME, is_wildcard
+from raftdoc.query.values.collation import is_simple
 
 INVALID_INDEX_OPTION: Final = 197
 TOO_MANY_FIELDS: Final = 13103
@@ -118,7 +119,7 @@ def _check_types(given: Any) -> None:
 def _options(given: Body, *, ignores_unknown: bool) -> dict[str, Any]:
     options: dict[str, Any] = {}
     for name, value in given.items():
-        if name in LEFT_ASIDE or name in ("key", "name") or (name == "collation" and Collation(value).is_simple):
+        if name in LEFT_ASIDE or name in ("key", "name"):
             continue
         if name in FLAGS:
             options |= {INDEX_MEMBERS[name]: True} if value is True or number_in(value) else {}
@@ -128,7 +129,9 @@ def _options(given: Body, *, ignores_unknown: bool) -> dict[str, Any]:
             options |= {"partial": _with_small_longs(with_earlier_numbers(json_of(value)))} if value else {}
         elif name == "wildcardProjection":
             options["projection"] = _plain_numbers(value)
-        elif name in OF_OTHER_KINDS or name == "collation":
+        elif name == "collation":
+            options[name] = _collation(value)
+        elif name in OF_OTHER_KINDS:
             raise CommandRefused(f"there are no indexes with the option {name}", CANNOT_CREATE_INDEX)
         elif not ignores_unknown:
             raise CommandRefused(f"there are no indexes with the option {name}", INVALID_INDEX_OPTION)
@@ -138,9 +141,19 @@ def _options(given: Body, *, ignores_unknown: bool) -> dict[str, Any]:
 def _check_of_id(fields: dict[str, int | str], options: dict[str, Any]) -> None:
     if fields["_id"] != 1:
         raise CommandRefused("the index of _id is ascending, and can be read backwards", BAD_VALUE)
+    if not is_simple(options.get("collation")):
+        raise CommandRefused("the index of _id can only have the collation simple", BAD_VALUE)
     for name, own in INDEX_MEMBERS.items():
         if own in ONLY_OF_OTHERS and own in options:
             raise CommandRefused(f"the index of _id cannot have {name}", INVALID_INDEX_OPTION)
+
+
+def _collation(given: Any) -> dict[str, Any]:
+    collation = collation_of(given)
+    if collation is None:
+        code = TYPE_MISMATCH if given is None else BAD_VALUE
+        raise CommandRefused("the collation of an index must be an object with a locale", code)
+    return collation
 
 
 def _expiry(given: Any) -> int:
@@ -210,4 +223,6 @@ def shown_index(definition: IndexDefinition) -> Body:
     """Return an index as `listIndexes` has it."""
     own = definition.specification()
     options = {name: bson_of(own[member]) for name, member in INDEX_MEMBERS.items() if member in own}
+    if definition.collation is not None:
+        options["collation"] = shown_collation(definition.collation)
     return {"v": 2, "key": dict(definition.fields), "name": shown_name(definition), **options}

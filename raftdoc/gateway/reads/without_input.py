@@ -30,7 +30,7 @@ async def run_without_input(database: Database, command: Command, pipeline: list
     """Return the first page of what a pipeline makes of no documents, or of those that it begins with."""
     gone: set[str] = set()
     while (collection := await _any_collection(database, command, gone)) is not None:
-        parse = partial(requests.parse_aggregate, {"pipeline": taking_nothing(pipeline)})
+        parse = partial(requests.parse_aggregate, command.with_collation({"pipeline": taking_nothing(pipeline)}))
         request = await database.aside_if_large(command.size, parse)
         work: answers.Work[answers.FindAnswer] = PreparedRead.of(request, answers.aggregate_work).paged(
             FIRST_PAGE, database.level
@@ -51,7 +51,10 @@ async def run_without_collections(database: Database, command: Command, pipeline
     """Return what a pipeline makes if none of its collections exists. This reads nothing."""
     now = tagged_date(command.request.now_ms or database.wall_ms(), "")
     context = Context(now=now, seed=database.now_ns(), reader=_NoCollections())
-    parsed = await database.aside_if_large(command.size, partial(parse_pipeline, pipeline, "/pipeline"))
+    collation = requests.collation_in(command.with_collation({}))
+    parsed = await database.aside_if_large(
+        command.size, partial(parse_pipeline, pipeline, "/pipeline", collation=collation)
+    )
     # A few documents can become millions, by `$range` and `$unwind`.
     context.budget.on_loop = is_brief(pipeline)
     step = command.step()

@@ -21,7 +21,7 @@ from raftdoc.document.names import parse_collection_name, parse_database_name
 from raftdoc.errors import InvalidName, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import json_of
-from raftdoc.gateway.options.collations import AS_STORED, Collation
+from raftdoc.gateway.options.collations import collation_of
 from raftdoc.gateway.options.concerns import WITHOUT_CONCERNS, check_no_concerns, check_read_form, nodes_of
 from raftdoc.gateway.options.drivers import Driver
 from raftdoc.gateway.options.field_types import KINDS, OF_COMMANDS, check_cursor, check_hint, check_types, number_in
@@ -38,6 +38,7 @@ from raftdoc.gateway.protocol.framing import Body, Converted
 from raftdoc.limits import NS_PER_MS, REQUEST_TIMEOUT_MS_MAX
 from raftdoc.query.context import EPOCH, Context
 from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.query.values.collation import is_simple
 from raftdoc.query.values.type_names import INT32_MAX
 from raftdoc.routing.requests import Request
 
@@ -69,7 +70,7 @@ LONG_MEMBERS: Final = ("filter", "query", "pipeline", "update", "arrayFilters", 
 """The fields that handlers read with `Command.json`."""
 
 WITH_COLLATION: Final = frozenset({"find", "aggregate", "count", "distinct", "findAndModify", "findandmodify"})
-"""Commands that can compare texts without letter case; updates and deletions say it in each statement."""
+"""Commands that can have a collation; updates and deletions say it in each statement."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +201,7 @@ class Command:
             self.nodes_wanted = nodes_of(body["writeConcern"])
         if self.name in WITHOUT_CONCERNS:
             check_no_concerns(self.name, body)
-        if "collation" in body and self.name not in WITH_COLLATION and not self.collation().is_simple:
+        if "collation" in body and self.name not in WITH_COLLATION and not is_simple(self.collation()):
             raise CommandRefused(f"{self.name} can only have the collation simple", INVALID_OPTIONS)
         if "maxTimeMS" in body and self.name != "getMore" and (limit_ms := self.integer("maxTimeMS", 0)):
             if limit_ms > INT32_MAX:
@@ -305,13 +306,14 @@ class Command:
             return NO_VARIABLES
         return Variables(self.json("let"), Context(now=tagged_date(now_ms, "/let"), seed=self.started_ns))
 
-    def collation(self) -> Collation:
-        """Return how the command compares texts.
+    def collation(self) -> dict[str, Any] | None:
+        """Return the collation of the command: see `collation_of`."""
+        return collation_of(self.body["collation"]) if "collation" in self.body else None
 
-        Raises:
-            CommandRefused: there is no such collation.
-        """
-        return Collation(self.body["collation"]) if "collation" in self.body else AS_STORED
+    def with_collation(self, query: Body) -> Body:
+        """Return the body of a query with the collation of the command."""
+        collation = self.collation()
+        return query if collation is None else {**query, "collation": collation}
 
     def cursor_options(self) -> Body:
         """Return what the command asks of the cursor over its answer."""

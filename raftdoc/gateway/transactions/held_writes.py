@@ -34,7 +34,7 @@ from raftdoc.gateway.transactions.write_set import HeldWrite, WriteSet
 from raftdoc.limits import KIB, LIST_LIMIT_MAX, MIB
 from raftdoc.node.parser import Parser
 from raftdoc.query.context import Budget
-from raftdoc.query.filters.named import named_id, only_names_id
+from raftdoc.query.filters.named import only_names_id
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, is_long
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.find import FindQuery
@@ -133,7 +133,7 @@ class HeldWrites:
     ) -> list[bytes] | None:
         """Return the target document if the filter names its id, or None if a query is needed."""
         filter_ = plan.spec.filter
-        id = named_id(filter_)
+        id = plan.spec.only_id
         got = None if id is None or not plan.is_brief else await self._pending.get(transaction, request, collection, id)
         if id is None or got is None:
             return None
@@ -156,9 +156,7 @@ class HeldWrites:
         Raises:
             TooLarge: no transaction can change that many.
         """
-        body: dict[str, Any] = {"filter": wanted.filter, "limit": LIST_LIMIT_MAX if wanted.multi else 1}
-        if wanted.sort:
-            body["sort"] = wanted.sort
+        body = {**wanted.query(), "limit": LIST_LIMIT_MAX if wanted.multi else 1}
         read = await self._parsed(partial(requests.parse_find, body), body)
         read = replace(read, pending=await self._pending.for_read(transaction, command, collection, body))
         found: list[bytes] = []

@@ -11,6 +11,7 @@ from raftdoc.document.path import MISSING, is_object
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.query.accumulators.accumulator import Room, Value
 from raftdoc.query.accumulators.in_steps import RUN_VALUES, sorted_in_steps
+from raftdoc.query.values.collation import Collation, under
 from raftdoc.query.values.extent import size_in_memory
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.order import checked_sorting_key, identity_key, order_key
@@ -68,20 +69,21 @@ class Last(First):
 class Extreme:
     """The least or greatest value; null and missing values are ignored."""
 
-    __slots__ = ("_is_greatest", "_key", "_room", "_size", "_value")
+    __slots__ = ("_is_greatest", "_key", "_key_of", "_room", "_size", "_value")
 
-    def __init__(self, room: Room | None = None, *, is_greatest: bool) -> None:
+    def __init__(self, room: Room | None = None, *, is_greatest: bool, collation: Collation | None = None) -> None:
         """An expression needs no `room`: it keeps nothing beyond its document."""
         self._room = room
         self._size = 0
         self._is_greatest = is_greatest
         self._value: Value = None
         self._key: tuple[Any, ...] | None = None
+        self._key_of = under(collation, order_key)
 
     def add(self, value: Value) -> None:
         if value is None or value is MISSING:
             return
-        key = order_key(value)
+        key = self._key_of(value)
         if self._key is None or (key > self._key if self._is_greatest else key < self._key):
             if (self._size or type(value) in _SIZED) and self._room is not None:
                 self._size = self._room.exchange(self._size, value)
@@ -138,14 +140,15 @@ class Concat(Push):
 class AddToSet:
     """All values except missing ones, each once, in the order of their first occurrence."""
 
-    __slots__ = ("_members",)
+    __slots__ = ("_key_of", "_members")
 
-    def __init__(self) -> None:
+    def __init__(self, collation: Collation | None = None) -> None:
+        self._key_of = under(collation, identity_key)
         self._members: dict[Hashable, Value] = {}
 
     def add(self, value: Value) -> None:
         if value is not MISSING:
-            self._members.setdefault(identity_key(value), value)
+            self._members.setdefault(self._key_of(value), value)
 
     def partial(self) -> Value:
         return list(self._members.values())
@@ -163,14 +166,14 @@ class Union(AddToSet):
 
     __slots__ = ("_pointer",)
 
-    def __init__(self, pointer: str) -> None:
-        super().__init__()
+    def __init__(self, pointer: str, collation: Collation | None = None) -> None:
+        super().__init__(collation)
         self._pointer = pointer
 
     def add(self, value: Value) -> None:
         if isinstance(value, list):
             for element in value:
-                self._members.setdefault(identity_key(element), element)
+                self._members.setdefault(self._key_of(element), element)
         elif value is not MISSING:
             raise fault(f"an array is needed, not {type_name(value)}", self._pointer, TYPE_MISMATCH)
 
@@ -255,9 +258,10 @@ class LastN:
 class ExtremeN:
     """The n least values, ascending, or the n greatest, descending; null and missing values are ignored."""
 
-    __slots__ = ("_count", "_full", "_is_greatest", "_settled", "_values")
+    __slots__ = ("_collation", "_count", "_full", "_is_greatest", "_settled", "_values")
 
-    def __init__(self, count: int, *, is_greatest: bool) -> None:
+    def __init__(self, count: int, *, is_greatest: bool, collation: Collation | None = None) -> None:
+        self._collation = collation
         self._count = count
         self._full = _KEEP_FACTOR * count + 100
         self._is_greatest = is_greatest
@@ -281,9 +285,10 @@ class ExtremeN:
         values = self._values
         if len(values) <= RUN_VALUES or len(values) == self._settled:
             return
+        key_of = under(self._collation, order_key)
         keyed: list[tuple[Any, Value]] = []
         for start in range(0, len(values), RUN_VALUES):
-            keyed += [(order_key(value), value) for value in values[start : start + RUN_VALUES]]
+            keyed += [(key_of(value), value) for value in values[start : start + RUN_VALUES]]
             yield None
         ordered = yield from sorted_in_steps(keyed, _KEY, is_descending=self._is_greatest)
         self._values = [value for _, value in ordered[: self._count]]
@@ -298,7 +303,8 @@ class ExtremeN:
     def result(self) -> Value:
         if self._settled and len(self._values) == self._settled:
             return self._values
-        return sorted(self._values, key=checked_sorting_key, reverse=self._is_greatest)[: self._count]
+        key_of = under(self._collation, checked_sorting_key)
+        return sorted(self._values, key=key_of, reverse=self._is_greatest)[: self._count]
 
 
 class Ranked:

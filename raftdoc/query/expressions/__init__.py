@@ -13,6 +13,7 @@ at parse or in a value is an InvalidQuery with the pointer to the operator and M
     compile       operands: constants, field paths, variables, arrays and objects
     operands      builders for the common forms of operators
     charges       counts the work of operators against the budget
+    collated      the operands of comparisons under a collation
     computed      the fields that `$set` and projections compute
     fields_read   the members of a document that an expression reads
 

@@ -9,6 +9,7 @@ from raftdoc.document.path import MISSING, is_object
 from raftdoc.errors.mongo_codes import EXCEEDED_MEMORY_LIMIT
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.charges import charge_elements, charge_parts
+from raftdoc.query.expressions.collated import compared
 from raftdoc.query.expressions.operands import binary, check_count, compile_operands, is_nullish, nary, ranged, unary
 from raftdoc.query.expressions.scope import (
     CONTEXT_SLOT,
@@ -129,7 +130,7 @@ def _concat_arrays(arrays: list[Value], pointer: str) -> Value:
 
 def _build_in(spec: Value, scope: Scope, pointer: str) -> Code:
     check_count(spec, 2, 2, pointer)
-    sought, among = compile_operands(spec, scope, pointer)
+    sought, among = compared(compile_operands(spec, scope, pointer), scope, pointer)
     if isinstance(among.constant, list):
         run_sought, keys = sought.run, {identity_key(element) for element in among.constant}
         return fold(lambda frame: identity_key(run_sought(frame)) in keys, [sought], scope)
@@ -160,6 +161,7 @@ def _position_of(sought: Value, array: list[Value], positions: range, context: C
 def _build_index_of_array(spec: Value, scope: Scope, pointer: str) -> Code:
     check_count(spec, 2, 4, pointer)
     codes = compile_operands(spec, scope, pointer)
+    codes[:2] = compared(codes[:2], scope, pointer)
     runs = [code.run for code in codes]
 
     def run(frame: Frame) -> Value:

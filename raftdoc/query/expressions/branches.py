@@ -22,7 +22,7 @@ Required: TypeAlias = dict[str, set[Hashable]]
 
 def candidates_of(conditions: Sequence[Value], scope: Scope, pointer: str) -> Callable[[Frame], Sequence[int]] | None:
     """Return a function that gives the positions of the valid conditions that may be true. None: all may be."""
-    if len(conditions) < BRANCHES_MIN:
+    if len(conditions) < BRANCHES_MIN or scope.reading.collation is not None:
         return None
     required = [_required(condition) for condition in conditions]
     index = BranchIndex(required)

@@ -13,6 +13,7 @@ from raftdoc.query.expressions.charges import charge_parts
 from raftdoc.query.expressions.compile import check_bindable, compile_operand
 from raftdoc.query.expressions.operands import check_members, is_nullish
 from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value
+from raftdoc.query.values.collation import under
 from raftdoc.query.values.extent import TOO_LARGE, VALUES_MAX
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_whole, is_number
@@ -168,6 +169,7 @@ def _build_sort_array(spec: Value, scope: Scope, pointer: str) -> Code:
     check_members(spec, pointer, names=names, not_object=2942500, unknown=2942501)
     run_input = compile_operand(spec["input"], scope, f"{pointer}/input").run
     sorts, is_whole = element_sorts(spec["sortBy"], f"{pointer}/sortBy"), is_number(spec["sortBy"])
+    whole_key, part_key = (under(scope.reading.collation, key) for key in (checked_sorting_key, sorting_key))
 
     def run(frame: Frame) -> Value:
         array = _array_of(run_input(frame), pointer, 2942504)
@@ -177,11 +179,11 @@ def _build_sort_array(spec: Value, scope: Scope, pointer: str) -> Code:
         context.charge(len(array) * len(sorts), pointer)
         if is_whole:
             charge_parts(array, context, pointer)
-            return sorted_elements(array, sorts)
+            return sorted_elements(array, sorts, whole_key)
 
         def key_of(value: Value) -> tuple[Any, ...]:
             charge_parts(value, context, pointer)
-            return sorting_key(value)
+            return part_key(value)
 
         return sorted_elements(array, sorts, key_of)
 

@@ -10,6 +10,7 @@ from raftdoc.document.path import MISSING
 from raftdoc.errors import escaped, shown
 from raftdoc.query.expressions.branches import candidates_of
 from raftdoc.query.expressions.charges import charged_key
+from raftdoc.query.expressions.collated import compared
 from raftdoc.query.expressions.compile import check_bindable, compile_operand
 from raftdoc.query.expressions.operands import (
     WRONG_COUNT,
@@ -29,7 +30,7 @@ _PLAIN: Final = frozenset({int, float, str})
 def _comparison(holds: Callable[[Any, Any], bool]) -> Builder:
     def build(spec: Value, scope: Scope, pointer: str) -> Code:
         check_count(spec, 2, 2, pointer)
-        left, right = compile_operands(spec, scope, pointer)
+        left, right = compared(compile_operands(spec, scope, pointer), scope, pointer)
         run_left, run_right = left.run, right.run
 
         def run(frame: Frame) -> Value:
@@ -46,7 +47,7 @@ def _comparison(holds: Callable[[Any, Any], bool]) -> Builder:
 
 def _build_cmp(spec: Value, scope: Scope, pointer: str) -> Code:
     check_count(spec, 2, 2, pointer)
-    left, right = compile_operands(spec, scope, pointer)
+    left, right = compared(compile_operands(spec, scope, pointer), scope, pointer)
     run_left, run_right = left.run, right.run
 
     def run(frame: Frame) -> Value:

@@ -10,6 +10,7 @@ from raftdoc.errors import escaped, shown
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.compile import compile_operand
 from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value, fold
+from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.type_names import type_name
 
@@ -82,6 +83,17 @@ def counted(
         ordered = sorted(codes, key=lambda code: code.is_constant) if is_commutative else codes
         runs = [code.run for code in ordered]
         return fold(lambda frame: function([run(frame) for run in runs], frame[CONTEXT_SLOT], pointer), codes, scope)
+
+    return build
+
+
+def comparing(make: Callable[[Collation | None], Builder]) -> Builder:
+    """Return the builder of an operator that `make` gives for the collation of the expression."""
+    simple = make(None)
+
+    def build(spec: Value, scope: Scope, pointer: str) -> Code:
+        collation = scope.reading.collation
+        return (simple if collation is None else make(collation))(spec, scope, pointer)
 
     return build
 

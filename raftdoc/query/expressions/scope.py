@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import OVERFLOW
 from raftdoc.query.context import Budget, Context
+from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.extent import check_extent, size_of
 from raftdoc.query.values.literals import fault
 
@@ -75,9 +76,11 @@ class FrameSize:
 class Reading:
     """State that all expressions of one specification share while it is parsed."""
 
-    __slots__ = ("_folding", "draw_count", "part_count")
+    __slots__ = ("_folding", "collation", "draw_count", "part_count")
 
-    def __init__(self) -> None:
+    def __init__(self, collation: Collation | None = None) -> None:
+        self.collation = collation
+        """How the whole specification compares strings."""
         self._folding: Context | None = None
         self.part_count = 0
         """The size of the expressions that were parsed so far."""

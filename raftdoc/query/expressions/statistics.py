@@ -12,7 +12,7 @@ from raftdoc.query.accumulators.totals import Average, Deviation, Total
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.arrays import end_of
 from raftdoc.query.expressions.charges import charge_elements, charge_parts
-from raftdoc.query.expressions.operands import compile_members, counted
+from raftdoc.query.expressions.operands import comparing, compile_members, counted
 from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value, fold
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_float, as_whole, finite, is_number
@@ -56,6 +56,14 @@ def _counted(make: Callable[[int], Accumulator], *, not_object: int = 5787900) -
     return build
 
 
+def _extreme(*, is_greatest: bool) -> Builder:
+    return comparing(lambda by: _folding(lambda _: Extreme(is_greatest=is_greatest, collation=by), compares=True))
+
+
+def _extremes(*, is_greatest: bool) -> Builder:
+    return comparing(lambda by: _counted(lambda count: ExtremeN(count, is_greatest=is_greatest, collation=by)))
+
+
 def _count(value: Value, pointer: str) -> int:
     if not is_number(value):
         raise fault(f"n must be a number, not {type_name(value)}", pointer, 5787902)
@@ -96,16 +104,16 @@ def _percentile(*, is_single: bool) -> Builder:
 OPERATORS: Final[Mapping[str, Builder]] = {
     "$sum": _folding(Total),
     "$avg": _folding(Average),
-    "$min": _folding(lambda _: Extreme(is_greatest=False), compares=True),
-    "$max": _folding(lambda _: Extreme(is_greatest=True), compares=True),
+    "$min": _extreme(is_greatest=False),
+    "$max": _extreme(is_greatest=True),
     "$stdDevPop": _folding(lambda pointer: Deviation(pointer, is_sample=False)),
     "$stdDevSamp": _folding(lambda pointer: Deviation(pointer, is_sample=True)),
     "$first": end_of(0),
     "$last": end_of(-1),
     "$firstN": _counted(FirstN, not_object=5787801),
     "$lastN": _counted(LastN, not_object=5787801),
-    "$minN": _counted(lambda count: ExtremeN(count, is_greatest=False)),
-    "$maxN": _counted(lambda count: ExtremeN(count, is_greatest=True)),
+    "$minN": _extremes(is_greatest=False),
+    "$maxN": _extremes(is_greatest=True),
     "$median": _percentile(is_single=True),
     "$percentile": _percentile(is_single=False),
 }

@@ -3,6 +3,7 @@
     filter         `parse_filter` and `Filter`: the entry point
     parser         from a specification to nodes; `operators` does the operators of one field
     ast            the nodes
+    collated       the nodes under a collation
     matcher        from nodes to a closure; `predicates` has the test of each operator
     schema         parses `$jsonSchema`; `schema_match` evaluates it
     position       the array element that the positional `$` means

@@ -19,6 +19,7 @@ from raftdoc.document.value import JsonValue
 from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.filters.schema import Schema
 from raftdoc.query.values.branch_index import BRANCHES_MIN, BranchIndex
+from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.order import member_key
 from raftdoc.query.values.regex import Pattern
 
@@ -114,6 +115,17 @@ class In:
 
 
 @dataclass(frozen=True, slots=True)
+class Collated:
+    """A comparison with strings under a collation. Without strings, a comparison is the same under all."""
+
+    path: Path
+    collation: Collation
+    written: Compare | In
+    folded: Compare | In
+    """The same condition for folded values."""
+
+
+@dataclass(frozen=True, slots=True)
 class Exists:
     """The path exists; `{$exists: false}` is a Not over this."""
 
@@ -176,10 +188,11 @@ class Bits:
 @dataclass(frozen=True, slots=True)
 class ExprMatch:
     expression: Expression
-    implied: tuple[In, ...] = ()
+    implied: tuple[Node, ...] = ()
     """Each document that matches the expression matches these too."""
     spec: JsonValue = None
     """What the expression was parsed from. The planner takes ranges from it."""
+    collation: Collation | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,6 +210,7 @@ Node: TypeAlias = (
     | Not
     | Compare
     | In
+    | Collated
     | Exists
     | TypeIs
     | Regex

@@ -15,6 +15,7 @@ from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.allowance import Allowance, condition_count
 from raftdoc.query.filters.ast import Always, And, ExprMatch, Node, Nor, Not, Or
+from raftdoc.query.filters.collated import collated
 from raftdoc.query.filters.matcher import Predicate, compile_filter
 from raftdoc.query.filters.parser import FilterParser
 from raftdoc.query.filters.position import ArrayPositions, Count, find_positions, position_at
@@ -31,7 +32,7 @@ def parse_filter(
 ) -> Filter:
     """Return the filter of a specification. `variables` are the names that `$expr` may use as `$$name`.
 
-    `reading` belongs to the pipeline that contains the filter. Apply and the loop must name lower `limits`. The tests
+    `reading` has the collation, and belongs to the request. Apply and the loop must name lower `limits`. The tests
     of such a filter are counted as in every release.
 
     Raises:
@@ -39,7 +40,8 @@ def parse_filter(
     """
     check_spec_size(spec, pointer, limits)
     parser = FilterParser(variables, reading, limits.listed_count)
-    return Filter(parser.parse(spec, pointer), parser.fault, is_at_apply=limits is not LONG)
+    root = collated(parser.parse(spec, pointer), None if reading is None else reading.collation)
+    return Filter(root, parser.fault, is_at_apply=limits is not LONG)
 
 
 class Filter:

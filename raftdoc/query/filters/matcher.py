@@ -27,6 +27,7 @@ from raftdoc.query.filters.ast import (
     Always,
     And,
     Bits,
+    Collated,
     Compare,
     ElemMatch,
     Exists,
@@ -45,6 +46,7 @@ from raftdoc.query.filters.ast import (
 from raftdoc.query.filters.predicates import (
     Test,
     bits_test,
+    collated_test,
     compare_test,
     exists_test,
     in_test,
@@ -208,7 +210,7 @@ def _expression_predicate(expression: Expression, context: Context | None) -> Pr
 
 
 def leaf_test(
-    node: Compare | In | Exists | TypeIs | Regex | ElemMatch | Size | Mod | Bits,
+    node: Compare | In | Collated | Exists | TypeIs | Regex | ElemMatch | Size | Mod | Bits,
     context: Context | None,
     allowance: Allowance,
 ) -> tuple[Test, bool]:
@@ -218,6 +220,8 @@ def leaf_test(
             return compare_test(node, allowance), True
         case In():
             return in_test(node, allowance), True
+        case Collated():
+            return collated_test(node, allowance), True
         case Exists():
             return exists_test, True
         case TypeIs():
@@ -267,7 +271,7 @@ def element_finder(
 
 
 def _leaf(
-    node: Compare | In | Exists | TypeIs | Regex | ElemMatch | Size | Mod | Bits,
+    node: Compare | In | Collated | Exists | TypeIs | Regex | ElemMatch | Size | Mod | Bits,
     context: Context | None,
     allowance: Allowance,
 ) -> Predicate:

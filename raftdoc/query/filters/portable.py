@@ -1,6 +1,6 @@
 """Decides what may run inside apply on every replica: comparisons and logic, and nothing that a library decides.
 
-Another version of a library could evaluate a regular expression, an expression or a JSON Schema differently. A filter
+Another version of a library could evaluate a pattern, a collation, an expression or a JSON Schema differently. A filter
 or an update that has one is evaluated on the node that received the request, and apply checks the revision instead.
 """
 
@@ -18,6 +18,7 @@ from raftdoc.query.filters.ast import (
     Always,
     And,
     Bits,
+    Collated,
     Compare,
     ElemMatch,
     Exists,
@@ -45,7 +46,7 @@ TRIED_CONDITIONS_MAX: Final = 16
 
 def is_portable(node: Node) -> bool:
     """Return whether a filter consists of comparisons and logic only."""
-    if isinstance(node, Regex | ExprMatch | SchemaMatch):
+    if isinstance(node, Regex | ExprMatch | SchemaMatch | Collated):
         return False
     if isinstance(node, Bits):
         # Apply takes the last bit of a number for these, also in binary data.

@@ -20,6 +20,7 @@ from raftdoc.query.filters.ast import (
     Always,
     And,
     Bits,
+    Collated,
     Compare,
     ElemMatch,
     Exists,
@@ -99,15 +100,15 @@ def _note(found: tuple[Path, int] | None, array_positions: ArrayPositions) -> No
         array_positions[path] = position
 
 
-def _choices_with_pattern(node: Or) -> list[Compare | In | Regex]:
-    """Return the children if they are equivalent to one `$in` that has a pattern. Apply never sees such a filter."""
+def _choices_with_pattern(node: Or) -> list[Compare | In | Collated | Regex]:
+    """Return the children if they equal one `$in` with a pattern or a collation. Apply never sees such a filter."""
     choices = [
         child
         for child in node.children
-        if isinstance(child, In | Regex) or (isinstance(child, Compare) and child.op == "$eq")
+        if isinstance(child, Compare | In | Collated | Regex) and _name(child) in ("In", "Regex", "$eq")
     ]
     is_one_list = len(choices) == len(node.children) and len({choice.path for choice in choices}) == 1
-    return choices if is_one_list and any(isinstance(choice, Regex) for choice in choices) else []
+    return choices if is_one_list and any(isinstance(choice, Regex | Collated) for choice in choices) else []
 
 
 def _is_equal(node: Compare, path: Path) -> bool:
@@ -116,12 +117,17 @@ def _is_equal(node: Compare, path: Path) -> bool:
 
 def _turn(node: Node) -> int:
     """Return the rank at which MongoDB tests a condition of a conjunction."""
-    name = node.op if isinstance(node, Compare) else type(node).__name__
-    return _TURNS.get(name, len(_TURNS))
+    return _TURNS.get(_name(node), len(_TURNS))
+
+
+def _name(node: Node) -> str:
+    if isinstance(node, Collated):
+        return _name(node.written)
+    return node.op if isinstance(node, Compare) else type(node).__name__
 
 
 def _position(
-    node: Compare | In | Exists | TypeIs | Regex | ElemMatch | Mod | Bits,
+    node: Compare | In | Collated | Exists | TypeIs | Regex | ElemMatch | Mod | Bits,
     search: _Search,
 ) -> tuple[Path, int] | None:
     path, array = node.path, cast("JsonValue", search.document)
@@ -137,7 +143,7 @@ def _position(
 
 
 def _position_in(
-    node: Compare | In | Exists | TypeIs | Regex | ElemMatch | Mod | Bits,
+    node: Compare | In | Collated | Exists | TypeIs | Regex | ElemMatch | Mod | Bits,
     array: list[JsonValue],
     rest: Path,
     search: _Search,

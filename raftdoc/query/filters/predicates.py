@@ -31,8 +31,14 @@ from raftdoc.document.types import (
     TYPES_BY_TAG,
 )
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
-from raftdoc.query.filters.allowance import COMPARED_BYTES_PER_TEST, TAGGED_TESTS, Allowance
-from raftdoc.query.filters.ast import LARGE_RANKS, Bits, Compare, CompareOp, In, Mod, Regex, TypeIs
+from raftdoc.query.filters.allowance import (
+    COMPARED_BYTES_PER_TEST,
+    KEY_BYTES_PER_TEST,
+    TAGGED_TESTS,
+    Allowance,
+    json_size,
+)
+from raftdoc.query.filters.ast import LARGE_RANKS, Bits, Collated, Compare, CompareOp, In, Mod, Regex, TypeIs
 from raftdoc.query.values.order import member_key
 from raftdoc.query.values.type_names import NUMBER_TYPES, type_name
 from raftdoc.tags import BINARY_TAG, REGEX_TAG
@@ -149,6 +155,25 @@ def in_test(node: In, allowance: Allowance) -> Test:
         return rank in ranks and (key(reached) in large if rank in LARGE_RANKS else member_key(reached) in small)
 
     return test
+
+
+def collated_test(node: Collated, allowance: Allowance) -> Test:
+    """Return the test of a comparison with strings under a collation."""
+    folded, collation, key = node.folded, node.collation, node.collation.key
+    test = compare_test(folded, allowance) if isinstance(folded, Compare) else in_test(folded, allowance)
+    kinds = {type(folded.value)} if isinstance(folded, Compare) else set(map(type, folded.values))
+    holding = kinds & {list, dict}
+
+    def folded_test(reached: Reached) -> bool:
+        if type(reached) is str:
+            allowance.spend(len(reached) // KEY_BYTES_PER_TEST)
+            return test(key(reached))
+        if reached is not MISSING and type(reached) in holding:
+            allowance.spend(json_size(reached) // KEY_BYTES_PER_TEST)
+            return test(collation.folded(reached))
+        return test(reached)
+
+    return folded_test
 
 
 def exists_test(reached: Reached) -> bool:

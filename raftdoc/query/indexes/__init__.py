@@ -1,6 +1,7 @@
 """The kinds of indexes, the definition of an index, and the entries that a document has in it.
 
     definition       `IndexDefinition`, and the interface `IndexKind`
+    entries          the entries of a document, and the interface `KeyMaker`
     kinds            the table of kinds, and the parser of specifications; start here to add a kind
     ordered          the ordered kind, with the options unique, sparse, partial and time-to-live
     columns          its fast path for many documents
@@ -9,6 +10,7 @@
     searches         what the planner and these two tell each other
     partial_filters  reads the filter of a partial index
     membership       the partial filter, and fields that cannot have arrays
+    collated         the entries of an index with a collation, whatever its kind
     keys             the format of an entry
     work             limits the work and the entries of one document in all its indexes
 

@@ -16,7 +16,8 @@ from typing import Any, NamedTuple
 from raftdoc.document.json_writer import encode_each
 from raftdoc.document.key import INVERTED, ascending_keys
 from raftdoc.document.path import MISSING, Missing, Path
-from raftdoc.query.indexes.definition import IndexDefinition, KeyMaker
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.entries import KeyMaker
 from raftdoc.query.indexes.keys import EMPTY_ARRAY, EXACT_IN_KEY, ascending_field_key, exact_of
 from raftdoc.query.indexes.ordered import OrderedKeyMaker
 from raftdoc.query.indexes.work import FEW_ENTRIES, SHORT_KEY_BYTES

@@ -15,9 +15,12 @@ from raftdoc.document import JsonValue
 from raftdoc.errors import InvalidQuery, shown
 from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
 from raftdoc.query.filters.ast import Node
+from raftdoc.query.indexes.collated import CollatedKeyMaker, SuspendedKeyMaker
+from raftdoc.query.indexes.entries import KeyMaker
+from raftdoc.query.indexes.membership import Membership
 from raftdoc.query.indexes.partial_filters import check_new_partial
 from raftdoc.query.indexes.searches import Restrictions, Search
-from raftdoc.query.indexes.work import DocumentWork
+from raftdoc.query.values.collation import COLLATIONS_SINCE, Collation, reach_of, specification_of
 
 ID_INDEX_NAME: Final = "_id_"
 """MongoDB's name for the order of the documents themselves."""
@@ -32,41 +35,12 @@ SWITCHES: Final = ("hidden", "prepare_unique")
 SWITCHES_LEVEL: Final = 3
 
 
-class IndexEntries(NamedTuple):
-    """The entries of one document in one index."""
-
-    entries: dict[bytes, bytes]
-    """Value key to `exact` (see `keys`). No value key of an index may be a prefix of another."""
-    multikey_paths: tuple[bool, ...]
-    """For each field, whether its path has an array. One must be true if there are several entries."""
-
-
-class KeyMaker(Protocol):
-    """Makes the entries of documents in one index. Only one thread may use it at a time."""
-
-    @property
-    def members(self) -> frozenset[str] | None:
-        """The top-level members that determine the entries, with at most one step for each field and element.
-
-        A write that changes none of them skips the index. None is always safe: it promises nothing.
-        """
-
-    def entries(self, document: dict[str, JsonValue], work: DocumentWork | None = None) -> IndexEntries:
-        """Return the entries of a document. `work` counts for all indexes together. None: the work is not limited.
-
-        This runs at apply: every replica and every later release must return the same entries.
-
-        Raises:
-            NotIndexable: the index cannot take the document.
-        """
-
-
 class IndexKind(Protocol):
     """All that differs between kinds of indexes. The storage, the build and the execution of plans are shared."""
 
     @property
     def option_names(self) -> frozenset[str]:
-        """The members that a specification may have besides `name`, `fields` and `hidden`.
+        """The members that a specification may have besides `kinds.COMMON_MEMBERS`.
 
         With `sparse` or `partial`, the key maker must leave those documents out. With `unique`, `keys.decode_values`
         must give one value for each field. `expire_after_s` needs `keys_are_values`.
@@ -124,20 +98,31 @@ class IndexDefinition(NamedTuple):
     """Whether queries go without it. It is kept up to date, rejects duplicates and expires documents all the same."""
     prepare_unique: bool = False
     """Whether it rejects new duplicates, although it may have old ones."""
+    collation: Collation | None = None
+    tables: str | None = None
+    """The version of the tables that make its keys under the collation. None: it has no collation, or is suspended."""
+    is_simple_by_choice: bool = False
+    """Whether it says that it has no collation, because its collection has one."""
 
     @property
     def level(self) -> int:
         """The lowest cluster version that knows such an index."""
-        return max(self.kind.level, SWITCHES_LEVEL if self.hidden or self.prepare_unique else 1)
+        switches = SWITCHES_LEVEL if self.hidden or self.prepare_unique else 1
+        return max(self.kind.level, switches, 1 if self.collation is None else COLLATIONS_SINCE)
 
     @property
     def is_usable(self) -> bool:
         """Whether queries may read it."""
-        return self.state == "ready" and not self.hidden and self.name != EXPIRY_INDEX_NAME
+        return self.state == "ready" and not self.hidden and self.name != EXPIRY_INDEX_NAME and not self.is_suspended
 
     @property
     def rejects_duplicates(self) -> bool:
         return self.unique or self.prepare_unique
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether it has no entries for now, so that the nodes can change their tables: see `collated`."""
+        return self.collation is not None and self.tables is None
 
     @property
     def is_multikey(self) -> bool:
@@ -145,7 +130,12 @@ class IndexDefinition(NamedTuple):
 
     def key_maker(self) -> KeyMaker:
         """Return a new maker of the index's entries."""
-        return self.kind.key_maker(self)
+        if self.collation is None:
+            return self.kind.key_maker(self)
+        inner = self.kind.key_maker(self._replace(partial=None, partial_root=None))
+        reach = reach_of([tuple(path.split(".")) for path, _ in self.fields])
+        maker = CollatedKeyMaker(self.name, inner, self.collation, reach, Membership.of(self))
+        return SuspendedKeyMaker(maker, len(self.fields)) if self.is_suspended else maker
 
     def specification(self) -> dict[str, Any]:
         """Return the definition as a caller would write it. Options with their default value are left out."""
@@ -156,6 +146,10 @@ class IndexDefinition(NamedTuple):
         for member in ("partial", "expire_after_s"):
             if getattr(self, member) is not None:
                 shown[member] = getattr(self, member)
+        if self.collation is not None:
+            shown |= {"collation": self.collation.specification(), "tables": self.tables}
+        elif self.is_simple_by_choice:
+            shown["collation"] = specification_of(None)
         return shown
 
     def checked(self) -> IndexDefinition:
@@ -184,7 +178,7 @@ class IndexDefinition(NamedTuple):
 
 def _unnamed(definition: IndexDefinition) -> tuple[Any, ...]:
     partial = None if definition.partial is None else repr(definition.partial)
-    own = repr(definition.options)
+    own = repr(definition.options), definition.collation
     return definition.fields, definition.unique, definition.sparse, partial, definition.expire_after_s, own
 
 

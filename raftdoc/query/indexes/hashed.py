@@ -19,7 +19,8 @@ from xxhash import xxh3_128_digest
 from raftdoc.document import JsonValue
 from raftdoc.document.path import MISSING, parse_path
 from raftdoc.errors import escaped
-from raftdoc.query.indexes.definition import IndexDefinition, IndexEntries, IndexFields, invalid_index, parse_direction
+from raftdoc.query.indexes.definition import IndexDefinition, IndexFields, invalid_index, parse_direction
+from raftdoc.query.indexes.entries import IndexEntries
 from raftdoc.query.indexes.keys import ascending_field_key
 from raftdoc.query.indexes.membership import Membership, NoArrays, plain_values
 from raftdoc.query.indexes.searches import Allowed, Restrictions, Search, joined, narrowest, points_of

@@ -17,6 +17,7 @@ from raftdoc.document.names import is_plain_name, parse_index_name
 from raftdoc.errors import InvalidName, UnknownOption, escaped, shown
 from raftdoc.limits import INDEX_DEFINITION_BYTES_MAX, INDEX_FIELDS_MAX, TTL_S_MAX
 from raftdoc.query.filters.ast import And, Compare, Exists, In, Node, Or, TypeIs
+from raftdoc.query.filters.collated import collated
 from raftdoc.query.indexes.definition import (
     EXPIRY_INDEX_NAME,
     ID_INDEX_NAME,
@@ -30,9 +31,11 @@ from raftdoc.query.indexes.ordered import ORDERED
 from raftdoc.query.indexes.partial_filters import parse_partial
 from raftdoc.query.indexes.wildcard import WILDCARD
 from raftdoc.query.spec_size import PORTABLE
+from raftdoc.query.values.collation import parse_collation
 
 KINDS: Final[tuple[IndexKind, ...]] = (WILDCARD, HASHED, ORDERED)
 """The first kind that claims the fields of a specification gets it. The ordered kind claims all, so it comes last."""
+COMMON_MEMBERS: Final = ("name", "fields", "hidden", "collation", "tables")
 
 
 def parse_index_definition(specification: Mapping[str, Any], pointer: str = "") -> IndexDefinition:
@@ -47,7 +50,7 @@ def parse_index_definition(specification: Mapping[str, Any], pointer: str = "") 
     for member in specification:
         # The description of an index has these two whatever its kind, and a restore sends it back.
         is_off = member in ("unique", "sparse") and specification[member] is False
-        if member not in ("name", "fields", "hidden") and member not in kind.option_names and not is_off:
+        if member not in COMMON_MEMBERS and member not in kind.option_names and not is_off:
             raise UnknownOption(
                 f"there is no option {shown(member)} for an index", pointer=f"{pointer}/{escaped(member)}"
             )
@@ -68,6 +71,8 @@ def parse_index_definition(specification: Mapping[str, Any], pointer: str = "") 
         hidden=_flag(specification, "hidden", pointer),
         prepare_unique=_flag(specification, "prepare_unique", pointer),
     )
+    if specification.get("collation") is not None:
+        definition = _with_collation(definition, specification, pointer)
     _check_together(definition, pointer)
     return definition
 
@@ -77,7 +82,8 @@ def changed_definition(definition: IndexDefinition, changes: Mapping[str, Any]) 
     specification = {**definition.specification(), **changes}
     if changes.get("unique") is True:
         specification.pop("prepare_unique", None)
-    return parse_index_definition({name: value for name, value in specification.items() if value is not None})
+    kept = {name: value for name, value in specification.items() if value is not None or name == "tables"}
+    return parse_index_definition(kept)
 
 
 def stored_name(name: str) -> str:
@@ -86,6 +92,15 @@ def stored_name(name: str) -> str:
         return name
     readable = re.sub(r"[^A-Za-z0-9]", "_", name[:64])
     return f"{readable}-{hashlib.sha256(name.encode()).hexdigest()[:12]}"
+
+
+def _with_collation(definition: IndexDefinition, specification: Mapping[str, Any], pointer: str) -> IndexDefinition:
+    """Only a specification that was stored has the member `tables`. Parsing it needs no tables."""
+    collation = parse_collation(specification["collation"], f"{pointer}/collation", is_stored="tables" in specification)
+    if collation is None:
+        return definition._replace(is_simple_by_choice=True)
+    root = None if definition.partial_root is None else collated(definition.partial_root, collation)
+    return definition._replace(collation=collation, tables=specification.get("tables"), partial_root=root)
 
 
 def _check_fields(value: JsonValue, pointer: str) -> None:

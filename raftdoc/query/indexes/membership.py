@@ -3,17 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from raftdoc.document import JsonValue
 from raftdoc.document.path import MISSING, Path
 from raftdoc.errors import NotIndexable, QueryOverBudget
 from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
 from raftdoc.query.filters.filter import Filter
-from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.partial_filters import parse_partial
 from raftdoc.query.indexes.work import TESTS_PER_STEP, DocumentWork
 from raftdoc.query.spec_size import SHORT
+from raftdoc.query.values.collation import Collation
+
+
+class Defined(Protocol):
+    """The members of an `IndexDefinition` that decide which documents it has."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def partial(self) -> dict[str, JsonValue] | None: ...
+
+    @property
+    def collation(self) -> Collation | None: ...
 
 
 class Membership:
@@ -26,9 +39,11 @@ class Membership:
         self._filter = partial
 
     @classmethod
-    def of(cls, index: IndexDefinition) -> Membership | None:
+    def of(cls, index: Defined) -> Membership | None:
         """Return that of an index. None: the index is not partial."""
-        return None if index.partial is None else cls(index.name, parse_partial(index.partial, "", SHORT))
+        return (
+            None if index.partial is None else cls(index.name, parse_partial(index.partial, "", SHORT, index.collation))
+        )
 
     def has(self, document: dict[str, JsonValue], work: DocumentWork) -> bool:
         """Return whether a document belongs in the index. This begins the index's share of the work.

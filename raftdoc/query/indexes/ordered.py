@@ -20,12 +20,12 @@ from raftdoc.limits import DOCUMENT_BYTES_CEILING
 from raftdoc.query.indexes.definition import (
     EXPIRY_INDEX_NAME,
     IndexDefinition,
-    IndexEntries,
     IndexFields,
     IndexKind,
     invalid_index,
     parse_direction,
 )
+from raftdoc.query.indexes.entries import IndexEntries
 from raftdoc.query.indexes.keys import EMPTY_ARRAY, EXACT_IN_KEY, ascending_field_key, exact_of, exact_of_one, field_key
 from raftdoc.query.indexes.membership import Membership
 from raftdoc.query.indexes.searches import Restrictions, Search

@@ -17,14 +17,17 @@ from raftdoc.document.tagged import tag_of, tagged_number_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
 from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.spec_size import SizeLimits
+from raftdoc.query.values.collation import Collation
 from raftdoc.tags import DECIMAL_TAG, DOUBLE_TAG, LONG_TAG
 
 
-def parse_partial(spec: JsonValue, pointer: str, limits: SizeLimits) -> Filter:
+def parse_partial(spec: JsonValue, pointer: str, limits: SizeLimits, collation: Collation | None = None) -> Filter:
     """Return the filter of an index, as every release reads it. Raises as `parse_filter`."""
-    return parse_filter(orjson.loads(without_later_tags(encode_json(spec))), pointer, limits=limits)
+    earlier = orjson.loads(without_later_tags(encode_json(spec)))
+    return parse_filter(earlier, pointer, reading=Reading(collation), limits=limits)
 
 
 def check_new_partial(spec: JsonValue, pointer: str) -> None:

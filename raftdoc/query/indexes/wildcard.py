@@ -25,7 +25,8 @@ from raftdoc.document.path import Path, is_index, is_object, parse_path
 from raftdoc.errors import escaped
 from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX, FAILED_TO_PARSE
 from raftdoc.query.indexes.coverage import NOTHING, Coverage, below, parse_coverage
-from raftdoc.query.indexes.definition import IndexDefinition, IndexEntries, IndexFields, invalid_index, parse_direction
+from raftdoc.query.indexes.definition import IndexDefinition, IndexFields, invalid_index, parse_direction
+from raftdoc.query.indexes.entries import IndexEntries
 from raftdoc.query.indexes.keys import EMPTY_ARRAY_KEY, ascending_field_key
 from raftdoc.query.indexes.membership import Membership, NoArrays, plain_values
 from raftdoc.query.indexes.searches import ANY_VALUE, Allowed, Restrictions, Search, joined, narrowest, points_of

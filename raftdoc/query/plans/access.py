@@ -8,6 +8,7 @@ Rules that make a plan correct, not only fast:
    may still lack the entry of an element without the field, so null gives no bounds below an array.
 3. A field with arrays never stands in for the document: it neither filters keys nor covers a query. Nor does a field
    of a kind that computes its keys.
+4. An index bounds and sorts strings only under its own collation. Folded keys neither cover a query nor give values.
 """
 
 from __future__ import annotations
@@ -19,11 +20,12 @@ from math import prod
 from typing import Final, NamedTuple
 
 from raftdoc.document.path import Path, is_index
-from raftdoc.query.filters.ast import And, ElemMatch, Node
+from raftdoc.query.filters.ast import Always, And, ElemMatch, Node
+from raftdoc.query.filters.collated import for_folded
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
 from raftdoc.query.indexes.searches import RANGES_MAX, KeyRange
 from raftdoc.query.plans.bounds import Condition, Conjunction, width
-from raftdoc.query.plans.conjuncts import Conjunct, Conjuncts, conditions_of
+from raftdoc.query.plans.conjuncts import Conjunct, Conjuncts, conditions_of, folded_conjuncts
 from raftdoc.query.plans.implication import Implication
 from raftdoc.query.plans.intervals import EVERYTHING, NULL, Intervals, are_points, contains, intersection, ranges_of
 from raftdoc.query.plans.key_filter import KeyFilter, can_decide
@@ -31,6 +33,7 @@ from raftdoc.query.plans.orders import ID_FIELDS, ID_PATH, Field, Order, fields_
 from raftdoc.query.plans.plan import Plan, SortKind
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.plans.restrictions import CONDITIONS_MAX, FilterRestrictions
+from raftdoc.query.values.collation import Collation
 
 RUNS_MAX: Final = 4096
 """The maximal number of ranges that are merged for an order."""
@@ -54,8 +57,16 @@ class _Bounds(NamedTuple):
 class AccessPaths:
     """The plans for a request, or for one branch of its `$or`."""
 
-    def __init__(self, requirements: PlanRequirements, conjuncts: Conjuncts, choice: int = 0) -> None:
-        """`choice`: of the conditions on an array, this many narrower ones are passed over."""
+    def __init__(
+        self, requirements: PlanRequirements, conjuncts: Conjuncts, choice: int = 0, collation: Collation | None = None
+    ) -> None:
+        """`choice`: of the conditions on an array, this many narrower ones are passed over.
+
+        With a `collation`, the conjuncts are those for the indexes that have it.
+        """
+        self._collation = collation
+        self._folded: dict[Collation, AccessPaths] = {}
+        self._others: dict[int, AccessPaths] = {}
         self._requirements = requirements
         self._choice = choice
         self._conjuncts = conjuncts
@@ -75,15 +86,25 @@ class AccessPaths:
         """Return the plan by ids and those of each index that can answer and is of use; with a hint, only its plans."""
         hint = self._requirements.hint
         plans = [self.by_id()] if hint in (None, ID_INDEX_NAME) else []
-        others: dict[int, AccessPaths] = {}
         for index in indexes:
             if hint in (None, index.name):
-                plans += self.by_index(index)
-                for choice in range(1, self._choice_count(index)):
-                    if choice not in others:
-                        others[choice] = AccessPaths(self._requirements, self._conjuncts, choice)
-                    plans += others[choice].by_index(index)
+                plans += (self if index.collation is None else self._under(index.collation))._with_choices(index)
         return plans
+
+    def _with_choices(self, index: IndexDefinition) -> list[Plan]:
+        plans, others = self.by_index(index), self._others
+        for choice in range(1, self._choice_count(index)):
+            if choice not in others:
+                others[choice] = AccessPaths(self._requirements, self._conjuncts, choice, self._collation)
+            plans += others[choice].by_index(index)
+        return plans
+
+    def _under(self, collation: Collation) -> AccessPaths:
+        """Return the access paths of the indexes with a collation."""
+        if collation not in self._folded:
+            conjuncts = folded_conjuncts(self._conjuncts, collation)
+            self._folded[collation] = AccessPaths(self._requirements, conjuncts, self._choice, collation)
+        return self._folded[collation]
 
     def _choice_count(self, index: IndexDefinition) -> int:
         """Return the number of equalities that may give the bounds of an index's first field with arrays."""
@@ -99,7 +120,7 @@ class AccessPaths:
         bounds = self._bounds(field)
         is_exact = not self._undecided([] if bounds is None else bounds.decided)
         order = None
-        if self._requirements.is_ordered and len(self._keys) == 1:
+        if self._requirements.is_ordered and len(self._keys) == 1 and self._may_sort():
             order = order_of(ID_FIELDS, 0, self._keys, is_unique=True)
         return Plan(
             None,
@@ -116,6 +137,8 @@ class AccessPaths:
 
     def by_index(self, index: IndexDefinition) -> list[Plan]:
         """Return the plans of an index. There are two if its ranges can be merged, or else sorted in memory."""
+        if index.collation is not None and self._collation is None:
+            return self._under(index.collation).by_index(index)
         if not index.kind.keys_are_values:
             return self._by_searches_of_kind(index)
         requirements, fields = self._requirements, fields_of(index)
@@ -168,7 +191,7 @@ class AccessPaths:
         searches = index.kind.searches(index, self._restrictions)
         if not searches or not self._has_all(index):
             return []
-        order = order_of(fields_of(index), 0, self._keys, is_unique=False) if self._requirements.is_ordered else None
+        order = order_of(fields_of(index), 0, self._keys, is_unique=False) if self._may_sort() else None
         reverse, sort = order is not None and order.reverse, self._sort_kind(order)
         return [
             Plan(index, ranges, bool(paths), reverse, sort, False, False, order=order, searched_paths=paths)
@@ -187,6 +210,8 @@ class AccessPaths:
             index = index._replace(sparse=False)
         if not index.sparse and index.partial_root is None:
             return True
+        if index.collation is not None and index.partial_root is not None:
+            index = index._replace(partial_root=for_folded(index.partial_root, index.collation) or Always(False))
         if self._implication is None:
             nodes = And(tuple([each.node for each in self._conjuncts if each.node is not None]))
             self._implication = Implication(nodes, Conjunction(tuple(conditions_of(self._conjuncts)), False))
@@ -278,11 +303,20 @@ class AccessPaths:
 
     # Order and values -----------------------------------------------------------------------------
 
+    def _may_sort(self) -> bool:
+        """Return whether an order is needed, and the keys compare strings as it does."""
+        requirements, sort = self._requirements, self._requirements.sort
+        if sort is None or not requirements.is_ordered:
+            return requirements.is_ordered
+        if sort.collation is not None and sort.has_id and requirements.has_text_ids:
+            return False
+        return sort.collation == self._collation or len(self._keys) == 1
+
     def _orders(
         self, index: IndexDefinition, fields: tuple[Field, ...], bounds: list[_Bounds]
     ) -> list[tuple[Order | None, int]]:
         """Return the ways to order the entries, each with the number of runs that are merged for it."""
-        if not self._requirements.is_ordered:
+        if not self._may_sort():
             return [(None, 1)]
         counts = [len(each.intervals) for each in bounds if each.are_points]
         fixed = next((position for position, count in enumerate(counts) if count != 1), len(counts))
@@ -310,13 +344,13 @@ class AccessPaths:
             return False
         known = {ID_PATH}
         # Of entries that are sorted, only the ids are kept.
-        if order is None or not order.sorts_all:
+        if (order is None or not order.sorts_all) and self._collation is None:
             known |= {field.path for field in fields if len(field.path) == 1 and not field.is_multikey}
         return known.issuperset(self._paths_needed())
 
     def _values_field(self, fields: tuple[Field, ...]) -> int | None:
         """Return the field whose keys are the different values that the request asks for."""
-        if not self._requirements.is_distinct:
+        if not self._requirements.is_distinct or self._collation is not None:
             return None
         for position, field in enumerate(fields):
             if (field.path,) != self._requirements.paths:

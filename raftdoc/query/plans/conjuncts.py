@@ -12,11 +12,13 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from raftdoc.document.path import Path
 from raftdoc.query.context import Context
 from raftdoc.query.filters.ast import ExprMatch, In, Node, Nor, Not, Or
+from raftdoc.query.filters.collated import for_folded
 from raftdoc.query.filters.fields import flattened
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.plans.bounds import UNKNOWN, Condition, Conjunction, conjunction_of, negation_of, width
 from raftdoc.query.plans.expr_bounds import comparison_of
 from raftdoc.query.plans.intervals import union_of
+from raftdoc.query.values.collation import Collation
 
 PLAIN_VALUES_MAX: Final = 4096
 """The longest list that `plain_conjuncts` encodes."""
@@ -24,7 +26,7 @@ PLAIN_VALUES_MAX: Final = 4096
 
 class Conjunct(NamedTuple):
     node: Node | None
-    """What tests it. None: it is a piece of an expression."""
+    """What tests it. None: it is a piece of an expression, or the keys of an index cannot test it."""
     conjunction: Conjunction
     branches: tuple[Conjuncts, ...] = ()
     """The branches, if it is an `$or`."""
@@ -50,6 +52,15 @@ def plain_conjuncts(filter: Filter) -> Conjuncts:
     return [Conjunct(node, conjunction_of(node) if _is_plain(node) else UNKNOWN) for node in flattened(filter.root)]
 
 
+def folded_conjuncts(conjuncts: Conjuncts, collation: Collation) -> Conjuncts:
+    """Return the conjuncts for an index with a collation, which is an ordinary index of the folded documents."""
+    made: list[Conjunct] = []
+    for conjunct in conjuncts:
+        node = None if conjunct.node is None else for_folded(conjunct.node, collation)
+        made += [Conjunct(None, UNKNOWN)] if node is None else _of_node(node, None)
+    return made
+
+
 def conditions_of(conjuncts: Conjuncts) -> list[Condition]:
     """Return the conditions of all conjuncts."""
     return [condition for conjunct in conjuncts for condition in conjunct.conjunction.conditions]
@@ -69,19 +80,19 @@ def _of_node(root: Node, context: Context | None) -> list[Conjunct]:
         elif isinstance(node, Nor):
             conjuncts += [Conjunct(Not(child), negation_of(child)) for child in node.children]
         elif isinstance(node, ExprMatch):
-            conjuncts += _of_expression(node.spec, context)
+            conjuncts += _of_expression(node.spec, context, node.collation)
         else:
             conjuncts.append(Conjunct(node, conjunction_of(node)))
     return conjuncts
 
 
-def _of_expression(spec: Any, context: Context | None) -> list[Conjunct]:
+def _of_expression(spec: Any, context: Context | None, collation: Collation | None) -> list[Conjunct]:
     match spec:
         case {"$and": [*operands]}:
-            return [conjunct for operand in operands for conjunct in _of_expression(operand, context)]
+            return [conjunct for operand in operands for conjunct in _of_expression(operand, context, collation)]
         case {"$or": [_, *_] as operands}:
-            return [_any_of(None, [_of_expression(operand, context) for operand in operands])]
-    condition = comparison_of(spec, context)
+            return [_any_of(None, [_of_expression(operand, context, collation) for operand in operands])]
+    condition = comparison_of(spec, context, collation)
     return [Conjunct(None, UNKNOWN if condition is None else Conjunction((condition,), condition.is_exact))]
 
 

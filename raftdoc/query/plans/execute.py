@@ -194,7 +194,7 @@ def _covered(entry: IndexEntry, plan: Plan) -> Document | None:
         if entry.id_key[0] != KEY_STRING:
             return None
         document["_id"] = decode_key(entry.id_key)[0]
-    if plan.index is None or plan.sorts_ids:
+    if plan.index is None or plan.sorts_ids or plan.index.collation is not None:
         return document
     if entry.exact == NOT_KEPT:
         return None

@@ -19,16 +19,18 @@ from raftdoc.errors import InvalidQuery
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.expression import evaluate, parse_expression
 from raftdoc.query.expressions.fields_read import fields_read, is_field_path
+from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.equalities import is_scalar
 from raftdoc.query.plans.bounds import Condition
 from raftdoc.query.plans.intervals import EVERYTHING, Edge, Interval, points
+from raftdoc.query.values.collation import Collation, has_text
 
 _TURNED: Final = {"$eq": "$eq", "$gt": "$lt", "$gte": "$lte", "$lt": "$gt", "$lte": "$gte"}
 """The operator that says the same with its operands exchanged."""
 _VARIES: Final = object()
 
 
-def comparison_of(spec: Any, context: Context | None) -> Condition | None:
+def comparison_of(spec: Any, context: Context | None, collation: Collation | None) -> Condition | None:
     """Return the condition of a valid expression. Without a context, variables have no known value."""
     if not isinstance(spec, dict) or len(spec) != 1:
         return None
@@ -40,19 +42,22 @@ def comparison_of(spec: Any, context: Context | None) -> Condition | None:
         field, operand, op = operand, field, _TURNED[op]
     if not is_field_path(field):
         return None
-    path, value = tuple(field[1:].split(".")), _value_of(operand, context)
+    path, value = tuple(field[1:].split(".")), _value_of(operand, context, collation)
+    if collation is not None and has_text(value):
+        return None
     if op == "$in":
         return _one_of(path, value) if isinstance(value, list) else None
     return _one_of(path, [value]) if op == "$eq" else _beyond(path, op, value)
 
 
-def _value_of(operand: Any, context: Context | None) -> Any:
+def _value_of(operand: Any, context: Context | None, collation: Collation | None) -> Any:
     if not isinstance(operand, dict | list | str):
         return operand
     if fields_read(operand) == set():
         # The filter raises the same error, if it comes to a document.
         with suppress(InvalidQuery):
-            expression = parse_expression(operand, "", variables=() if context is None else context.variables)
+            variables = () if context is None else context.variables
+            expression = parse_expression(operand, "", variables=variables, reading=Reading(collation))
             if expression.is_constant:
                 return expression.constant
             if context is not None:

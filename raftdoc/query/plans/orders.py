@@ -63,6 +63,10 @@ class Order(NamedTuple):
 
 def fields_of(index: IndexDefinition) -> tuple[Field, ...]:
     """Return the fields of an index."""
+    if index.collation is not None and index.kind.keys_are_values:
+        # A folded `_id` does not give the order of the ids.
+        fields = _fields_of(index.fields, index.multikey_paths)
+        return tuple([field._replace(is_multikey=True) if field.path == ID_PATH else field for field in fields])
     return _fields_of(index.fields, index.multikey_paths if index.kind.keys_are_values else (True,) * len(index.fields))
 
 

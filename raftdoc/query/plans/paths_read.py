@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from raftdoc.document.path import Path
-from raftdoc.query.filters.ast import Always, And, ExprMatch, Node, Nor, Not, Or, SchemaMatch
+from raftdoc.query.filters.ast import Always, And, Collated, ExprMatch, Node, Nor, Not, Or, SchemaMatch
 
 
 def paths_of(node: Node) -> frozenset[Path] | None:
-    """Return every path that a filter reads. None: it reads the document as a whole."""
+    """Return every path that a filter reads. None: only the document itself can decide."""
     if isinstance(node, Always):
         return frozenset()
     if isinstance(node, And | Or | Nor):
@@ -16,6 +16,6 @@ def paths_of(node: Node) -> frozenset[Path] | None:
         return frozenset().union(*known) if len(known) == len(found) else None
     if isinstance(node, Not):
         return paths_of(node.child)
-    if isinstance(node, ExprMatch | SchemaMatch):
+    if isinstance(node, ExprMatch | SchemaMatch | Collated):
         return None
     return frozenset({node.path})

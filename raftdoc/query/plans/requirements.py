@@ -30,3 +30,5 @@ class PlanRequirements(NamedTuple):
     """Whether only the different values at the one path are needed."""
     context: Context | None = None
     """It has the values of the variables in `$expr`."""
+    has_text_ids: bool = True
+    """Whether an id may have a string. Then the order of the ids is not their order under a collation."""

@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Final
 
 from raftdoc.document.path import Path
+from raftdoc.query.filters.ast import Collated
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.plans.access import AccessPaths
 from raftdoc.query.plans.conjuncts import Conjuncts, conditions_of
@@ -91,7 +92,9 @@ class _Branches:
         self._work_left -= len(branch) + len(others)
         if self._work_left < 0:
             return None
-        plan = self._best([*others, *branch], frozenset([each.path for each in conditions_of(branch)]))
+        paths = [each.path for each in conditions_of(branch)]
+        paths += [each.node.path for each in branch if isinstance(each.node, Collated)]
+        plan = self._best([*others, *branch], frozenset(paths))
         if plan is not None:
             return [plan]
         nested = (self.of(branch, position, others) for position in _ors(branch))

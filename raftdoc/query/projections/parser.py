@@ -145,7 +145,7 @@ class ProjectionParser:
             _fail("$elemMatch can only project a field of the top level", pointer, 31275)
         self._has_elem_match = True
         try:
-            matches = parse_filter({"e": {"$elemMatch": condition}}).checked()
+            matches = parse_filter({"e": {"$elemMatch": condition}}, reading=self._reading).checked()
         except InvalidQuery as error:
             error.pointer = pointer + str(error.pointer).removeprefix("/e/$elemMatch")
             raise

@@ -135,7 +135,7 @@ def distinct_work(query: DistinctQuery) -> Work[ValuesAnswer]:
     """Return the work for the different values at a path."""
 
     def work(reader: DocumentReader, context: Context) -> Steps[ValuesAnswer]:
-        for step in distinct(seen(query.selection, reader), query.path, reader, context):
+        for step in distinct(seen(query.selection, reader), query.path, reader, context, query.collation):
             yield None if step is None else ValuesAnswer({"values": step[0]}, Stats.of(step[1], step[2]))
 
     return work

@@ -8,6 +8,7 @@ from typing import Final
 from raftdoc.document.path import Path
 from raftdoc.query.context import Context
 from raftdoc.query.filters.ast import In
+from raftdoc.query.filters.collated import collated
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.plans.conjuncts import plain_conjuncts
 from raftdoc.query.plans.execute import Rows
@@ -70,7 +71,7 @@ class ByIndex:
 
     def _documents(self, head: Head, equality: Equality | None, context: Context) -> Items:
         if equality is not None:
-            head = head.narrowed(In(equality.path, tuple(equality.values)))
+            head = head.narrowed(collated(In(equality.path, tuple(equality.values)), equality.collation))
         run = HeadRun(head, _ANY_PLAN, self._reader, context)
         # The plan that is reported for a request is the one for its own collection.
         run.counters.plan = run.plan

@@ -33,6 +33,7 @@ from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.selection import Run, Selection, plans_for
+from raftdoc.query.values.collation import Collation, under
 from raftdoc.query.values.extent import encode_result
 
 RUN_KEYS: Final = 256
@@ -43,7 +44,7 @@ SHORT_INTEGER: Final = 10**15
 
 
 def distinct(
-    query: Selection, path: Path, reader: DocumentReader, context: Context
+    query: Selection, path: Path, reader: DocumentReader, context: Context, collation: Collation | None = None
 ) -> Iterator[tuple[list[JsonValue], Plan, Counters] | None]:
     """Yield None as pauses, and at last the different values at a path, with the elements of arrays one by one.
 
@@ -55,7 +56,7 @@ def distinct(
     )
     plans = plans_for(query, reader, wanted)
     counters = Counters(documents_max=query.documents_max, budget=context.budget)
-    values = DistinctValues()
+    values = DistinctValues(collation)
     if plans.chosen.values_field is None:
         yield from _add_rows(values, Run(plans, query, reader, context, counters).rows(None), path)
     else:
@@ -127,12 +128,13 @@ def _is_shortest(value: Any) -> bool:
 class DistinctValues:
     """Different values: each once, in its shortest form."""
 
-    def __init__(self) -> None:
+    def __init__(self, collation: Collation | None = None) -> None:
+        self._key_of = under(collation, sort_key)
         self._values: dict[tuple[object, ...], JsonValue] = {}
         self._byte_count = 0
 
     def _add(self, value: JsonValue) -> None:
-        key = sort_key(value)
+        key = self._key_of(value)
         known = self._values.get(key, MISSING)
         if known is MISSING:
             self._values[key] = value

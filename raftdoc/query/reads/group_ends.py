@@ -52,7 +52,9 @@ def ends_of(stage: Stage | None, sort: Sort | None) -> Ends | None:
         key = key[stage.only_name]
     if is_field_path(key):
         path = tuple(key[1:].split("."))
-        return Ends(path, sort or Sort((SortField(path, False),)), sort is not None, accumulators)
+        return Ends(
+            path, sort or Sort((SortField(path, False),), collation=stage.collation), sort is not None, accumulators
+        )
     return Ends(None, sort, True, accumulators) if sort is not None and stage.key.is_constant else None
 
 

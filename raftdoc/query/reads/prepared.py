@@ -72,6 +72,11 @@ class PreparedRead(Generic[Answer]):
         make = long_find_work if self.value.kind == "find" else answers.aggregate_work
         return PreparedRead(make(self.query, paging), self.value, self.query, paging)
 
+    def with_body(self, body: dict[str, Any]) -> PreparedRead[Answer]:
+        """Return the same page of the request with another body. Raises if that is not valid."""
+        again = prepare_read(self.value._replace(body=body))
+        return again if self.paging is None else again.paged(self.paging)
+
     def __call__(self, reader: DocumentReader, context: Context) -> Steps[Answer]:
         return self.work(reader, context)
 

@@ -19,23 +19,25 @@ from raftdoc.limits import (
     SKIP_MAX,
 )
 from raftdoc.query.aggregate import Pipeline, parse_pipeline, split_writing
+from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.projections.projection import Projection, parse_projection
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.selection import Selection
 from raftdoc.query.sort import Sort, parse_sort
+from raftdoc.query.values.collation import Collation, parse_collation
 
 Body = dict[str, Any]
 Query = TypeVar("Query")
 
-BUDGETS: Final = ("hint", "max_time_ms", "max_docs_examined", "require_index")
-FIND_MEMBERS: Final = ("filter", "sort", "projection", "limit", "skip", "cursor", "tail", *BUDGETS)
-COUNT_MEMBERS: Final = ("filter", *BUDGETS)
-DISTINCT_MEMBERS: Final = ("field", "filter", *BUDGETS)
-AGGREGATE_MEMBERS: Final = ("pipeline", *BUDGETS)
+OPTIONS: Final = ("collation", "hint", "max_time_ms", "max_docs_examined", "require_index")
+FIND_MEMBERS: Final = ("filter", "exact_filter", "sort", "projection", "limit", "skip", "cursor", "tail", *OPTIONS)
+COUNT_MEMBERS: Final = ("filter", *OPTIONS)
+DISTINCT_MEMBERS: Final = ("field", "filter", *OPTIONS)
+AGGREGATE_MEMBERS: Final = ("pipeline", *OPTIONS)
 PAGE_MEMBERS: Final = ("limit", "cursor")
-EXPLAIN_MEMBERS: Final = ("filter", "sort", "projection", "limit", "skip", "pipeline", *BUDGETS)
+EXPLAIN_MEMBERS: Final = ("filter", "sort", "projection", "limit", "skip", "pipeline", *OPTIONS)
 GET_MANY_MEMBERS: Final = ("ids", "projection", "max_time_ms")
 
 
@@ -58,6 +60,7 @@ class ReadRequest(Generic[Query]):
 class DistinctQuery:
     selection: Selection
     path: Path
+    collation: Collation | None = None
 
 
 class ViolationsQuery(NamedTuple):
@@ -107,12 +110,16 @@ def parse_find(body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: int = LIS
 
 
 def _find_query(body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: int = LIST_BYTES_MAX) -> FindQuery:
-    selection = _selection(body, _filter(body))
+    collation = collation_in(body)
+    filter = _filter(body, collation)
+    if body.get("exact_filter") is not None:
+        filter = filter.within(parse_filter(body["exact_filter"], "/exact_filter").checked())
+    selection = _selection(body, filter)
     projection: Projection | None = None
     if body.get("projection") is not None:
-        projection = parse_projection(body["projection"], "/projection")
+        projection = parse_projection(body["projection"], "/projection", reading=Reading(collation))
         projection.check_filter(selection.filter)
-    sort, is_tailing = _sort(body), _flag(body, "tail")
+    sort, is_tailing = _sort(body, collation), _flag(body, "tail")
     if is_tailing and sort is not None and (not sort.is_natural or sort.fields[0].is_descending):
         raise _wrong("the tail of a collection is read in the order of the inserts, so it cannot be sorted", "/sort")
     return FindQuery(
@@ -142,7 +149,7 @@ def with_page_bytes(query: FindQuery, bytes_max: int) -> FindQuery:
 def parse_count(body: Body) -> ReadRequest[Selection]:
     """Return the request of `C/count`. Raises the same errors as `parse_find`."""
     check_members(body, COUNT_MEMBERS)
-    return ReadRequest(_selection(body, _filter(body)), _time(body), None, "count", body)
+    return ReadRequest(_selection(body, _filter(body, collation_in(body))), _time(body), None, "count", body)
 
 
 def parse_violations(body: Body) -> ReadRequest[ViolationsQuery]:
@@ -159,7 +166,8 @@ def parse_distinct(body: Body) -> ReadRequest[DistinctQuery]:
     if not isinstance(field, str) or not field:
         raise _wrong(f"field must be a path, not {shown(field)}", "/field", TYPE_MISMATCH)
     path = split_path(field, "/field")
-    query = DistinctQuery(_selection(body, _filter(body)), path)
+    collation = collation_in(body)
+    query = DistinctQuery(_selection(body, _filter(body, collation)), path, collation)
     return ReadRequest(query, _time(body), None, "distinct", body)
 
 
@@ -168,7 +176,7 @@ def parse_aggregate(body: Body) -> ReadRequest[AggregateQuery]:
     check_members(body, AGGREGATE_MEMBERS)
     if "pipeline" not in body:
         raise _wrong("the member pipeline is missing", "/pipeline", TYPE_MISMATCH)
-    pipeline = parse_pipeline(body["pipeline"], "/pipeline")
+    pipeline = parse_pipeline(body["pipeline"], "/pipeline", collation=collation_in(body))
     selection = _selection(body, pipeline.filter or parse_filter({}))
     return ReadRequest(AggregateQuery(selection, pipeline), _time(body), None, "aggregate", body)
 
@@ -228,16 +236,23 @@ def _selection(body: Body, filter: Filter) -> Selection:
     )
 
 
-def _filter(body: Body) -> Filter:
+def collation_in(body: Body) -> Collation | None:
+    """Return the collation of a body. None: it is the simple one, or the body has none. Raises as `parse_find` does."""
+    spec = body.get("collation")
+    return None if spec is None else parse_collation(spec, "/collation")
+
+
+def _filter(body: Body, collation: Collation | None) -> Filter:
     spec = body.get("filter")
-    return parse_filter({} if spec is None else spec, "/filter").checked()
+    reading = None if collation is None else Reading(collation)
+    return parse_filter({} if spec is None else spec, "/filter", reading=reading).checked()
 
 
-def _sort(body: Body) -> Sort | None:
+def _sort(body: Body, collation: Collation | None) -> Sort | None:
     spec = body.get("sort")
     if spec is None:
         return None
-    sort = parse_sort(spec, "/sort")
+    sort = parse_sort(spec, "/sort", collation)
     return sort if sort.fields else None
 
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
+from raftdoc.document import encode_key
 from raftdoc.errors import IndexRequired
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import Filter
@@ -19,6 +20,9 @@ from raftdoc.query.plans.position_token import KINDS_OF_INDEXES, Position
 from raftdoc.query.plans.race import race
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
+
+TEXT_IDS: Final = encode_key(""), encode_key([])
+"""The range of the ids that are strings or objects."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,6 +69,8 @@ def plans_for(
         plan = plans_for(query, reader, wanted._replace(sort=None, row_count=None, is_ordered=False)).chosen
         is_backward = wanted.sort is not None and wanted.sort.fields[0].is_descending
         return Plans(replace(plan, insertions="backward" if is_backward else "forward"), ())
+    if wanted.sort is not None and wanted.sort.collation is not None and wanted.sort.has_id:
+        wanted = wanted._replace(has_text_ids=bool(reader.keys(None, *TEXT_IDS, 1)))
     avoids_scan = query.require_index or (query.documents_max is not None and wanted.sort is None)
     plans = candidates(wanted, reader) if explains or avoids_scan else best(wanted, reader)
     if avoids_scan:

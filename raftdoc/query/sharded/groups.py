@@ -80,7 +80,7 @@ class _ShardFolder(Folder):
     """The groups of one shard."""
 
     def __init__(self, stage: Grouping, passing: Passing, context: Context) -> None:
-        super().__init__(stage.fields, stage.pointer, context, stage.key)
+        super().__init__(stage.fields, stage.pointer, context, stage.key, collation=stage.collation)
         self._passing = passing
         self._merge_keys: list[bytes] = []
 

@@ -172,7 +172,7 @@ def _specs_of(equality: Equality | None) -> list[JsonValue]:
     """Return the filter for an equality, if there is one. None among them: no filter can say it."""
     if equality is None:
         return []
-    path, values = equality
+    path, values, _ = equality
     # What a stage has computed may look like a pattern, which means something else in a filter.
     is_plain = not any(isinstance(value, dict) and PATTERN in value for value in values)
     return [{".".join(path): {"$in": values}} if is_plain else None]

@@ -13,7 +13,7 @@ from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.reader import DocumentReader
-from raftdoc.query.reads.find import choose
+from raftdoc.query.reads.find import FindQuery, choose
 from raftdoc.query.reads.selection import Plans, Selection
 
 SIZE_RATIO_MAX: Final = 2
@@ -47,7 +47,9 @@ class ShardPlans:
     ) -> Plans:
         """Return the plans for a shard. Raises as `find.choose` does."""
         known = self._known
-        if known is None or not known.is_for(reader):
+        # Whether the order of the ids serves a sort under a collation depends on the ids of each shard.
+        is_own = isinstance(query, FindQuery) and query.sort is not None and query.sort.collation is not None
+        if known is None or is_own or not known.is_for(reader):
             plans = choose(query, reader, paths, context)
             known = self._known = _Known(plans, reader.indexes, reader.row_filter, reader.document_count)
         return known.plans

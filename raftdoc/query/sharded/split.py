@@ -8,7 +8,9 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
+from raftdoc.collators import tables_version
 from raftdoc.document.value import JsonValue
+from raftdoc.errors import CollationTablesDiffer
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.plans.inline_cost import is_brief
@@ -60,6 +62,7 @@ WAYS: Final[Mapping[str, Way]] = MappingProxyType(
 
 
 ADVICE: Final = "advice"
+TABLES: Final = "tables"
 COST_OF_MUCH: Final = 1000
 """The cost of a plan (see `planner`) that takes as long as some ten RPCs."""
 
@@ -124,13 +127,20 @@ def share(kind: str, query: Any, body: Body, moment: ShareContext) -> Shared:
     explains = kind == "explain"
     if explains:
         kind = "find" if isinstance(query, FindQuery) else "aggregate"
-    return Shared(SharedValue(kind, body, moment, explains), query)
+    return Shared(SharedValue(kind, _with_tables(body), moment, explains), query)
 
 
-def share_of_join(stages: list[JsonValue], moment: ShareContext) -> Shared:
+def _with_tables(body: Body) -> Body:
+    """Return a body that names the tables of its collation: the merge compares keys that the shards have made."""
+    return body if requests.collation_in(body) is None else {**body, TABLES: tables_version()}
+
+
+def share_of_join(stages: list[JsonValue], outer: SharedValue) -> Shared:
     """Return what the shards are asked for the documents of a collection that is joined."""
     body: Body = {"pipeline": stages}
-    return Shared(SharedValue("join", body, moment, False), requests.parse_aggregate(body).query)
+    if TABLES in outer.body:
+        body["collation"] = outer.body["collation"]
+    return Shared(SharedValue("join", _with_tables(body), outer.moment, False), requests.parse_aggregate(body).query)
 
 
 def read_shared(value: Sequence[Any]) -> Shared:
@@ -138,8 +148,11 @@ def read_shared(value: Sequence[Any]) -> Shared:
 
     Raises:
         RaftdocError: this version refuses the body. A newer version may accept more.
+        CollationTablesDiffer: the node that merges has other tables than this one.
     """
     kind, body, moment, explains = value
+    if (tables := body.pop(TABLES, None)) is not None and tables != tables_version():
+        raise CollationTablesDiffer(f"the nodes of this query have the tables {tables} and {tables_version()}")
     return Shared(SharedValue(kind, body, ShareContext(*moment), explains), WAYS[kind].parse(body).query)
 
 

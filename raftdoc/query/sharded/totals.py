@@ -42,14 +42,14 @@ def _merge_count(query: Selection, answers: Answers, context: Context) -> Steps[
 def split_distinct(query: DistinctQuery, shards: Shards) -> ShardedQuery[ValuesAnswer]:
     """Return different values: those of all shards, each once."""
     targets = shards_for(query.selection.filter, shards)
-    return ShardedQuery(dict.fromkeys(targets, ()), partial(_merge_distinct, query.selection))
+    return ShardedQuery(dict.fromkeys(targets, ()), partial(_merge_distinct, query))
 
 
 def distinct_share(query: DistinctQuery) -> ShareWork:
     """Return the work of one shard. A row has one value, and no merge key: the merge puts them in order."""
 
     def work(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
-        for step in distinct(seen(query.selection, reader), query.path, reader, context):
+        for step in distinct(seen(query.selection, reader), query.path, reader, context, query.collation):
             if step is None:
                 yield None
                 continue
@@ -64,10 +64,10 @@ def distinct_share(query: DistinctQuery) -> ShareWork:
     return work
 
 
-def _merge_distinct(query: Selection, answers: Answers, context: Context) -> Steps[ValuesAnswer]:
+def _merge_distinct(query: DistinctQuery, answers: Answers, context: Context) -> Steps[ValuesAnswer]:
     stats = total(answers.values())
-    check_examined(stats.documents_examined, query.documents_max)
-    values = DistinctValues()
+    check_examined(stats.documents_examined, query.selection.documents_max)
+    values = DistinctValues(query.collation)
     for row in merged(map(rows_of, answers.values())):
         if row is None:
             yield None

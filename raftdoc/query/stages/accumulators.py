@@ -31,6 +31,7 @@ from raftdoc.query.expressions.expression import Expression, compile_in, evaluat
 from raftdoc.query.expressions.operands import check_members
 from raftdoc.query.expressions.scope import VARIES, Frame, Reading, Scope
 from raftdoc.query.sort import parse_sort
+from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_whole, is_number
 from raftdoc.query.values.type_names import type_name
@@ -59,28 +60,32 @@ _SIMPLE: Final[Mapping[str, tuple[Callable[[str], Accumulator], bool]]] = {
     "$sum": (Total, False),
     "$avg": (Average, False),
     "$push": (lambda _: Push(), True),
-    "$addToSet": (lambda _: AddToSet(), True),
     "$concatArrays": (Concat, True),
-    "$setUnion": (Union, True),
     "$mergeObjects": (MergeObjects, True),
     "$stdDevPop": (lambda pointer: Deviation(pointer, is_sample=False), False),
     "$stdDevSamp": (lambda pointer: Deviation(pointer, is_sample=True), False),
 }
 """Accumulators with one operand: the function that makes one for a pointer, and whether it grows."""
 
-_SINGLE: Final[Mapping[str, Make]] = {
-    "$min": lambda _, __, room: Extreme(room, is_greatest=False),
-    "$max": lambda _, __, room: Extreme(room, is_greatest=True),
-    "$first": lambda _, __, room: First(room),
-    "$last": lambda _, __, room: Last(room),
+_SETS: Final[Mapping[str, Callable[[str, Collation | None], Accumulator]]] = {
+    "$addToSet": lambda _, collation: AddToSet(collation),
+    "$setUnion": Union,
+}
+"""Accumulators that keep each value once."""
+
+_SINGLE: Final[Mapping[str, Callable[[Room, Collation | None], Accumulator]]] = {
+    "$min": lambda room, collation: Extreme(room, is_greatest=False, collation=collation),
+    "$max": lambda room, collation: Extreme(room, is_greatest=True, collation=collation),
+    "$first": lambda room, _: First(room),
+    "$last": lambda room, _: Last(room),
 }
 """Accumulators that keep one value of their operand, and count its size."""
 
-_COUNTED: Final[Mapping[str, Callable[[int], Accumulator]]] = {
-    "$firstN": FirstN,
-    "$lastN": LastN,
-    "$minN": lambda count: ExtremeN(count, is_greatest=False),
-    "$maxN": lambda count: ExtremeN(count, is_greatest=True),
+_COUNTED: Final[Mapping[str, Callable[[int, Collation | None], Accumulator]]] = {
+    "$firstN": lambda count, _: FirstN(count),
+    "$lastN": lambda count, _: LastN(count),
+    "$minN": lambda count, collation: ExtremeN(count, is_greatest=False, collation=collation),
+    "$maxN": lambda count, collation: ExtremeN(count, is_greatest=True, collation=collation),
 }
 """Accumulators with input and n."""
 
@@ -91,7 +96,7 @@ _RANKED: Final[Mapping[str, bool]] = {"$top": False, "$topN": False, "$bottom": 
 WRONG_COUNT: Final = 7548606
 SORTING: Final = (ExtremeN, Ranked, Percentile)
 """Accumulators with `settle`. Call it before `result`, and whenever `add` returns True."""
-ACCUMULATORS: Final = frozenset({*_SIMPLE, *_SINGLE, *_COUNTED, *_RANKED, "$count", "$median", "$percentile"})
+ACCUMULATORS: Final = frozenset({*_SIMPLE, *_SETS, *_SINGLE, *_COUNTED, *_RANKED, "$count", "$median", "$percentile"})
 
 
 def parse_field(
@@ -122,8 +127,12 @@ def parse_field(
         return Field(
             name, compile_in(scope, operand, below), lambda *_: make(below), grows, keeps_all=operator == "$push"
         )
+    if operator in _SETS:
+        make_set, expression = _SETS[operator], compile_in(scope, operand, below)
+        return Field(name, expression, lambda *_: make_set(below, reading.collation), grows=True)
     if operator in _SINGLE:
-        return Field(name, compile_in(scope, operand, below), _SINGLE[operator], grows=False)
+        make_one, expression = _SINGLE[operator], compile_in(scope, operand, below)
+        return Field(name, expression, lambda _, __, room: make_one(room, reading.collation), grows=False)
     if operator == "$count":
         return _parse_count(name, operand, scope, below)
     if operator in _COUNTED:
@@ -147,8 +156,8 @@ def _parse_counted(name: str, operator: str, operand: Value, scope: Scope, point
     check_members(operand, pointer, names=names, not_object=not_object, unknown=5787901)
     count_of = _count_of(operand["n"], scope, f"{pointer}/n")
     expression = compile_in(scope, operand["input"], f"{pointer}/input")
-    make = _COUNTED[operator]
-    return Field(name, expression, lambda group, context, _: make(count_of(group, context)), grows=True)
+    make, collation = _COUNTED[operator], scope.reading.collation
+    return Field(name, expression, lambda group, context, _: make(count_of(group, context), collation), grows=True)
 
 
 def _count_of(spec: Value, scope: Scope, pointer: str) -> Callable[[Value, Context], int]:
@@ -186,7 +195,7 @@ def _parse_ranked(name: str, operator: str, operand: Value, scope: Scope, pointe
             f"{pointer}/sortBy",
             5788604,
         )
-    sort = parse_sort(operand["sortBy"], f"{pointer}/sortBy")
+    sort = parse_sort(operand["sortBy"], f"{pointer}/sortBy", scope.reading.collation)
     output = compile_in(scope, operand["output"], f"{pointer}/output")
     run_output = output.run
 

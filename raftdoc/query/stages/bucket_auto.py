@@ -22,6 +22,7 @@ from raftdoc.query.stages.granularity import Granularity, granularity_of
 from raftdoc.query.stages.group import is_path_or_expression, output_fields
 from raftdoc.query.stages.sort import add_document
 from raftdoc.query.stages.stage import PAUSE_DOCUMENTS, Document, Items, Setting, evaluator, paced
+from raftdoc.query.values.collation import Collation, under
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_float, as_whole, is_number
 from raftdoc.query.values.type_names import INT32_MAX, INT32_MIN, type_name
@@ -55,10 +56,11 @@ class BucketAuto:
     granularity: Granularity | None
     fields: tuple[Field, ...]
     pointer: str
+    collation: Collation | None
 
     def run(self, documents: Iterable[Document | None], context: Context) -> Items:
         value_of, sorter = evaluator(self.value, context), ExternalSorter(None, self.pointer, context)
-        document_count = 0
+        document_count, key_of = 0, under(self.collation, encode_key)
         for document in documents:
             if document is None:
                 yield None
@@ -68,7 +70,7 @@ class BucketAuto:
                 _check_rounded(value, self.pointer)
             value = None if value is MISSING else value
             document_count += 1
-            if add_document(sorter, encode_key(value), [value, document]):
+            if add_document(sorter, key_of(value), [value, document]):
                 yield from sorter.settle()
         yield from paced(self._buckets(_Sorted(sorter), document_count, context), context)
 
@@ -152,7 +154,7 @@ def build_bucket_auto(spec: Value, pointer: str, setting: Setting) -> BucketAuto
     if "groupBy" not in spec or not count:
         raise fault("$bucketAuto needs groupBy and buckets", pointer, 40246)
     value = setting.expression(spec["groupBy"], f"{pointer}/groupBy")
-    return BucketAuto(value, count, granularity, fields, pointer)
+    return BucketAuto(value, count, granularity, fields, pointer, setting.collation)
 
 
 def _count(value: Value, pointer: str) -> int:

@@ -23,6 +23,7 @@ from raftdoc.query.stages.members import check_stage, is_text, partition_paths, 
 from raftdoc.query.stages.sort import add_document
 from raftdoc.query.stages.stage import FIELD_BYTES, PAUSE_DOCUMENTS, Document, Items, Meter, Setting, paced
 from raftdoc.query.stages.unwind import with_value
+from raftdoc.query.values.collation import Collation, under
 from raftdoc.query.values.extent import size_in_memory
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import Number, add, as_whole, comparable, is_number
@@ -42,6 +43,7 @@ class Densify:
     is_full: bool
     """Whether every partition goes from the least position of all documents to the greatest one."""
     pointer: str
+    collation: Collation | None
 
     def run(self, documents: Iterable[Document | None], context: Context) -> Items:
         return paced(_Run(self).documents(documents, context), context)
@@ -61,6 +63,7 @@ class _Run:
 
     def __init__(self, stage: Densify) -> None:
         self._stage = stage
+        self._key_of = under(stage.collation, encode_key)
         self._open: dict[bytes, _Partition] = {}
         """The partitions that may get more documents. Only full bounds have several, because they mix partitions."""
         self._meter = Meter(stage.pointer)
@@ -80,7 +83,7 @@ class _Run:
                 start = stage.bounds[0] if stage.bounds is not None else first if stage.is_full else position
                 fields = self._fields_of(document)
                 yield from self._enter(fields, start, last)
-                yield from self._steps_to(position, self._open[encode_key(fields)], has_document=True)
+                yield from self._steps_to(position, self._open[self._key_of(fields)], has_document=True)
             yield document
         yield from self._close(last)
 
@@ -92,7 +95,7 @@ class _Run:
                 continue
             # Missing values sort before null, so that their partitions do not mix.
             values = [] if stage.is_full else [get_path(document, path) for path in stage.partition_paths]
-            key = b"".join([b"\0" if value is MISSING else encode_key(value) for value in values])
+            key = b"".join([b"\0" if value is MISSING else self._key_of(value) for value in values])
             if add_document(sorter, key + encode_key(self._position_of(document)), document):
                 yield from sorter.settle()
 
@@ -115,7 +118,7 @@ class _Run:
 
     def _enter(self, fields: Document, start: Number, last: Number | None) -> Items:
         """Open a partition if it is new, after the last steps of the one that it follows."""
-        key = encode_key(fields)
+        key = self._key_of(fields)
         if key not in self._open:
             if not self._stage.is_full:
                 yield from self._close(last)
@@ -183,12 +186,21 @@ def build_densify(spec: Value, pointer: str, setting: Setting) -> Densify:
     step, unit = _step(members, below)
     bounds = members["bounds"]
     if not isinstance(bounds, str):
-        return Densify(path, partitions, step, unit, _bounds(bounds, step, unit, f"{below}/bounds"), False, pointer)
+        return Densify(
+            path,
+            partitions,
+            step,
+            unit,
+            _bounds(bounds, step, unit, f"{below}/bounds"),
+            False,
+            pointer,
+            setting.collation,
+        )
     if bounds not in ("full", "partition"):
         raise fault(f'bounds must be "full", "partition" or an array, not {shown(bounds)}', f"{below}/bounds", 5946802)
     if bounds == "partition" and not partitions:
         raise fault('the bounds "partition" need partitionByFields', f"{below}/bounds", 5733408)
-    return Densify(path, partitions, step, unit, None, bounds == "full", pointer)
+    return Densify(path, partitions, step, unit, None, bounds == "full", pointer, setting.collation)
 
 
 def _step(members: dict[str, Value], pointer: str) -> tuple[Number, str | None]:

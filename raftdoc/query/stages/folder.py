@@ -22,6 +22,7 @@ from raftdoc.query.external_sort import ExternalSorter
 from raftdoc.query.stages.accumulators import SORTING, Field
 from raftdoc.query.stages.sort import add_document, sorted_documents
 from raftdoc.query.stages.stage import FIELD_BYTES, PAUSE_DOCUMENTS, Document, Items, Meter, frame_of
+from raftdoc.query.values.collation import Collation, under
 from raftdoc.query.values.extent import check_extent
 from raftdoc.query.values.order import identity_key
 
@@ -42,9 +43,19 @@ class Group(NamedTuple):
 class Folder:
     """The groups of one run."""
 
-    def __init__(self, fields: tuple[Field, ...], pointer: str, context: Context, *others: Expression) -> None:
+    def __init__(
+        self,
+        fields: tuple[Field, ...],
+        pointer: str,
+        context: Context,
+        *others: Expression,
+        collation: Collation | None = None,
+    ) -> None:
         """`others` are expressions that the caller evaluates in the same frame."""
         self._fields = fields
+        self._key_of, self._bytes_of = under(collation, identity_key), under(collation, encode_key)
+        self._own_key = str if collation is None else None
+        """The type of the ids that are their own keys."""
         self._context = context
         self._groups: dict[Hashable, Group] = {}
         self._pointer = pointer
@@ -75,7 +86,7 @@ class Folder:
         frame = self.frame
         if self._meter.is_full:
             return self._spill(id, [run(frame) for run in self._runs], is_partial=False)
-        group = self._groups.get(id if type(id) is str else identity_key(id)) or self.new_group(id)
+        group = self._groups.get(id if type(id) is self._own_key else self._key_of(id)) or self.new_group(id)
         if self._grows:
             self._add_measured(group, [run(frame) for run in self._runs])
             return False
@@ -113,7 +124,7 @@ class Folder:
             InvalidQuery: the groups hold too much.
         """
         self._count += 1
-        group = self._groups[identity_key(id)] = self._group(id, self._count)
+        group = self._groups[self._key_of(id)] = self._group(id, self._count)
         if self._context.held is not None:
             self._context.held.append(group)
         return group
@@ -141,7 +152,7 @@ class Folder:
             if self._meter.is_full:
                 is_due = self._spill(id, states, is_partial=True)
             else:
-                self._merge(self._groups.get(identity_key(id)) or self.new_group(id), states)
+                self._merge(self._groups.get(self._key_of(id)) or self.new_group(id), states)
         return is_due
 
     def _merge(self, group: Group, partials: list[Value]) -> None:
@@ -175,7 +186,7 @@ class Folder:
         self._count += 1
         check_extent(id)
         row = _pack_values([self._count, is_partial, id, *values])
-        return self._spilled.add(encode_key(id), row, len(row))
+        return self._spilled.add(self._bytes_of(id), row, len(row))
 
     def _results_with(self, spilled: ExternalSorter) -> Items:
         results = ExternalSorter(None, self._pointer, self._context)
@@ -204,7 +215,7 @@ class Folder:
                 yield group
                 self._full.clear()
                 self._count_only([])
-                group, group_key = self._groups.pop(identity_key(id), None) or self._group(id, number), entry[0]
+                group, group_key = self._groups.pop(self._key_of(id), None) or self._group(id, number), entry[0]
             if is_partial:
                 self._merge(group, values)
             else:

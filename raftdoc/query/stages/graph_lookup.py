@@ -34,6 +34,7 @@ from raftdoc.query.stages.stage import (
     evaluator,
 )
 from raftdoc.query.stages.unwind import with_value
+from raftdoc.query.values.collation import Collation, under
 from raftdoc.query.values.extent import size_in_memory
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_whole, comparable, is_number
@@ -56,6 +57,7 @@ class GraphLookup:
     depth_path: Path | None
     restriction: Match | None
     pointer: str
+    collation: Collation | None
     source: Runnable | None = None
     """The collection behind the stages of `through`."""
 
@@ -83,6 +85,7 @@ class _Graph:
 
     def __init__(self, stage: GraphLookup, context: Context) -> None:
         self._stage = stage
+        self._key_of = under(stage.collation, identity_key)
         self._context = context
         self._restrictions = () if stage.restriction is None else (stage.restriction,)
         self._note([])
@@ -121,13 +124,14 @@ class _Graph:
         return list(found.values())
 
     def _note(self, values: list[Value]) -> None:
-        note_join(self._stage.collection, self._restrictions, self._context, Equality(self._stage.to_path, values))
+        equality = Equality(self._stage.to_path, values, self._stage.collation)
+        note_join(self._stage.collection, self._restrictions, self._context, equality)
 
     def _matches(self, values: list[Value], asked: set[Hashable]) -> Iterator[_Node | None]:
         """Yield the documents for the values that were not asked for yet, and pauses."""
         unknown: dict[Hashable, Value] = {}
         for value in values:
-            key = identity_key(value)
+            key = self._key_of(value)
             if key not in asked:
                 asked.add(key)
                 if self._is_whole or key in self._nodes:
@@ -166,7 +170,8 @@ class _Graph:
         yield None
         self._nodes.update({key: [] for key in values})
         self._meter.hold_bytes(sum([FIELD_BYTES + size_in_memory(value) for value in values.values()]))
-        yield from self._fill(finder.equal(Equality(self._stage.to_path, [*values.values()]), self._context), values)
+        equality = Equality(self._stage.to_path, [*values.values()], self._stage.collation)
+        yield from self._fill(finder.equal(equality, self._context), values)
 
     def _fill(self, documents: Items, wanted: dict[Hashable, Value] | None) -> Generator[None, None, bool]:
         """Cache documents under the wanted values, or under all. Return whether it has taken all documents."""
@@ -176,7 +181,7 @@ class _Graph:
                 yield None
                 continue
             # Unlike in `$lookup`, null does not find a document that lacks the field.
-            keys = {identity_key(value) for value in values_at(document, stage.to_path) if value is not MISSING}
+            keys = {self._key_of(value) for value in values_at(document, stage.to_path) if value is not MISSING}
             if keys := keys if wanted is None else keys & wanted.keys():
                 node = _Node(identity_key(document.get("_id")), document, size_in_memory(document))
                 self._meter.hold_bytes(node.byte_count)
@@ -231,6 +236,7 @@ def build_graph_lookup(spec: Value, pointer: str, setting: Setting) -> GraphLook
         restriction=_restriction(spec, pointer, setting),
         pointer=pointer,
         source=parse_through(collection, spec[THROUGH], pointer, setting) if THROUGH in spec else None,
+        collation=setting.collation,
     )
 
 

@@ -30,6 +30,7 @@ from raftdoc.query.stages.stage import (
     StageBuilder,
     paced,
 )
+from raftdoc.query.values.collation import Collation, under
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import is_number
 from raftdoc.query.values.order import order_key
@@ -48,10 +49,11 @@ class GroupStage:
     """Whether the largest groups come first, as in `$sortByCount`."""
     spec: Value = None
     """The specification of a `$group`, for the planner."""
+    collation: Collation | None = None
 
     def folder(self, context: Context) -> Folder:
         """Return an empty set of groups."""
-        return Folder(self.fields, self.pointer, context, self.key)
+        return Folder(self.fields, self.pointer, context, self.key, collation=self.collation)
 
     def run(self, documents: Iterable[Document | None], context: Context) -> Items:
         folder = self.folder(context)
@@ -114,7 +116,14 @@ def build_group(spec: Value, pointer: str, setting: Setting) -> GroupStage:
     only_name = next(iter(id)) if is_object(id) and len(id) == 1 else None
     if only_name is not None and only_name[:1] == "$":
         only_name = None
-    return GroupStage(setting.expression(id, f"{pointer}/_id"), tuple(fields), pointer, only_name, spec=spec)
+    return GroupStage(
+        setting.expression(id, f"{pointer}/_id"),
+        tuple(fields),
+        pointer,
+        only_name,
+        spec=spec,
+        collation=setting.collation,
+    )
 
 
 def _check_id(spec: Value, pointer: str) -> None:
@@ -140,7 +149,7 @@ def build_sort_by_count(spec: Value, pointer: str, setting: Setting) -> GroupSta
     elif spec[:1] != "$":
         raise fault("the field path of $sortByCount must begin with '$'", pointer, 40148)
     count = parse_field("count", {"$sum": 1}, pointer, setting.variables, setting.reading)
-    return GroupStage(setting.expression(spec, pointer), (count,), pointer, by_count=True)
+    return GroupStage(setting.expression(spec, pointer), (count,), pointer, by_count=True, collation=setting.collation)
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +161,7 @@ class Bucket:
     """MISSING: a value outside the boundaries is refused."""
     fields: tuple[Field, ...]
     pointer: str
+    collation: Collation | None = None
 
     def folder(self, context: Context) -> Folder:
         """Return an empty set of buckets."""
@@ -176,13 +186,15 @@ class Bucket:
 
     def results(self, folder: Folder, context: Context) -> Items:
         """Return the output for the buckets, in the order of their boundaries."""
-        return _in_order(folder, lambda bucket: encode_key(bucket["_id"]), self.pointer, context)
+        key_of = under(self.collation, encode_key)
+        return _in_order(folder, lambda bucket: key_of(bucket["_id"]), self.pointer, context)
 
     def _finder(self) -> Callable[[Value], Value]:
-        keys = [order_key(boundary) for boundary in self.boundaries]
+        key_of = under(self.collation, order_key)
+        keys = [key_of(boundary) for boundary in self.boundaries]
 
         def find(value: Value) -> Value:
-            position = bisect_right(keys, order_key(value))
+            position = bisect_right(keys, key_of(value))
             if 0 < position < len(keys):
                 return self.boundaries[position - 1]
             if self.default is MISSING:
@@ -214,10 +226,11 @@ def build_bucket(spec: Value, pointer: str, setting: Setting) -> Bucket:
             raise fault(f"$bucket has no member {shown(name)}", below, 40197)
     if "groupBy" not in spec or not boundaries:
         raise fault("$bucket needs groupBy and boundaries", pointer, 40198)
-    if default is not MISSING and order_key(boundaries[0]) <= order_key(default) < order_key(boundaries[-1]):
+    key_of = under(setting.collation, order_key)
+    if default is not MISSING and key_of(boundaries[0]) <= key_of(default) < key_of(boundaries[-1]):
         raise fault("default must be outside the boundaries", f"{pointer}/default", 40199)
     by = setting.expression(spec["groupBy"], f"{pointer}/groupBy")
-    return Bucket(by, tuple(boundaries), default, fields, pointer)
+    return Bucket(by, tuple(boundaries), default, fields, pointer, setting.collation)
 
 
 def is_path_or_expression(spec: Value) -> bool:
@@ -240,7 +253,7 @@ def _boundaries(spec: Value, pointer: str, setting: Setting) -> list[Value]:
     if len(spec) < 2:
         raise fault(f"boundaries must have at least two values, not {len(spec)}", pointer, 40192)
     values = [_constant(element, f"{pointer}/{position}", setting, 40191) for position, element in enumerate(spec)]
-    keys = [order_key(value) for value in values]
+    keys = [*map(under(setting.collation, order_key), values)]
     for position, (low, high) in enumerate(pairwise(keys)):
         if low[0] != high[0]:
             detail = (

@@ -24,13 +24,14 @@ from raftdoc.limits import MIB
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.expression import Expression, evaluate, parse_expression
 from raftdoc.query.expressions.fields_read import fields_read, is_field_path
-from raftdoc.query.expressions.scope import Value
+from raftdoc.query.expressions.scope import Reading, Value
 from raftdoc.query.filters.ast import ExprMatch
 from raftdoc.query.filters.equalities import is_scalar
 from raftdoc.query.filters.fields import flattened
 from raftdoc.query.stages.join_notes import cover, note_join
 from raftdoc.query.stages.join_table import JoinTable, with_any
 from raftdoc.query.stages.stage import PAUSE_DOCUMENTS, Document, Equality, Finder, Items, Meter, Runnable, paced
+from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.extent import size_in_memory
 from raftdoc.query.values.order import identity_key
 
@@ -67,6 +68,7 @@ class Join(NamedTuple):
     draws: bool
     """Whether the result of the pipeline depends on chance."""
     correlation: Correlation | None
+    collation: Collation | None
 
 
 class Joined(NamedTuple):
@@ -85,7 +87,7 @@ class _Input(NamedTuple):
     """Those to look up. None: its correlation has a value that no filter can find."""
 
 
-def correlation_of(pipeline: Runnable, variables: frozenset[str]) -> Correlation | None:
+def correlation_of(pipeline: Runnable, variables: frozenset[str], collation: Collation | None) -> Correlation | None:
     """Return the first equality with a variable in the first `$match` of a pipeline."""
     nodes = () if pipeline.filter is None else flattened(pipeline.filter.root)
     specs: list[Value] = [node.spec for node in nodes if isinstance(node, ExprMatch)]
@@ -100,7 +102,7 @@ def correlation_of(pipeline: Runnable, variables: frozenset[str]) -> Correlation
                 pairs = [(left, right)]
         for field, operand in pairs:
             if is_field_path(field) and fields_read(operand) == set():
-                value = parse_expression(operand, "", variables=variables)
+                value = parse_expression(operand, "", variables=variables, reading=Reading(collation))
                 if not value.is_constant:
                     return Correlation(tuple(field[1:].split(".")), value, "$in" in spec)
     return None
@@ -168,7 +170,8 @@ class JoinSource:
         if join.fields is None or join.own is None:
             return run_over(join.collection, join.pipeline, context)
         local, foreign = join.fields
-        return join.pipeline.run(with_any(join.own.run((), context), foreign, _local_values(document, local)), context)
+        others = with_any(join.own.run((), context), foreign, _local_values(document, local), join.collation)
+        return join.pipeline.run(others, context)
 
     def _once(self, pipeline: Runnable) -> Items:
         if self._fixed is None:
@@ -242,7 +245,7 @@ class _ByEquality:
 
     def _note(self, each: _Input) -> None:
         join = self._join
-        equality = None if each.values is None else Equality(self._path, each.values)
+        equality = None if each.values is None else Equality(self._path, each.values, join.collation)
         note_join(join.collection, () if join.pipeline is None else join.pipeline.stages, each.context, equality)
 
     def _begin(self) -> None:
@@ -291,13 +294,19 @@ class _ByEquality:
                 yield from table.clear()
             self._size = min(4 * self._size, self._size_max)
 
+    def _new_table(self) -> JoinTable:
+        return JoinTable(self._path, self._join.pointer, self._context, self._join.collation)
+
+    def _equality(self, values: list[Value]) -> Equality:
+        return Equality(self._path, values, self._join.collation)
+
     def _whole_table(self) -> Generator[None, None, JoinTable | None]:
         """Return the table of the whole collection, if it is the way from now on."""
         join, finder = self._join, self._finder
         pays = finder is None or (self._matches_max is None and finder.prefers_whole)
         if self._may_read_whole and pays:
             self._may_read_whole = False
-            table, meter = JoinTable(self._path, join.pointer, self._context), Meter(join.pointer, self._context)
+            table, meter = self._new_table(), Meter(join.pointer, self._context)
             if finder is not None:
                 meter.fill_at(TABLE_BYTES_MAX)
             documents = read(self._context, join.collection) if join.own is None else join.own.run((), self._context)
@@ -312,10 +321,8 @@ class _ByEquality:
             yield
         values = {identity_key(value): value for each in islice(self._batch, count) for value in each.values or ()}
         count_max = None if self._matches_max is None else self._matches_max * count
-        found = self._finder.equal(
-            Equality(self._path, [*values.values()]), self._context, self._join.pipeline, count_max
-        )
-        table, meter = JoinTable(self._path, self._join.pointer, self._context), Meter(self._join.pointer)
+        found = self._finder.equal(self._equality([*values.values()]), self._context, self._join.pipeline, count_max)
+        table, meter = self._new_table(), Meter(self._join.pointer)
         meter.fill_at(TABLE_BYTES_MAX)
         if (yield from table.fill(found, meter, count_max)):
             return table
@@ -336,7 +343,7 @@ class _ByEquality:
         """Yield the others of one document, without a table."""
         pipeline = self._join.pipeline
         # The plan of a correlated pipeline takes the equality from its filter.
-        equality = None if self._join.fields is None or each.values is None else Equality(self._path, each.values)
+        equality = None if self._join.fields is None or each.values is None else self._equality(each.values)
         self._context.budget.on_loop &= len(each.values or ()) <= ON_LOOP_VALUES_MAX
         yield None
         if pipeline is not None:

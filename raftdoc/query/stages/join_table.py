@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
 from itertools import chain
 
 from raftdoc.document.path import MISSING, Path, values_at
@@ -10,22 +10,27 @@ from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import Value
 from raftdoc.query.sorter import Sorter
 from raftdoc.query.stages.stage import PAUSE_DOCUMENTS, Document, Items, Meter, paced
+from raftdoc.query.values.collation import Collation, under
 from raftdoc.query.values.order import identity_key
 
 
-def foreign_keys(document: Document, path: Path) -> set[Hashable]:
+def foreign_keys(document: Document, path: Path, key_of: Callable[[Value], Hashable]) -> set[Hashable]:
     """Return the keys under which a document of the other collection is found, as by a filter for equality."""
-    return {identity_key(None if value is MISSING else value) for value in values_at(document, path)}
+    return {key_of(None if value is MISSING else value) for value in values_at(document, path)}
 
 
-def with_any(documents: Iterable[Document | None], path: Path, values: list[Value]) -> Items:
+def with_any(
+    documents: Iterable[Document | None], path: Path, values: list[Value], collation: Collation | None
+) -> Items:
     """Return the documents that have one of the values at a path, and the pauses."""
-    keys = set(map(identity_key, values))
-    return (document for document in documents if document is None or keys & foreign_keys(document, path))
+    key_of = under(collation, identity_key)
+    keys = set(map(key_of, values))
+    return (document for document in documents if document is None or keys & foreign_keys(document, path, key_of))
 
 
 class JoinTable:
-    def __init__(self, path: Path, pointer: str, context: Context) -> None:
+    def __init__(self, path: Path, pointer: str, context: Context, collation: Collation | None) -> None:
+        self._key_of = under(collation, identity_key)
         self._path = path
         self._pointer = pointer
         self._context = context
@@ -43,7 +48,7 @@ class JoinTable:
                 yield
                 continue
             meter.keep(document)
-            for key in foreign_keys(document, self._path):
+            for key in foreign_keys(document, self._path, self._key_of):
                 self._entries.setdefault(key, []).append((self.document_count, document))
             self.document_count += 1
             if meter.is_full or (count_max is not None and self.document_count > count_max):
@@ -65,11 +70,11 @@ class JoinTable:
     def find(self, values: list[Value]) -> Iterable[Document | None]:
         """Return the documents for any of the values, each once and in their order."""
         if len(values) == 1:
-            entries = self._entries.get(identity_key(values[0]), ())
+            entries = self._entries.get(self._key_of(values[0]), ())
             return [document for _, document in entries] if len(entries) <= PAUSE_DOCUMENTS else self._found(values)
         if len(values) > PAUSE_DOCUMENTS:
             return self._found(values)
-        lists = [self._entries.get(key, ()) for key in {identity_key(value) for value in values}]
+        lists = [self._entries.get(key, ()) for key in {self._key_of(value) for value in values}]
         if sum(map(len, lists)) > PAUSE_DOCUMENTS:
             return self._found(values)
         found = dict(chain.from_iterable(lists))
@@ -94,7 +99,7 @@ class JoinTable:
         """Yield the table's documents for each different value, in batches, with pauses."""
         asked: set[Hashable] = set()
         for position, value in enumerate(values, 1):
-            key = identity_key(value)
+            key = self._key_of(value)
             if key not in asked:
                 asked.add(key)
                 entries = self._entries.get(key, ())

@@ -94,8 +94,8 @@ def build_lookup(spec: Value, pointer: str, setting: Setting) -> Lookup:
     draws = setting.reading.draw_count > draw_count
     correlation = None
     if let and fields is None and pipeline is not None:
-        correlation = correlation_of(pipeline, setting.variables | {name for name, _ in let})
-    join = Join(collection, fields, let, pipeline, own, pointer, draws, correlation)
+        correlation = correlation_of(pipeline, setting.variables | {name for name, _ in let}, setting.collation)
+    join = Join(collection, fields, let, pipeline, own, pointer, draws, correlation, setting.collation)
     return Lookup(parse_path(target, f"{pointer}/as"), join)
 
 

@@ -14,6 +14,7 @@ from raftdoc.query.context import BURST_STEPS_MAX, Context
 from raftdoc.query.expressions.expression import Expression, compile_in, new_scope
 from raftdoc.query.expressions.scope import Frame, Reading, Value
 from raftdoc.query.filters.filter import Filter
+from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.extent import encode_result, size_in_memory
 from raftdoc.query.values.literals import fault
 
@@ -76,6 +77,7 @@ class Equality(NamedTuple):
 
     path: tuple[str, ...]
     values: list[JsonValue]
+    collation: Collation | None
 
 
 class Finder(Protocol):
@@ -123,6 +125,10 @@ class Setting:
     """The stage that contains the pipeline, such as `$facet`. Empty: no stage contains it."""
     is_in_facet: bool = False
     """Whether one of the stages around it is a `$facet`."""
+
+    @property
+    def collation(self) -> Collation | None:
+        return self.reading.collation
 
     def expression(self, spec: Value, pointer: str) -> Expression:
         """Compile an expression of this stage.

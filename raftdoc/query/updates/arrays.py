@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from operator import is_
-from typing import Final
+from typing import Any, Final
 
 from raftdoc.document.order import sort_key
 from raftdoc.document.path import MISSING, Reached, get_path, is_object
@@ -12,6 +12,7 @@ from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, UpdateRefused, shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, TYPE_MISMATCH
+from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.allowance import value_count
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.sort import SORT_FIELDS_MAX
@@ -19,6 +20,7 @@ from raftdoc.query.spec_size import SizeLimits
 from raftdoc.query.updates.context import UpdateContext
 from raftdoc.query.updates.numbers import is_identical
 from raftdoc.query.updates.tree import Act
+from raftdoc.query.values.collation import Collation, under
 from raftdoc.query.values.literals import as_whole_number
 from raftdoc.query.values.order import member_key, sorting_key
 from raftdoc.query.values.regex import is_pattern
@@ -72,7 +74,7 @@ def has_decimal_option(operator: str, argument: JsonValue) -> bool:
 # $push --------------------------------------------------------------------------------------------
 
 
-def parse_push(argument: JsonValue, pointer: str, check: Check) -> Act:
+def parse_push(argument: JsonValue, pointer: str, check: Check, collation: Collation | None) -> Act:
     """Return the change for `$push`. `check` refuses values that cannot be stored.
 
     Raises:
@@ -91,7 +93,7 @@ def parse_push(argument: JsonValue, pointer: str, check: Check) -> Act:
     position = _clause(argument, "$position", pointer)
     rearrange: list[Rearrange] = []
     if "$sort" in argument:
-        rearrange.append(_parse_sort(argument["$sort"], f"{pointer}/$sort"))
+        rearrange.append(_parse_sort(argument["$sort"], f"{pointer}/$sort", under(collation, sorting_key)))
     length = _clause(argument, "$slice", pointer)
     if length is not None:
         rearrange.append(lambda array, _application: array[:length] if length >= 0 else array[length:])
@@ -126,11 +128,11 @@ def _is_same(left: JsonValue, right: JsonValue) -> bool:
     return left is right or is_identical(left, right)
 
 
-def _parse_sort(argument: JsonValue, pointer: str) -> Rearrange:
+def _parse_sort(argument: JsonValue, pointer: str, key_of: Callable[[JsonValue], Any]) -> Rearrange:
     """Return the function for `$sort`: by whole elements (1, -1), or by paths in them."""
     if not isinstance(argument, dict) or tag_of(argument) is not None:
         direction = _direction(argument, pointer)
-        return lambda array, _application: sorted(array, key=sorting_key, reverse=direction < 0)
+        return lambda array, _application: sorted(array, key=key_of, reverse=direction < 0)
     if not argument:
         raise _fault("$sort needs at least one path", pointer)
     if len(argument) > SORT_FIELDS_MAX:
@@ -148,7 +150,7 @@ def _parse_sort(argument: JsonValue, pointer: str) -> Rearrange:
         for path, is_descending in steps:
             found = [_value_at(element, path) for element in new]
             application.charge(sum(map(value_count, found)), pointer)
-            new = _sorted_by(new, found, is_descending=is_descending)
+            new = _sorted_by(new, [*map(key_of, found)], is_descending=is_descending)
         return new
 
     return rearrange
@@ -161,9 +163,8 @@ def _direction(value: JsonValue, pointer: str) -> int:
     return number
 
 
-def _sorted_by(array: list[JsonValue], values: list[JsonValue], *, is_descending: bool) -> list[JsonValue]:
-    """Return an array in the order that these values of its elements give."""
-    keys = list(map(sorting_key, values))
+def _sorted_by(array: list[JsonValue], keys: list[Any], *, is_descending: bool) -> list[JsonValue]:
+    """Return an array in the order that these keys of its elements give."""
     # The sort is stable, also in reverse, so the later paths decide among equal elements.
     return [array[offset] for offset in sorted(range(len(array)), key=keys.__getitem__, reverse=is_descending)]
 
@@ -176,7 +177,7 @@ def _value_at(element: JsonValue, path: tuple[str, ...]) -> JsonValue:
 # $addToSet ----------------------------------------------------------------------------------------
 
 
-def parse_add_to_set(argument: JsonValue, pointer: str, check: Check) -> Act:
+def parse_add_to_set(argument: JsonValue, pointer: str, check: Check, collation: Collation | None) -> Act:
     """Return the change for `$addToSet`.
 
     Raises:
@@ -191,13 +192,14 @@ def parse_add_to_set(argument: JsonValue, pointer: str, check: Check) -> Act:
             raise _fault("$addToSet has no clause except $each", pointer)
         each = given
     check(each, pointer)
+    key_of = under(collation, member_key)
 
     def act(value: Reached, application: UpdateContext) -> Reached:
         old: list[JsonValue] = [] if value is MISSING else _array("$addToSet", value, pointer)
-        known = {member_key(element) for element in old}
+        known = {key_of(element) for element in old}
         new = list(old)
         for element in each:
-            key = member_key(element)
+            key = key_of(element)
             if key not in known:
                 known.add(key)
                 new.append(element)
@@ -230,7 +232,7 @@ def parse_pop(argument: JsonValue, pointer: str) -> Act:
     return act
 
 
-def parse_pull_all(argument: JsonValue, pointer: str) -> Act:
+def parse_pull_all(argument: JsonValue, pointer: str, collation: Collation | None) -> Act:
     """Return the change for `$pullAll`.
 
     Raises:
@@ -238,23 +240,27 @@ def parse_pull_all(argument: JsonValue, pointer: str) -> Act:
     """
     if not isinstance(argument, list):
         raise _fault(f"$pullAll needs an array, not {type_name(argument)}", pointer)
-    unwanted = {member_key(element) for element in argument}
-    return _cull("$pullAll", pointer, lambda element, _: member_key(element) in unwanted)
+    key_of = under(collation, member_key)
+    unwanted = {key_of(element) for element in argument}
+    return _cull("$pullAll", pointer, lambda element, _: key_of(element) in unwanted)
 
 
-def parse_pull(argument: JsonValue, pointer: str, limits: SizeLimits) -> tuple[Act, Filter | None]:
+def parse_pull(
+    argument: JsonValue, pointer: str, limits: SizeLimits, collation: Collation | None
+) -> tuple[Act, Filter | None]:
     """Return the change for `$pull`, and its filter: for conditions on a value, or on the members of an object.
 
     Raises:
         InvalidQuery: the condition is not a filter.
     """
     if not isinstance(argument, dict) or not (is_object(argument) or is_pattern(argument)):
-        key = sort_key(argument)
-        return _cull("$pull", pointer, lambda element, _: sort_key(element) == key), None
+        key_of = under(collation, sort_key)
+        key = key_of(argument)
+        return _cull("$pull", pointer, lambda element, _: key_of(element) == key), None
     if next(iter(argument), "").startswith("$") and not _is_logic(argument):
-        condition = parse_filter({"element": argument}, pointer, limits=limits)
+        condition = parse_filter({"element": argument}, pointer, reading=Reading(collation), limits=limits)
         return _cull("$pull", pointer, _meets_as_value(condition, pointer), condition), condition
-    condition = parse_filter(argument, pointer, limits=limits)
+    condition = parse_filter(argument, pointer, reading=Reading(collation), limits=limits)
 
     def is_unwanted(element: JsonValue, application: UpdateContext) -> bool:
         return isinstance(element, dict) and is_object(element) and application.meets(element, condition, pointer)

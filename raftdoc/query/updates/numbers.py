@@ -10,11 +10,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from decimal import Context, Decimal
+from operator import gt, lt
 from typing import Final, TypeAlias
 
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.later_types import TYPES_LEVEL
-from raftdoc.document.order import compare
+from raftdoc.document.order import sort_key
 from raftdoc.document.path import MISSING, Reached
 from raftdoc.document.tagged import (
     DECIMAL_DIGITS_MAX,
@@ -37,6 +38,7 @@ from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.updates.context import UpdateContext
 from raftdoc.query.updates.tree import Act
+from raftdoc.query.values.collation import Collation, under
 from raftdoc.tags import DECIMAL_TAG, LONG_TAG, TIMESTAMP_TAG
 
 Number: TypeAlias = "int | float | Decimal"
@@ -154,12 +156,19 @@ def _stored(number: Number, pointer: str, level: int, *, is_long: bool) -> JsonV
     raise UpdateRefused("the result is no number that can be stored", pointer=pointer, mongo_code=BAD_VALUE)
 
 
-def parse_extreme(operator: str, argument: JsonValue, pointer: str, check: Callable[[JsonValue, str], None]) -> Act:
+def parse_extreme(
+    operator: str,
+    argument: JsonValue,
+    pointer: str,
+    check: Callable[[JsonValue, str], None],
+    collation: Collation | None,
+) -> Act:
     """Return the change for `$min` or `$max`, in the order of all values. `check` refuses what cannot be stored."""
-    wanted = -1 if operator == "$min" else 1
+    key_of = under(collation, sort_key)
+    passes = lt if operator == "$min" else gt
 
     def act(value: Reached, application: UpdateContext) -> Reached:
-        if value is MISSING or compare(argument, value) == wanted:
+        if value is MISSING or passes(key_of(argument), key_of(value)):
             check(argument, pointer)
             return argument
         return value

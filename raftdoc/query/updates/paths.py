@@ -16,9 +16,11 @@ from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, OVERFLOW, TYPE_MISMATCH
 from raftdoc.limits import DOCUMENT_DEPTH_MAX
+from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.spec_size import SizeLimits
 from raftdoc.query.updates.tree import DOLLAR_NAME, EMPTY_NAME, EVERY, POSITIONAL, is_array_step
+from raftdoc.query.values.collation import Collation
 
 NOT_ALLOWED: Final = 224
 """MongoDB's number for a feature that is not possible there."""
@@ -60,7 +62,9 @@ def is_dynamic(path: Path) -> bool:
     return any(name == POSITIONAL or is_array_step(name) for name in path)
 
 
-def parse_array_filters(value: JsonValue, pointer: str, limits: SizeLimits) -> dict[str, Filter]:
+def parse_array_filters(
+    value: JsonValue, pointer: str, limits: SizeLimits, collation: Collation | None
+) -> dict[str, Filter]:
     """Return the array filters by their identifiers.
 
     Raises:
@@ -82,7 +86,7 @@ def parse_array_filters(value: JsonValue, pointer: str, limits: SizeLimits) -> d
                 mongo_code=TYPE_MISMATCH,
             )
         # Errors of the filter itself are reported before errors of the array filter.
-        filter = parse_filter(spec, filter_pointer, limits=limits)
+        filter = parse_filter(spec, filter_pointer, reading=Reading(collation), limits=limits)
         if filter.uses_expressions:
             raise InvalidQuery("an array filter cannot use $expr", pointer=filter_pointer, mongo_code=NOT_ALLOWED)
         identifier = _identifier(spec, filter_pointer)

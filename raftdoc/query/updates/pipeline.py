@@ -10,18 +10,21 @@ from raftdoc.errors.mongo_codes import INVALID_OPTIONS
 from raftdoc.query.aggregate import OTHER_STAGES, Pipeline, parse_pipeline
 from raftdoc.query.aggregate import STAGES as AGGREGATE_STAGES
 from raftdoc.query.context import Context
+from raftdoc.query.values.collation import Collation
 
 STAGES: Final = frozenset({"$set", "$addFields", "$unset", "$project", "$replaceWith", "$replaceRoot"})
 
 
-def parse_update_pipeline(spec: list[JsonValue], pointer: str, *, variables: frozenset[str] = frozenset()) -> Pipeline:
+def parse_update_pipeline(
+    spec: list[JsonValue], pointer: str, *, variables: frozenset[str] = frozenset(), collation: Collation | None = None
+) -> Pipeline:
     """Return the pipeline of an update. `variables` are the names that its expressions may use.
 
     Raises:
         InvalidQuery: it is not a pipeline, or has a stage that does not turn one document into one.
     """
     _check_stages(spec, pointer, OTHER_STAGES)
-    pipeline = parse_pipeline(spec, pointer, variables=variables)
+    pipeline = parse_pipeline(spec, pointer, variables=variables, collation=collation)
     _check_stages(spec, pointer, frozenset(AGGREGATE_STAGES) - STAGES)
     return pipeline
 

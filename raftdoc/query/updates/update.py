@@ -52,6 +52,7 @@ from raftdoc.query.updates.numbers import (
 from raftdoc.query.updates.paths import check_all_used, is_dynamic, parse_array_filters, parse_update_path
 from raftdoc.query.updates.pipeline import parse_update_pipeline, run_update_pipeline
 from raftdoc.query.updates.tree import DOLLAR_NAME, Act, Effect, Leaf, ObjectNode, add_leaf, apply_node, value_at_source
+from raftdoc.query.values.collation import Collation, has_text
 from raftdoc.query.values.type_names import type_name
 
 CHECKED_LEVEL: Final = 2
@@ -137,6 +138,7 @@ def parse_update(
     level: int = LEVEL_MAX,
     *,
     limits: SizeLimits = LONG,
+    collation: Collation | None = None,
 ) -> Update:
     """Return the update of a request, for a cluster version. One that is too long for apply is not portable.
 
@@ -146,7 +148,7 @@ def parse_update(
     beside = pointer.rpartition("/")[0] + "/array_filters"
     if isinstance(spec, list):
         _check_no_array_filters(array_filters, beside, "a pipeline")
-        return Update(parse_update_pipeline(spec, pointer), portable=False)
+        return Update(parse_update_pipeline(spec, pointer, collation=collation), portable=False)
     if not isinstance(spec, dict):
         detail = f"an update must be an object of operators, a document, or a pipeline, not {shown(spec)}"
         raise InvalidQuery(detail, pointer=pointer, mongo_code=FAILED_TO_PARSE)
@@ -158,7 +160,8 @@ def parse_update(
         limits = PORTABLE
     else:
         _size_of(spec, array_filters, pointer, limits)
-    return _parse_operators(spec, parse_array_filters(array_filters, beside, limits), pointer, beside, level, limits)
+    filters = parse_array_filters(array_filters, beside, limits, collation)
+    return _parse_operators(spec, filters, pointer, beside, level, limits, collation)
 
 
 def parse_encoded_update(
@@ -220,8 +223,9 @@ def _parse_operators(
     filters_pointer: str,
     level: int,
     limits: SizeLimits,
+    collation: Collation | None,
 ) -> Update:
-    parser = _Parser(filters, limits)
+    parser = _Parser(filters, limits, collation)
     for operator, arguments in spec.items():
         operator_pointer = f"{pointer}/{escaped(operator)}"
         if operator not in OPERATORS:
@@ -244,13 +248,20 @@ def _parse_operators(
             condition.checked()
     portable = limits is PORTABLE and not parser.has_later_form
     portable = portable and all(is_portable(condition.root) for condition in conditions)
-    return Update(parser.root, portable=portable, level=level)
+    return Update(parser.root, portable=portable and not (collation and _compares_text(spec)), level=level)
+
+
+def _compares_text(spec: dict[str, Any]) -> bool:
+    """Return whether valid operators may compare strings. Then their result depends on the collation."""
+    sorts = any(isinstance(each, dict) and "$sort" in each for each in spec.get("$push", {}).values())
+    return sorts or any(has_text([*spec[name].values()]) for name in spec.keys() & {*_EXTREMES, *_READ, "$addToSet"})
 
 
 class _Parser:
     """Builds the tree of one update."""
 
-    def __init__(self, filters: dict[str, Filter], limits: SizeLimits) -> None:
+    def __init__(self, filters: dict[str, Filter], limits: SizeLimits, collation: Collation | None) -> None:
+        self._collation = collation
         self._limits = limits
         self.root = ObjectNode()
         self.used: set[str] = set()
@@ -283,24 +294,24 @@ class _Parser:
         if operator in _ARITHMETIC:
             return parse_arithmetic(operator, argument, pointer)
         if operator in _EXTREMES:
-            return parse_extreme(operator, argument, pointer, check_storable)
+            return parse_extreme(operator, argument, pointer, check_storable, self._collation)
         match operator:
             case "$unset":
                 return _removed
             case "$push":
-                return parse_push(argument, pointer, check_storable)
+                return parse_push(argument, pointer, check_storable, self._collation)
             case "$addToSet":
-                return parse_add_to_set(argument, pointer, check_storable)
+                return parse_add_to_set(argument, pointer, check_storable, self._collation)
             case "$pop":
                 return parse_pop(argument, pointer)
             case "$pullAll":
-                return parse_pull_all(argument, pointer)
+                return parse_pull_all(argument, pointer, self._collation)
             case "$bit":
                 return parse_bit(argument, pointer)
             case "$currentDate":
                 return parse_current_date(argument, pointer)
         assert operator == "$pull", operator
-        act, condition = parse_pull(argument, pointer, self._limits)
+        act, condition = parse_pull(argument, pointer, self._limits, self._collation)
         if condition is not None:
             self.conditions.append(condition)
         return act

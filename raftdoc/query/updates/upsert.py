@@ -11,7 +11,7 @@ from raftdoc.document.order import sort_key
 from raftdoc.document.path import Path
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
-from raftdoc.query.filters.ast import All, And, Compare, In, Node, Or
+from raftdoc.query.filters.ast import All, And, Collated, Compare, In, Node, Or
 
 NOT_SINGLE_VALUE: Final = 54
 NOT_WHOLE_ID: Final = 111
@@ -42,6 +42,8 @@ def _equalities(node: Node, granted: Node | None, *, id_only: bool) -> dict[Path
 
 
 def _collect(node: Node) -> list[tuple[Path, JsonValue]]:
+    if isinstance(node, Collated):
+        return _collect(node.written)
     if isinstance(node, Compare):
         return [(node.path, node.value)] if node.op == "$eq" else []
     if isinstance(node, In):

@@ -109,7 +109,7 @@ def set_index(target: DatabaseSlice, command: Command) -> Outcome:
 
 def _twin_of(wanted: IndexDefinition, indexes: Sequence[CollectionIndex]) -> CollectionIndex | None:
     """Return the ready index that has the entries of a definition. A unique index stores them in another form."""
-    ready = [each for each in indexes if each.definition.state == "ready"]
+    ready = [each for each in indexes if each.definition.state == "ready" and each.definition.tables == wanted.tables]
     return next((each for each in ready if each.definition.has_same_entries(wanted)), None)
 
 

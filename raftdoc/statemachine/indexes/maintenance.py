@@ -21,6 +21,7 @@ from raftdoc.document.json_writer import encode_json, is_same_json
 from raftdoc.document.path import MISSING
 from raftdoc.errors import DuplicateKey, NotIndexable
 from raftdoc.limits import INDEX_KEY_BYTES_MAX, INDEX_SHARE_MAX
+from raftdoc.query.indexes.collated import as_written
 from raftdoc.query.indexes.keys import decode_values
 from raftdoc.query.indexes.work import LARGE_LEVEL, SHORT_KEY_BYTES, DocumentWork
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
@@ -109,7 +110,7 @@ def maintain(
             work = DocumentWork(None, level) if is_accepted else making
             plan = grown.get(index.prefix) or _plan(index, before, after, removing, work)
             if index.definition.unique or (index.definition.prepare_unique and index.definition.state == "ready"):
-                _check_unique(target, id_key, plan)
+                _check_unique(target, id_key, plan, after or {})
         except (NotIndexable, DuplicateKey) as fault:
             # No index learns of the arrays of a document that is refused.
             staged.spend(step_count_max // INDEX_STEPS_PER_US)
@@ -253,7 +254,7 @@ def add_document(
                 if other is not index and other.holds(id_key):
                     other.maker.entries(document, work)
         if index.definition.unique:
-            _check_unique(target, id_key, _Plan(index, NO_ENTRIES, entries))
+            _check_unique(target, id_key, _Plan(index, NO_ENTRIES, entries), document)
     except (NotIndexable, DuplicateKey) as fault:
         if not is_last_look and _may_leave_out(target, index, fault):
             index.left_out += (id_key,)
@@ -315,7 +316,7 @@ def _plan(
     return _Plan(index, removed, made, multikey_paths)
 
 
-def _check_unique(target: DatabaseSlice, id_key: bytes, plan: _Plan) -> None:
+def _check_unique(target: DatabaseSlice, id_key: bytes, plan: _Plan, document: dict[str, Any]) -> None:
     """Check that no other document has a key of this one.
 
     Raises:
@@ -334,7 +335,7 @@ def _check_unique(target: DatabaseSlice, id_key: bytes, plan: _Plan) -> None:
         if other is not None:
             assert other != id_key, (index.definition.name, id_key)
             # The refusal is stored under the idempotency key, so it must be short.
-            shown = _shown_key(index, value_key, exact) if len(value_key) <= SHORT_KEY_BYTES else None
+            shown = _shown_key(index, value_key, exact, document) if len(value_key) <= SHORT_KEY_BYTES else None
             what = shown or f"of {len(value_key)} bytes"
             raise DuplicateKey(
                 f"the key {what} of the unique index {index.definition.name} belongs to document {shown_id(other)}",
@@ -344,12 +345,12 @@ def _check_unique(target: DatabaseSlice, id_key: bytes, plan: _Plan) -> None:
             )
 
 
-def _shown_key(index: CollectionIndex, value_key: bytes, exact: bytes) -> str:
+def _shown_key(index: CollectionIndex, value_key: bytes, exact: bytes, document: dict[str, Any]) -> str | None:
+    """Return the values of an entry. None: they are long, although a collation has given them a short key."""
     paths = [path for path, _ in index.definition.fields]
-    values = decode_values(value_key, exact)
-    return encode_json(
-        {path: None if value is MISSING else value for path, value in zip(paths, values, strict=True)}
-    ).decode()
+    values = as_written(index.maker, decode_values(value_key, exact), document)
+    text = encode_json({path: None if value is MISSING else value for path, value in zip(paths, values, strict=True)})
+    return text.decode() if index.definition.collation is None or len(text) <= SHORT_KEY_BYTES else None
 
 
 def _refusal(fault: NotIndexable | DuplicateKey, time_ms: int) -> Outcome:

@@ -21,9 +21,11 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
+from raftdoc.collators import tables_version
 from raftdoc.document.json_writer import encode_json
-from raftdoc.errors import StateCorrupt
-from raftdoc.query.indexes.definition import IndexDefinition, KeyMaker
+from raftdoc.errors import StateCorrupt, WrongCollationTables
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.entries import KeyMaker
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.reader import IndexEntry
 from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, Staged, digest_of, digest_of_all
@@ -225,7 +227,13 @@ def entries_digest(digest: int, entry_count: int) -> str:
 
 
 def new_index(keys: GroupKeys, collection_id: int, definition: IndexDefinition, created_ms: int) -> CollectionIndex:
-    """Return an index without entries. `definition` has its id and state."""
+    """Return an index without entries. `definition` has its id and state.
+
+    Raises:
+        WrongCollationTables: this node would make other keys than the other replicas. It must not apply.
+    """
+    if definition.tables is not None and definition.state != "failed" and definition.tables != tables_version():
+        raise WrongCollationTables(definition.name, definition.tables, tables_version())
     built_to = FIRST_KEY if definition.state == "building" else None
     prefix = keys.index_prefix(collection_id, definition.id)
     return CollectionIndex(definition, definition.key_maker(), prefix, created_ms, built_to)

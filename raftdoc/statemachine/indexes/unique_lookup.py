@@ -27,7 +27,7 @@ def look_up(engine: Engine, collection: Collection, filter: Mapping[str, JsonVal
     """Return which document matches a filter whose tagged scalars are valid; None: that needs a plan."""
     for index in collection.indexes:
         definition = index.definition
-        if definition.unique and definition.is_usable and definition.partial is None:
+        if definition.unique and definition.is_usable and definition.partial is None and definition.collation is None:
             key = _entry_key(index, filter)
             if key is not None:
                 value = engine.get(key)

@@ -396,11 +396,8 @@ def _align_indexes(
     may_redefine = target.staged.progress.feature_level >= SWITCHES_LEVEL
     for index in list(collection.indexes):
         definition = wanted.get(index.definition.name)
-        if definition is None or not (
-            index.definition.has_same_entries(definition)
-            if may_redefine
-            else index.definition.is_same_index(definition)
-        ):
+        is_same = index.definition.has_same_entries if may_redefine else index.definition.is_same_index
+        if definition is None or not is_same(definition) or definition.tables != index.definition.tables:
             remove_index(target, collection, index)
     for index in list(collection.indexes):
         # Safety: the build may succeed now, and the index would delete documents though no user has asked for it again.

@@ -14,7 +14,8 @@ from raftdoc.errors import InvalidQuery, UnknownOption
 from raftdoc.query.filters.ast import Compare, In
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes import kinds
-from raftdoc.query.indexes.definition import IndexDefinition, IndexEntries, IndexFields, invalid_index
+from raftdoc.query.indexes.definition import IndexDefinition, IndexFields, invalid_index
+from raftdoc.query.indexes.entries import IndexEntries
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.indexes.searches import Restrictions, Search
 from raftdoc.query.indexes.work import DocumentWork

@@ -40,7 +40,7 @@ def build_fill(spec: Value, pointer: str, setting: Setting) -> Fill:
     """Raise InvalidQuery unless it is an object with output, and optionally a partition and sortBy."""
     optional = "partitionBy", "partitionByFields", "sortBy"
     spec = check_stage("$fill", spec, pointer, required=("output",), optional=optional)
-    sort, partition_by = parse_sort_by(spec, pointer), _partition_by(spec, pointer, setting)
+    sort, partition_by = parse_sort_by(spec, pointer, setting.collation), _partition_by(spec, pointer, setting)
     if not typed_member(spec, "output", pointer, is_object, "an object"):
         raise fault("output needs at least one field", f"{pointer}/output", 6050203)
     outputs, values = [], Fields()

@@ -119,7 +119,7 @@ def _ranked(call: _Call) -> Output:
     names = {"sortBy": 5788005, "output": 5788004, **({} if is_single else {"n": 5788003})}
     check_members(call.operand, call.pointer, names=names, not_object=5788001, unknown=5788002)
     call.require(is_object(call.operand["sortBy"]), 'needs a sortBy such as {"score": -1}', 5788604)
-    sort = parse_sort(call.operand["sortBy"], f"{call.pointer}/sortBy")
+    sort = parse_sort(call.operand["sortBy"], f"{call.pointer}/sortBy", call.setting.collation)
     count = 1 if is_single else checked_count(call.constant("n", 5787902), f"{call.pointer}/n")
     function = partial(ordered.ranked, count, is_bottom=call.name.startswith("$bottom"), is_single=is_single)
     output = call.output(function, "output")

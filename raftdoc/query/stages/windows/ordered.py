@@ -14,6 +14,7 @@ from raftdoc.query.accumulators.percentiles import percentile_at
 from raftdoc.query.expressions.operands import is_nullish
 from raftdoc.query.expressions.scope import Value
 from raftdoc.query.stages.windows.series import PAUSE, Pause, Series, Spans, Values, is_pause_due
+from raftdoc.query.values.collation import under
 from raftdoc.query.values.numbers import as_float, finite, is_number
 from raftdoc.query.values.order import checked_sorting_key
 
@@ -65,8 +66,10 @@ def percentiles(shares: Sequence[float], method: str, series: Series, spans: Spa
 def extremes(count: int, series: Series, spans: Spans, *, is_greatest: bool) -> Values:
     """Yield the least values of each window, ascending, or the greatest ones, descending. Null is ignored."""
 
+    key_of = under(series.collation, checked_sorting_key)
+
     def entry_of(value: Value) -> tuple[Any, Value] | None:
-        return None if is_nullish(value) else (checked_sorting_key(value), value)
+        return None if is_nullish(value) else (key_of(value), value)
 
     def pick(members: _Members) -> Values:
         offsets = range(len(members))

@@ -7,6 +7,7 @@ from enum import Enum
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from raftdoc.query.expressions.scope import Value
+from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.numbers import Number
 
 Kind: TypeAlias = Literal["number", "date", "other"]
@@ -32,6 +33,7 @@ class Series(NamedTuple):
     ties: list[bool]
     """Whether a document has the same sort key as the one before it."""
     pointer: str
+    collation: Collation | None
 
 
 Values: TypeAlias = Iterator[Value]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Generator, Hashable, Sequence
-from functools import partial
 
 from raftdoc.document.path import MISSING
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
@@ -12,6 +11,7 @@ from raftdoc.query.accumulators.accumulator import Accumulator
 from raftdoc.query.accumulators.ends import Extreme, MergeObjects
 from raftdoc.query.expressions.scope import Value
 from raftdoc.query.stages.windows.series import PAUSE, Pause, Series, Spans, Values, is_pause_due
+from raftdoc.query.values.collation import under
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import Number, add, comparable, divide, is_number, multiply, subtract
 from raftdoc.query.values.order import identity_key
@@ -59,8 +59,14 @@ def _suffixes(state: Accumulator, inputs: list[Value], start: int, stop: int) ->
     return partials
 
 
-least = partial(folded, lambda _: Extreme(is_greatest=False))
-greatest = partial(folded, lambda _: Extreme(is_greatest=True))
+def least(series: Series, spans: Spans) -> Values:
+    """Yield the least value of each window."""
+    return folded(lambda _: Extreme(is_greatest=False, collation=series.collation), series, spans)
+
+
+def greatest(series: Series, spans: Spans) -> Values:
+    """Yield the greatest value of each window."""
+    return folded(lambda _: Extreme(is_greatest=True, collation=series.collation), series, spans)
 
 
 def merged(series: Series, spans: Spans) -> Values:
@@ -124,18 +130,19 @@ def distinct(series: Series, spans: Spans, *, joins_arrays: bool) -> Values:
     elements, starts = yield from _flattened(series, joins_arrays=joins_arrays)
     members: dict[Hashable, Value] = {}
     counts: Counter[Hashable] = Counter()
+    key_of = under(series.collation, identity_key)
     low = high = 0
     result: list[Value] | None = None
     for start, stop in spans:
         for offset in range(high, starts[stop]):
-            key = identity_key(elements[offset])
+            key = key_of(elements[offset])
             counts[key] += 1
             if key not in members:
                 members[key], result = elements[offset], None
             if is_pause_due(offset):
                 yield PAUSE
         for offset in range(low, starts[start]):
-            key = identity_key(elements[offset])
+            key = key_of(elements[offset])
             counts[key] -= 1
             if not counts[key]:
                 del counts[key], members[key]

@@ -26,6 +26,7 @@ from raftdoc.query.stages.members import check_stage, typed_member
 from raftdoc.query.stages.stage import Document, Items, Meter, Setting, evaluator, with_yield_points
 from raftdoc.query.stages.windows.operators import Output, parse_output
 from raftdoc.query.stages.windows.series import PAUSE, PAUSE_VALUES, Kind, Series
+from raftdoc.query.values.collation import Collation, under
 from raftdoc.query.values.extent import encode_result, size_in_memory
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import Number, is_number
@@ -77,13 +78,14 @@ class SetWindowFields:
     def _sort(self, documents: Iterable[Document | None], sorter: ExternalSorter, context: Context) -> Iterator[None]:
         """Add the documents. A row is the length of the partition's part of the key, and the document as JSON."""
         partition_of = None if self.partition_by is None else evaluator(self.partition_by, context)
+        key_of = under(self.sort.collation, encode_key)
         for document in documents:
             if document is None:
                 yield None
                 continue
             value = None if partition_of is None else partition_of(document)
             _check_partition(value, self.pointer)
-            prefix, text = encode_key(None if value is MISSING else value), encode_result(document)
+            prefix, text = key_of(None if value is MISSING else value), encode_result(document)
             if sorter.add(prefix + self.sort.key(document), (len(prefix), text), len(text)):
                 yield from sorter.settle()
 
@@ -148,7 +150,9 @@ class _Partition:
         """Yield the documents. While one is out, `results` has its values."""
         columns = []
         for (_, output), (_, inputs) in zip(self._stage.outputs, self._columns, strict=True):
-            series = Series(inputs, self._positions, self._kinds, self._ties, output.pointer)
+            series = Series(
+                inputs, self._positions, self._kinds, self._ties, output.pointer, self._stage.sort.collation
+            )
             columns.append(output.function(series, output.window.spans(series)))
         for text in self._all_texts():
             for place, column in enumerate(columns):
@@ -181,7 +185,7 @@ class _Partition:
 def build_set_window_fields(spec: Value, pointer: str, setting: Setting) -> SetWindowFields:
     """Raise InvalidQuery unless it is an object with output, and optionally partitionBy and sortBy."""
     spec = check_stage("$setWindowFields", spec, pointer, required=("output",), optional=("partitionBy", "sortBy"))
-    sort = parse_sort_by(spec, pointer)
+    sort = parse_sort_by(spec, pointer, setting.collation)
     partition_by = None
     if "partitionBy" in spec:
         partition_by = setting.expression(spec["partitionBy"], f"{pointer}/partitionBy")
@@ -194,11 +198,11 @@ def build_set_window_fields(spec: Value, pointer: str, setting: Setting) -> SetW
     return SetWindowFields(partition_by, sort, tuple(outputs), pointer)
 
 
-def parse_sort_by(spec: dict[str, Value], pointer: str) -> Sort:
+def parse_sort_by(spec: dict[str, Value], pointer: str, collation: Collation | None) -> Sort:
     """Return the `sortBy` of a stage. Without one, the sort has no fields."""
     if "sortBy" not in spec:
-        return Sort(())
-    return parse_sort(typed_member(spec, "sortBy", pointer, is_object, "an object"), f"{pointer}/sortBy")
+        return Sort((), collation=collation)
+    return parse_sort(typed_member(spec, "sortBy", pointer, is_object, "an object"), f"{pointer}/sortBy", collation)
 
 
 def check_outputs(outputs: list[tuple[Path, Output]]) -> None:

@@ -1,0 +1,113 @@
+"""The door to ICU, whose tables give the order of strings in each language.
+
+The package is pinned, so all nodes of a release have the same tables. Releases may differ, and then their keys differ.
+So whatever stores a key also stores `tables_version()`. ICU is loaded when it is first needed: it maps 40 MB.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from functools import cache, lru_cache
+from typing import Any, Final, NamedTuple
+
+COLLATORS_MAX: Final = 256
+MARKS_MAX: Final = 256
+"""A longer run of combining marks is divided. ICU reorders a run in quadratic time, and no language has such runs."""
+_JOINER: Final = "\u034f"
+"""It ends a run of marks, and has no weight. Source: Unicode Standard Annex 15, section 13."""
+
+
+class Rules(NamedTuple):
+    """How strings are compared. Source: Unicode Technical Standard 35, part 5, section 3.4."""
+
+    locale: str
+    case_level: bool = False
+    case_first: str = "off"
+    strength: int = 3
+    numeric_ordering: bool = False
+    alternate: str = "non-ignorable"
+    max_variable: str = "punct"
+    normalization: bool = False
+    backwards: bool = False
+
+
+def tables_version() -> str:
+    """Return the version of the tables. Two nodes make the same keys if they have the same one."""
+    return str(_icu().ICU_VERSION)
+
+
+@lru_cache(COLLATORS_MAX)
+def find_rules(locale: str) -> Rules | None:
+    """Return the usual rules of a locale such as `de@collation=phonebook`, or None if no table has this name."""
+    icu = _icu()
+    name, has_variant, variant = locale.partition("@collation=")
+    # Safety: the name comes from a request, and ICU makes a path of it.
+    if name not in _locales() or (has_variant and not re.fullmatch("[a-z0-9]{1,16}", variant)):
+        return None
+    collator = icu.Collator.createInstance(icu.Locale(locale))
+    if has_variant and collator.getLocale(icu.ULocDataLocaleType.VALID_LOCALE).getName() != locale:
+        return None
+    of, attribute, value = collator.getAttribute, icu.UCollAttribute, icu.UCollAttributeValue
+    return Rules(
+        locale,
+        case_level=of(attribute.CASE_LEVEL) == value.ON,
+        case_first={value.UPPER_FIRST: "upper", value.LOWER_FIRST: "lower"}.get(of(attribute.CASE_FIRST), "off"),
+        alternate="shifted" if of(attribute.ALTERNATE_HANDLING) == value.SHIFTED else "non-ignorable",
+        normalization=of(attribute.NORMALIZATION_MODE) == value.ON,
+        backwards=of(attribute.FRENCH_COLLATION) == value.ON,
+    )
+
+
+@lru_cache(COLLATORS_MAX)
+def key_function(rules: Rules) -> Callable[[str], str]:
+    """Return the function that gives the key of a string. The code point order of keys is the order of the rules."""
+    sort_key = _collator(rules).getSortKey
+
+    def key_of(text: str) -> str:
+        if len(text) > MARKS_MAX and not text.isascii():
+            text = _runs_of_marks().sub(rf"\g<0>{_JOINER}", text)
+        key: bytes = sort_key(text)
+        return key[:-1].decode("latin-1")
+
+    return key_of
+
+
+def _collator(rules: Rules) -> Any:
+    icu = _icu()
+    attribute, value = icu.UCollAttribute, icu.UCollAttributeValue
+    locale = icu.Locale(rules.locale)
+    locale.setKeywordValue("kv", rules.max_variable)
+    collator = icu.Collator.createInstance(locale)
+    strengths = value.PRIMARY, value.SECONDARY, value.TERTIARY, value.QUATERNARY, value.IDENTICAL
+    firsts = {"upper": value.UPPER_FIRST, "lower": value.LOWER_FIRST, "off": value.OFF}
+    collator.setAttribute(attribute.STRENGTH, strengths[rules.strength - 1])
+    collator.setAttribute(attribute.CASE_FIRST, firsts[rules.case_first])
+    is_shifted = rules.alternate == "shifted"
+    collator.setAttribute(attribute.ALTERNATE_HANDLING, value.SHIFTED if is_shifted else value.NON_IGNORABLE)
+    for switch, is_on in (
+        (attribute.CASE_LEVEL, rules.case_level),
+        (attribute.NUMERIC_COLLATION, rules.numeric_ordering),
+        (attribute.NORMALIZATION_MODE, rules.normalization),
+        (attribute.FRENCH_COLLATION, rules.backwards),
+    ):
+        collator.setAttribute(switch, value.ON if is_on else value.OFF)
+    return collator
+
+
+@cache
+def _locales() -> frozenset[str]:
+    return frozenset(_icu().Collator.getAvailableLocales())
+
+
+@cache
+def _runs_of_marks() -> re.Pattern[str]:
+    # The marks are those of ICU. Python's tables depend on its version.
+    marks = "".join([f"{first}-{last}" for first, last in _icu().UnicodeSet("[:^lccc=0:]").ranges()])
+    return re.compile(f"[{marks}]{{{MARKS_MAX}}}")
+
+
+def _icu() -> Any:
+    import icu
+
+    return icu

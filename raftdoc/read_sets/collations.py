@@ -1,0 +1,42 @@
+"""What a query with a collation depends on. Apply has no tables, so it checks only the conditions without strings."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from raftdoc.tags import TAGS
+
+
+def is_collated(body: Mapping[str, Any]) -> bool:
+    """Return whether a request names a collation other than the simple one."""
+    spec = body.get("collation")
+    return isinstance(spec, dict) and spec.get("locale") != "simple"
+
+
+def under_any_collation(filter: Any) -> Any:
+    """Return a filter without strings, that matches all that a filter can match under some collation.
+
+    The filter need not be valid.
+    """
+    if not isinstance(filter, dict):
+        return filter
+    kept: dict[str, Any] = {}
+    for name, condition in filter.items():
+        if name == "$and" and isinstance(condition, list):
+            if parts := [part for part in map(under_any_collation, condition) if part]:
+                kept[name] = parts
+        elif name == "_id" and isinstance(condition, dict) and condition.keys() & {"$eq", "$in", "$all"}:
+            # Each of these may have chosen the shards that the query asked, whatever stands beside it.
+            if operators := {op: value for op, value in condition.items() if not _compares_text({op: value})}:
+                kept[name] = operators
+        elif not _compares_text(condition):
+            kept[name] = condition
+    return kept
+
+
+def _compares_text(part: Any) -> bool:
+    if isinstance(part, dict):
+        is_tagged = len(part) == 1 and next(iter(part)) in TAGS
+        return not is_tagged and any(map(_compares_text, part.values()))
+    return isinstance(part, str) or (isinstance(part, list) and any(map(_compares_text, part)))
