@@ -151,6 +151,11 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "names: databases, collections and indexes may have those of MongoDB, also in grants and roles",
                 "indexes: a collation, with the version of its tables",
                 "peers: queries and updates with a collation; nodes tell each other the version of their tables",
+                "peers: a query can read a snapshot; the RPCs that take one, and that find an operation time",
+                "peers: a write can ask for its operation time",
+                "log time: it moves on by a millisecond where the operation time would go back",
+                "changes: the change log notes the operation time at which it begins",
+                "transactions: DECIDE keeps its operation time, and FINISH logs its changes with it",
             ),
         ),
     }

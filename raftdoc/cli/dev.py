@@ -58,6 +58,11 @@ def add_parser(commands: Subparsers) -> None:
         metavar="NAME",
         help="with --mongo: the nodes are members of a replica set, for programs that ask for one of this name",
     )
+    parser.add_argument(
+        "--mongo-isolation",
+        choices=("serializable", "snapshot"),
+        help="with --mongo: the isolation of transactions (serializable); snapshot is that of MongoDB",
+    )
     parser.add_argument("--tls", action="store_true", help="use HTTPS, and TLS between the nodes, with a CA of its own")
     data = parser.add_mutually_exclusive_group()
     data.add_argument(
@@ -80,6 +85,7 @@ def run(arguments: argparse.Namespace) -> int:
             has_tls=arguments.tls,
             mongo_port=arguments.mongo,
             replica_set=arguments.replica_set,
+            isolation=arguments.mongo_isolation,
         )
         if not arguments.tls and (data / CERTIFICATES).exists():
             complain("this cluster has spoken HTTPS; without --tls it speaks plain HTTP")

@@ -38,7 +38,7 @@ from raftdoc.client.exchange import Projection
 from raftdoc.client.files import AsyncDownload, Body, Content, FileInfo
 from raftdoc.client.options import CallOptions, ClientOptions, Session
 from raftdoc.client.pymongo_names import PymongoNames
-from raftdoc.client.transaction import AsyncTransaction, AsyncTransactionCollection
+from raftdoc.client.transaction import AsyncTransaction, AsyncTransactionCollection, Isolation
 from raftdoc.client.values import Document, DocumentT
 from raftdoc.client.watch import AsyncWatch, Change
 
@@ -535,9 +535,9 @@ class Database(PymongoNames):
     file_info = _blocking(AsyncDatabase.file_info)
     delete_file = _blocking(AsyncDatabase.delete_file)
 
-    def transaction(self, function: Callable[[Transaction], T]) -> T:
+    def transaction(self, function: Callable[[Transaction], T], *, isolation: Isolation = "serializable") -> T:
         """Run a function as an optimistic transaction, and return its result; see `AsyncDatabase.transaction`."""
-        attempts = self._inner.attempts()
+        attempts = self._inner.attempts(isolation)
         while (transaction := self._portal.run(attempts.begin())) is not None:
             try:
                 with transaction.run.in_function():

@@ -14,7 +14,7 @@ from raftdoc.client.exchange import list_of
 from raftdoc.client.files import AsyncDownload, Content, FileInfo
 from raftdoc.client.options import CallOptions
 from raftdoc.client.pymongo_names import PymongoNames
-from raftdoc.client.transaction import AsyncTransaction, Attempts, commit
+from raftdoc.client.transaction import AsyncTransaction, Attempts, Isolation, commit
 from raftdoc.client.values import CollectionInfo, Document, DocumentT, encode
 from raftdoc.client.watch import AsyncWatch
 
@@ -87,12 +87,17 @@ class AsyncDatabase(PymongoNames):
             resume_after=resume_after,
         )
 
-    async def transaction(self, function: Callable[[AsyncTransaction], Awaitable[T]]) -> T:
+    async def transaction(
+        self, function: Callable[[AsyncTransaction], Awaitable[T]], *, isolation: Isolation = "serializable"
+    ) -> T:
         """Run a function as an optimistic transaction, and return its result. The function gets an `AsyncTransaction`.
 
         When the function returns, all its writes are committed together, unless something that it read has changed. In
         that case it runs again until the call times out, so it should have no other side effects. If it raises an
         exception, nothing is written; the exception reaches the caller unless the function's reads were out of date.
+
+        With the `isolation` "snapshot", all its reads see one state. It then runs again only if another client has
+        written a document that it writes too.
 
         With an `idempotency_key` in the options, the transaction commits once, however often the call is repeated. A
         repeated call does not run the function, and returns the stored result. So the result must be JSON.
@@ -101,7 +106,7 @@ class AsyncDatabase(PymongoNames):
             TransactionConflict: every run met a conflict, until the timeout.
             RaftdocError: a write was refused, or the outcome of the commit is unknown.
         """
-        attempts = self.attempts()
+        attempts = self.attempts(isolation)
         while (transaction := await attempts.begin()) is not None:
             try:
                 with transaction.run.in_function():
@@ -115,9 +120,9 @@ class AsyncDatabase(PymongoNames):
         response: T = attempts.answer
         return response
 
-    def attempts(self) -> Attempts:
+    def attempts(self, isolation: Isolation = "serializable") -> Attempts:
         """Return the runs of a transaction, for a caller that runs the function itself, as the blocking client does."""
-        return Attempts(self._caller, self.name, self._options)
+        return Attempts(self._caller, self.name, self._options, isolation)
 
     async def commit(
         self, writes: Sequence[Mapping[str, Any]], checks: Sequence[Mapping[str, Any]] = ()

@@ -13,6 +13,8 @@ The server keeps no state and no lock meanwhile. The client records each read as
 sends them with each later read that can depend on them, and that read sees them as if they were done. The commit is one
 request with the checks and the writes. If a check does not hold, the function runs again. If a response is lost, the
 same request is sent again under its key, and the function does not run again for that.
+
+Under snapshot isolation, every read names one snapshot instead, and the commit checks only the written documents.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from io import IOBase
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, Literal, TypeAlias, get_args
 from urllib.parse import unquote
 
 import orjson
@@ -56,6 +58,7 @@ from raftdoc.read_sets.equalities import key_of, required_keys
 from raftdoc.read_sets.id_lists import id_lists
 
 Body = dict[str, Any]
+Isolation: TypeAlias = Literal["serializable", "snapshot"]
 
 RANGES: Final = frozenset({"$gt", "$gte", "$lt", "$lte", "$ne", "$nin", "$regex", "$options", "$regularExpression"})
 """A query that has only these operators for `_id` asks all shards, unless it compares with null."""
@@ -81,6 +84,8 @@ class Run:
         self.database = database
         self.options = options
         self._deadline_s = deadline_s
+        self.snapshot: str | None = None
+        """The state that all its reads see. None: it is serializable, and reads the present state."""
         self.checks: dict[bytes, Body] = {}
         self.checks_bytes = 0
         self._seen: dict[str, tuple[str, dict[bytes, Json]]] = {}
@@ -157,7 +162,7 @@ class Run:
 
     def all_checks(self) -> list[Body]:
         """Return the checks of the reads, and those of the updated documents that queries have seen."""
-        checks = list(self.checks.values())
+        checks = [] if self.snapshot is not None and self.writes else list(self.checks.values())
         for collection, (index, ids) in self._seen.items():
             for texts in id_lists(ids):
                 listed = [ids[text] for text in texts]
@@ -180,6 +185,8 @@ class Run:
             self.held[collection] = HeldWrites()
         self.held[collection].add(len(self.writes), request.kind, members)
         self.writes.append({"collection": collection, request.kind: members})
+        if self.snapshot is not None:
+            self.check_updated(collection, self.snapshot, [members["_id"]])
 
 
 def _oldest(one: str, other: str) -> str:
@@ -299,11 +306,13 @@ class TransactionRead:
         """Send a read with its writes. Unless it `is_final`, the refusal of one of them does not end the run."""
         run = self._run
         _refuse_late_read(run)
+        if run.snapshot is not None:
+            return await self._send_to_snapshot(method, path, details, is_final=is_final)
         run.moment_count += 1
         if self._pending:
             details = details | {"body": orjson.dumps(orjson.loads(details["body"]) | {"pending": self._pending})}
         if self._is_checked and self._groups is None and run.checks_bytes < NARROWED_BYTES_MAX:
-            details = _preferring_read_set(path, details)
+            details = _preferring_read_set(details) if path.endswith(NARROWED) else details
         elif self._narrowed_at is not None:
             self._check_reads(_reads_of(path, details), self._narrowed_at)
             self._narrowed_at = None
@@ -330,6 +339,22 @@ class TransactionRead:
             response = response._replace(parsed=response.object())
         self._check(path, details, index, _read_set_of(response))
         return response
+
+    async def _send_to_snapshot(self, method: str, path: str, details: dict[str, Any], *, is_final: bool) -> Response:
+        run = self._run
+        members = {"at": run.snapshot, **({"pending": self._pending} if self._pending else {})}
+        details = _preferring_read_set(details) | {"body": orjson.dumps(orjson.loads(details["body"]) | members)}
+        if not run.checks:
+            # This matches nothing. Under a key, it has the result of a run stored that only reads.
+            run.check(collection=_collection_of(path), filter={"_id": {"$in": []}}, since=run.snapshot)
+        try:
+            return await run.caller.call(method, path, run.left(), **details)
+        except RaftdocError as error:
+            run.is_cancelled |= error.code == "cancelled"
+            is_lost = error.code in ("compacted", "database_not_found")
+            if run.is_cancelled or is_lost or (is_final and self._pending and _is_of_held_write(error)):
+                run.refusal = run.refusal or error
+            raise
 
     def _has_lost_source(self, error: RaftdocError) -> bool:
         """Return whether the database is missing, or the collection of the earlier pages.
@@ -375,10 +400,8 @@ def _refuse_late_read(run: Run) -> None:
         raise InvalidUse("the transaction has ended: read before its function returns, a cursor with to_list()")
 
 
-def _preferring_read_set(path: str, details: dict[str, Any]) -> dict[str, Any]:
-    """Ask the node what a find or a pipeline has read. A node of an earlier release ignores that."""
-    if not path.endswith(NARROWED):
-        return details
+def _preferring_read_set(details: dict[str, Any]) -> dict[str, Any]:
+    """Ask the node what a query has read. It then refuses a view. A node of an earlier release ignores this."""
     headers = dict(details.get("conditions", ()))
     headers["Prefer"] = ", ".join(filter(None, [headers.get("Prefer"), "read-set"]))
     return details | {"conditions": [*headers.items()]}
@@ -424,6 +447,10 @@ class AsyncTransactionCollection:
         run = self._run
         # Safety: another task may change a dict during the read, and the check must name the same document.
         id = copied(id)
+        if run.snapshot is not None:
+            with missing_is_answer("collection_not_found"):
+                return next(iter(await self._ask().get_many([id])), None)
+            return None
         found = await self._ask(sees_writes=False, is_checked=False).get_versioned(id)
         if found is None:
             run.check(collection=self.name, id=id, absent=True)
@@ -542,7 +569,10 @@ class Attempts:
     same key does nothing twice.
     """
 
-    def __init__(self, caller: Caller, database: str, options: CallOptions) -> None:
+    def __init__(self, caller: Caller, database: str, options: CallOptions, isolation: Isolation) -> None:
+        if isolation not in get_args(Isolation):
+            raise InvalidUse(f"isolation must be 'serializable' or 'snapshot', not {isolation!r}")
+        self._isolation = isolation
         if options.idempotency_key is not None:
             _refuse_nested(caller, database, options.idempotency_key)
         self._caller = caller
@@ -569,6 +599,11 @@ class Attempts:
         if self._reused is not None and self._reused[0] == self._key():
             # Another user did it, so the cluster does not reveal what it was. The next run would be refused as well.
             raise self._reused[1]
+        if self._isolation == "snapshot":
+            path = path_of("dbs", self._database, "snapshots")
+            run.snapshot = (await self._caller.call("POST", path, run.left(), database=self._database)).member(
+                "at", str
+            )
         return AsyncTransaction(run)
 
     async def commit(self, transaction: AsyncTransaction, answer: object) -> bool:
@@ -628,7 +663,12 @@ class Attempts:
         run = transaction.run
         run.is_over = True
         try:
-            if self._options.idempotency_key is not None and run.moment_count and await self._is_done(run):
+            has_read = run.moment_count or run.snapshot is not None
+            if self._options.idempotency_key is not None and has_read and await self._is_done(run):
+                return True
+            if run.refusal is not None and run.refusal.code == "compacted":
+                # Its snapshot is lost.
+                await self._rest(run.refusal)
                 return True
             if run.is_cancelled or not run.checks or run.moment_count < 2:
                 return False

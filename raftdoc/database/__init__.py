@@ -14,6 +14,7 @@
     catalog                creates, renames and drops databases
     shards                 operations that need several shards
     operations             the progress of long operations
+    history                snapshots that reads return to; the places of operation times
     transactions           checks and writes together; two-phase commit over shards
     consistent_snapshots   one point in time over all shards
     request_status         what became of the request with an idempotency key

@@ -20,6 +20,7 @@ from raftdoc.database.changes.feeds import Feeds
 from raftdoc.database.changes.settings import ChangeSettings
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.dependencies import NodeSettings, Platform
+from raftdoc.database.history import History
 from raftdoc.database.indexes.changes import IndexChanges
 from raftdoc.database.indexes.collations import IndexCollations
 from raftdoc.database.indexes.indexes import Indexes
@@ -155,6 +156,7 @@ class Components:
         bulk, bulk_writes = Bulk(directory, router, placements), BulkWrites(writes, reads.replay_here)
         self.bulks = ShardedBulks(placements, primary, bulk, bulk_writes, joined)
         self.snapshots = snapshots = SnapshotCoordinator(node, router, placements, dispatcher, janitor.begin)
+        self.history = History(node, directory, router, placements, dispatcher, reads, self.feeds, snapshots)
         self.sharded = ShardedOperations(placements, dispatcher, primary, snapshots, reads, now_ns)
         self.sharded_queries = ShardedQueries(
             directory, router, placements, dispatcher, primary, snapshots, reads, queries, self.results

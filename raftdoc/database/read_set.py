@@ -27,7 +27,7 @@ from raftdoc.query.reads.answers import FindAnswer, find_work
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.prefixes import Prefix, prefix_of
 from raftdoc.query.reads.prepared import PreparedRead
-from raftdoc.query.reads.requests import AggregateQuery, ReadRequest, parse_find
+from raftdoc.query.reads.requests import ReadRequest, parse_find
 from raftdoc.read_sets.collations import is_collated
 from raftdoc.read_sets.dependencies import Read, own_filter, read_by
 from raftdoc.routing.requests import Request
@@ -45,22 +45,23 @@ class ReadSet:
         self._collection = collection
         self._read = read
         # Safety: apply compares by code point, so other strings may equal those that a collation has looked up.
-        self._is_narrowed = store.level >= NARROWED_SINCE and not is_collated(read.body)
-        is_pipeline = isinstance(read.query, AggregateQuery)
-        self._joined = request.joined_reads = JoinedReads() if self._is_narrowed and is_pipeline else None
+        is_narrowed = store.level >= NARROWED_SINCE and not is_collated(read.body)
+        self._joined = request.joined_reads = JoinedReads() if is_narrowed else None
         # A second query must evaluate the filter in the same way.
         request.now_ms = request.now_ms or store.wall_ms()
 
     async def of(self, answer: object, limit: int | None = None) -> list[Read]:
         """Return the read set for the first answer to the query. See `prefix_of` for `limit`."""
         self._request.joined_reads = None
-        if not self._is_narrowed:
+        if self._joined is None:
             return [*read_by(self._collection, self._read.body)]
-        joined = [] if self._joined is None else self._joined.filters()
+        joined = self._joined.filters()
         filter = own_filter(self._read.body)
         if filter is None:
             return joined
         prefix = None if named_id(filter) is not None else prefix_of(self._read, limit)
+        if prefix is not None and prefix.is_natural and self._joined.has_insertion_order:
+            prefix = None
         if prefix is not None and (last := await self._last(prefix, answer)) is not None:
             filter = prefix.up_to(await self._store.aside_if_large(len(last), orjson.loads, last))
         return [(self._collection, filter), *joined]
@@ -90,7 +91,7 @@ class ReadSet:
         # The first query may have run on another replica, which is ahead of the one that has passed a barrier here.
         step.barriers = None
         work = PreparedRead.of(replace(read, pending=self._read.pending), find_work)
-        page = await self._store.run_query(step, self._database, self._collection, work, max_time_ms=None)
+        page = await self._store.run_without_views(step, self._database, self._collection, work, max_time_ms=None)
         is_same_database = not dict(step.indexes).keys().isdisjoint(dict(self._request.indexes))
         return page.documents[0] if page.documents and is_same_database else None
 

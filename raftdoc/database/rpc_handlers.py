@@ -50,6 +50,9 @@ def rpc_handlers(the: Components) -> dict[Kind[Any], Handlers]:
         # On one shard, or on the only group of a database
         rpcs.SHARES: Handlers(the.sharded_queries.shares_here),
         rpcs.OUTDATED: Handlers(the.early_checks.are_outdated_here),
+        rpcs.STATE: Handlers(the.history.state_here),
+        rpcs.STATE_AT: Handlers(the.history.state_at_here),
+        rpcs.START_AT: Handlers(the.history.start_at_here),
         rpcs.HOLD: Handlers(the.snapshots.holds.hold),
         rpcs.PIN: Handlers(the.snapshots.holds.pin),
         rpcs.LET_GO: Handlers(the.snapshots.holds.let_go),

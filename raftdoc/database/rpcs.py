@@ -13,6 +13,9 @@
     OUTDATED        what a transaction has read, and when        whether it has changed since
     INTEND          an open transaction, and its documents       whether no other one has them
     ARE_WRITING     open transactions                            whether the node still has one of them
+    STATE           -                                            the last entry of a group: see `history`
+    STATE_AT        an operation time                            the entry whose state the group had then
+    START_AT        an operation time, the skew of the clocks    the entry after which a feed begins
     UNSETTLED       -                                            the collections that shards have yet to follow
     TAKE_SNAPSHOT   -                                            a consistent snapshot
     HOLD, PIN       the name of a snapshot, ...                  see `consistent_snapshots`
@@ -177,7 +180,10 @@ CREATE_INDEX: Final[Kind[tuple[Outcome, IndexStatus]]] = Kind(
 REQUEST: Final[Kind[RequestStatus]] = Kind("request", tuple, _decode_status)
 OPERATION: Final[Kind[OperationInfo]] = Kind("operation", unchanged, lambda value: OperationInfo(*value))
 UNSETTLED: Final[Kind[Unsettled]] = Kind("unsettled", unchanged, lambda value: (Index(value[0]), value[1], value[2]))
-DECISIONS: Final[Kind[Sequence[bool | None]]] = Kind("decisions", unchanged, unchanged)
+DECISIONS: Final[Kind[Sequence[int | None]]] = Kind("decisions", unchanged, unchanged)
+STATE: Final[Kind[tuple[Index, int, bool]]] = Kind("state", unchanged, unchanged)
+STATE_AT: Final[Kind[Index]] = Kind("state_at", unchanged, unchanged)
+START_AT: Final[Kind[Index]] = Kind("start_at", unchanged, unchanged)
 OUTDATED: Final[Kind[bool]] = Kind("outdated", unchanged, unchanged)
 INTEND: Final[Kind[bool]] = Kind("intend", unchanged, unchanged, is_of_node=True)
 ARE_WRITING: Final[Kind[bool]] = Kind("are_writing", unchanged, unchanged, is_of_node=True)

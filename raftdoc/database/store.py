@@ -87,6 +87,7 @@ class Store:
         self.access = components.authenticator
         self.results = components.results
         self.shared_puts = components.shared_puts
+        self.history = components.history
         self.intents = components.intents
         self.early_checks = components.early_checks
         # These are bound, not wrapped: every GET and PUT, or every document of a query, would pay for one more call.

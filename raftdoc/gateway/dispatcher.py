@@ -48,7 +48,9 @@ from raftdoc.gateway.protocol.failures import (
 )
 from raftdoc.gateway.protocol.framing import Body, Message
 from raftdoc.gateway.reads.cursors import Cursors
+from raftdoc.gateway.reads.snapshot_sessions import SnapshotSessions
 from raftdoc.gateway.request.command import EVERYWHERE, Command, CommandResult, Row, Session, parse_namespace, settled
+from raftdoc.gateway.request.operation_times import OperationTimes
 from raftdoc.gateway.request.retries import check_key
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions
@@ -103,7 +105,9 @@ class Dispatcher:
         logins = Logins(database.access, unenforced, audit)
         self.transactions = Transactions(database.now_ns)
         self.cursors = Cursors(database.now_ns, random, self.transactions)
-        self._commits = Commits(database, settings, self.transactions)
+        self.times = OperationTimes(database)
+        self._snapshots = SnapshotSessions(database, self.times)
+        self._commits = Commits(database, settings, self.transactions, self._snapshots)
         greetings = Greetings(database, settings, logins)
         self.redirect = greetings.redirect
         self.usage = Usage(database.now_ns())
@@ -214,6 +218,7 @@ class Dispatcher:
             # The writes of a transaction are committed together, also those that did not ask for this.
             is_asked = is_true(command.body["bypassDocumentValidation"])
             command.request.validates = not is_asked or command.is_in_transaction
+        self.times.begin(command)
         if self._database.may_be_unfinished(command.database):
             return self._do_if_finished(command, row)
         return self._handle(command, row)
@@ -223,6 +228,8 @@ class Dispatcher:
         return await settled(self._handle(command, row))
 
     def _handle(self, command: Command, row: Row) -> CommandResult:
+        if command.reads_snapshot:
+            return self._snapshots.read(command, lambda: settled(row.handle(command)))
         if not command.is_in_transaction:
             return row.handle(command)
         return self._end_transaction(command, row) if command.name in ENDS else self._do_in_transaction(command, row)
@@ -332,6 +339,7 @@ class Dispatcher:
         transaction.check_database(database)
         if is_first:
             await self._commits.prepare(command, transaction, collection)
+        command.request.at = transaction.snapshot
         if is_writing(command.body.get("pipeline")):
             raise CommandRefused("$out and $merge cannot be in a multi-document transaction.", NOT_IN_TRANSACTIONS)
 

@@ -12,7 +12,6 @@ from random import Random
 from typing import Final
 
 from bson.errors import BSONError
-from bson.timestamp import Timestamp
 
 from raftdoc.auth.audit import Audit
 from raftdoc.database.database import Database
@@ -30,14 +29,13 @@ from raftdoc.gateway.protocol.framing import (
     Message,
     compress_answer,
     encode_answer,
-    encode_members,
     is_compressed,
     parse_message,
     size_of,
 )
 from raftdoc.gateway.request.command import CommandResult, Session, convert_ahead
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.limits import MIB, MONGO_MESSAGE_BYTES_MAX, NS_PER_MS, NS_PER_S, PARSED_AT_ONCE_BYTES_MAX
+from raftdoc.limits import MIB, MONGO_MESSAGE_BYTES_MAX, NS_PER_S, PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.client_listener import ClientListener, ClientTls
@@ -75,8 +73,6 @@ class GatewayServer:
         self._now_ns = database.now_ns
         self._database = database
         self._pause_detector = PauseDetector(database.now_ns, self._drop_waiting)
-        self._wall_ms = database.wall_ms
-        self._time_s, self._time_member, self._time_until_ns = 0, b"", database.now_ns()
         self._dispatcher = Dispatcher(database, settings, self._parser, random, audit)
         self._ids = count(1)
         self._work: dict[asyncio.Future[bytes | None], Connection] = {}
@@ -291,14 +287,13 @@ class GatewayServer:
     def _encoded(self, connection: Connection, message: Message, body: Body) -> bytes | None:
         self._commands.value += 1
         now_ns = self._now_ns()
+        time_member = self._dispatcher.times.member(connection.session.command)
         self._in_flight.end(connection.session, message.id, body, now_ns)
         if not message.is_answered:
             return None
-        if now_ns >= self._time_until_ns:
-            self._advance_time(now_ns)
         refusal: RaftdocError
         try:
-            answer = encode_answer(message, body, self._time_member)
+            answer = encode_answer(message, body, time_member)
             if len(answer) <= MONGO_MESSAGE_BYTES_MAX:
                 self._usage.sent_bytes += len(answer)
                 return answer
@@ -313,17 +308,6 @@ class GatewayServer:
             refusal.detail = f"the command has run and its changes stay{where}, but {refusal.detail}"
         self._dispatcher.cursors.close_unsent(body)
         return encode_answer(message, describe(refusal, message.body))
-
-    def _advance_time(self, now_ns: int) -> None:
-        """Make the `operationTime` of all answers in this second. It never goes back.
-
-        Drivers ask later reads of a session to be as new: all of them are. A $clusterTime, which they would send with
-        every command from then on, says nothing more, and costs them a twentieth of a read.
-        """
-        seconds, ms = divmod(self._wall_ms(), 1000)
-        self._time_s = max(self._time_s, seconds)
-        self._time_member = encode_members({"operationTime": Timestamp(self._time_s, 1)})
-        self._time_until_ns = now_ns + (1000 - ms) * NS_PER_MS
 
     def _answered(self, connection: Connection, work: asyncio.Future[bytes | None]) -> None:
         del self._work[work]

@@ -22,6 +22,8 @@ class GatewaySettings:
     """The timeout of a single-document write. The maxTimeMS of a command can only shorten it."""
     mongo_replica_set: str = ""
     """The name of the replica set that the nodes present. Empty: they present themselves as routers."""
+    mongo_isolation: str = "serializable"
+    """The isolation of drivers' transactions: `serializable`, or `snapshot` as in MongoDB."""
     mongo_advertise: Mapping[NodeId, str] = field(default_factory=dict)
     """Where clients reach the members of the set, as host:port."""
     mongo_unenforced_users: bool = False

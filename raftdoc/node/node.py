@@ -432,6 +432,10 @@ class Node:
         """Return how far the wall clock is ahead of the median of all nodes."""
         return self.staleness.wall_skew_ms(self._now_ns(), self.clock.wall_ms())
 
+    def clock_spread_ms(self) -> int:
+        """Return by how much the clocks of leaders differ at most, as far as this node can measure that."""
+        return min(self.staleness.clock_spread_ms(self._now_ns(), self.clock.wall_ms()), 2 * WALL_CLOCK_SKEW_MS_MAX)
+
     def can_lead(self, node: NodeId) -> bool:
         """Return whether a node may lead, by what is known here of its clock and its disk."""
         peer = None if node == self.node else node

@@ -22,6 +22,8 @@ SILENT_NS = PEER_SILENCE_MS_MAX * NS_PER_MS
 """A peer that does not answer Pings for this long is silent."""
 PING_GAP_NS_MAX = 5 * HEARTBEAT_INTERVAL_MS * NS_PER_MS
 """If two Pings are further apart than this, the rest of the time counts as a pause of this node."""
+ROUNDING_MS = 2
+"""Clocks are compared in whole milliseconds."""
 
 
 class Staleness:
@@ -32,6 +34,8 @@ class Staleness:
         self._pending: dict[GroupId, deque[tuple[Index, int]]] = {}
         self._wall_ahead_ms: dict[NodeId, int] = {}
         """How far each peer's wall clock is ahead of the clock of this node that is never set."""
+        self._doubt_ms: dict[NodeId, int] = {}
+        """By how much that may be wrong."""
         self._lost_ahead_ms: dict[NodeId, int] = {}
         """The same for the peers whose link broke, in the order in which that happened."""
         self._raw_ahead_ms: dict[NodeId, int] = {}
@@ -80,6 +84,7 @@ class Staleness:
             # The estimate may be wrong by half of the flight, and that is long if one of the two nodes hung.
             self._wall_ahead_ms[peer] = pong.wall_ms + flight_ms // 2 - now_ns // NS_PER_MS
             self._raw_ahead_ms[peer] = pong.wall_ms + flight_ms // 2 - raw_ns // NS_PER_MS
+            self._doubt_ms[peer] = flight_ms // 2 + ROUNDING_MS
             self._lost_ahead_ms.pop(peer, None)
         self._answered_ns[peer] = now_ns
         self._leads[peer] = frozenset(group for group, _ in pong.commits)
@@ -159,6 +164,15 @@ class Staleness:
         ahead_ms = wall_ms - now_ns // NS_PER_MS
         middle_ms = median_low([ahead_ms, *others_ms.values()])
         return (ahead_ms if peer is None else self._wall_ahead_ms.get(peer, middle_ms)) - middle_ms
+
+    def clock_spread_ms(self, now_ns: int, wall_ms: int) -> int:
+        """Return by how much the wall clocks of the nodes differ at most. 0: they may all be the same."""
+        clocks = [
+            (ahead_ms, self._doubt_ms[peer]) for peer, ahead_ms in (self._lost_ahead_ms | self._wall_ahead_ms).items()
+        ]
+        clocks.append((wall_ms - now_ns // NS_PER_MS, ROUNDING_MS))
+        lows, highs = [ahead - doubt for ahead, doubt in clocks], [ahead + doubt for ahead, doubt in clocks]
+        return 0 if max(lows) <= min(highs) else max(highs) - min(lows)
 
     def majority_wall_ms(self, now_ns: int, wall_ms: int) -> int:
         """Return the latest time that most of the known wall clocks have reached: of two clocks, the earlier one."""

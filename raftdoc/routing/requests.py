@@ -11,8 +11,10 @@ from raftdoc.errors import NoLeader, NotFound
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index, NodeId
 from raftdoc.query.context import Budget
 from raftdoc.query.joined_reads import JoinedReads
+from raftdoc.query.reader import DocumentReader
 from raftdoc.routing.cancellation import Cancellation
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
+from raftdoc.statemachine.operation_time import operation_time
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 Consistency = Literal["linearizable", "stale", "snapshot"]
@@ -59,6 +61,18 @@ class ConsistentSnapshot(NamedTuple):
 
 
 @dataclass(slots=True)
+class Written:
+    """The latest operation time of the commands of a request and of its steps. 0: none was applied."""
+
+    time: int = 0
+
+    def note(self, group: GroupId, outcome: Outcome) -> None:
+        if outcome.is_ok:
+            index = outcome.entry_index or outcome.revision >> REVISION_ORDINAL_BITS
+            self.time = max(self.time, operation_time(group, index, outcome.time_ms))
+
+
+@dataclass(slots=True)
 class Request:
     """One caller's request, with the one deadline over all its hops.
 
@@ -98,6 +112,10 @@ class Request:
     steps may not see each other's writes. None: each step has its own barrier."""
     joined_reads: JoinedReads | None = None
     """Collects what the joins of its query depend on, from cluster version 3 on. None: nobody needs to know."""
+    written: Written | None = None
+    """Collects the time of its writes, in the same way."""
+    at: tuple[tuple[GroupId, Index], ...] = ()
+    """The snapshot that its queries read: see `database.history`. Empty: they read the present state."""
     validates: bool = True
     """False: it asks that no schema or validator refuse its writes (see `auth.permissions`), from version 3 on."""
 
@@ -147,6 +165,8 @@ class Request:
             now_ms=self.now_ms,
             barriers=self.barriers,
             validates=self.validates,
+            written=self.written,
+            at=self.at,
         )
 
     def in_shard(self, group: GroupId) -> Request:
@@ -175,6 +195,11 @@ class Request:
         index = outcome.entry_index or outcome.revision >> REVISION_ORDINAL_BITS
         seen.group, seen.indexes = group, ((group, Index(index)),)
         self.take_in(seen)
+
+    def note_order(self, documents: DocumentReader) -> None:
+        """Note for the read set of a query whether its collection has an order of its own."""
+        if self.joined_reads is not None and documents.insertion_order is not None:
+            self.joined_reads.has_insertion_order = True
 
     def take_in_age(self, other: Request) -> None:
         """Merge only the staleness."""

@@ -107,6 +107,8 @@ class FirstAttempt:
         return self.future.done()
 
     def set_result(self, result: Outcome, /) -> None:
+        if self._request is not None and self._request.written is not None:
+            self._request.written.note(self._group, result)
         try:
             self.future.set_result(self._accept(result))
         except RaftdocError as error:
@@ -259,6 +261,8 @@ class Router:
                 waiter: asyncio.Future[Outcome] = self._loop.create_future()
                 self._attempt(group, command, deadline_ns, waiter, request)
                 outcome = await waiter
+                if request is not None and request.written is not None:
+                    request.written.note(group, outcome)
                 if outcome.code != Locked.code or not waits:
                     return outcome
                 last = Locked(DETAILS[Locked.code])

@@ -119,6 +119,13 @@ class Settings:
         "name of the replica set that the nodes present to MongoDB clients; without it they present themselves as "
         "routers. The same on every node",
     )
+    mongo_isolation: str = setting(
+        values.one_of("serializable", "snapshot"),
+        "serializable",
+        "serializable|snapshot",
+        "isolation of the transactions of MongoDB clients; with `snapshot`, as in MongoDB, only writes conflict. "
+        "The same on every node",
+    )
     mongo_unenforced_users: bool = setting(
         values.switch,
         False,

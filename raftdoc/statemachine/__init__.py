@@ -22,6 +22,7 @@ command goes to the *handler* of its op, which changes the slice and returns an 
     reader              a snapshot of a database, for queries
     draft               a snapshot with uncommitted writes, for the reads of a transaction
     digest              what replicas compare
+    operation_time      the time of an entry, as MongoDB's clients see it
     checksum            what copies of a collection compare
 
 Each feature has a folder: `documents`, `indexes`, `capped`, `transactions`, `shards`, `changes`, `idempotency` and

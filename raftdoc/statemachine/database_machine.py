@@ -562,7 +562,9 @@ class DatabaseMachine:
             NotFound: the database is closed.
         """
         self._check_open()
-        return Draft(self._engine, self._engine.snapshot(), partial(self._slice_over, dict(self._collections)))
+        return Draft(
+            self._engine, self._engine.snapshot(), partial(self._slice_over, dict(self._collections)), self._log
+        )
 
     def _slice_over(self, collections: dict[str, Collection], engine: EngineReads) -> DraftSlice:
         return DraftSlice(

@@ -63,6 +63,7 @@ def apply_commands(target: Target, requests: Requests, entry: Entry) -> list[Out
     outcomes = []
     commands = _decode(entry)
     target.foresee(commands)
+    staged.is_alone = len(commands) == 1
     for number, command in enumerate(commands):
         staged.command = number
         op, level, request = command[:3]

@@ -17,6 +17,8 @@ import msgpack
 from raftdoc.errors import InvalidRequest
 from raftdoc.ids import Index
 from raftdoc.limits import KIB
+from raftdoc.statemachine.changes.retention import ChangeLog
+from raftdoc.statemachine.changes.rewind import Wanted, rewind
 from raftdoc.statemachine.changes.since import changed, query_of
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.database_slice import EMPTY_OPTIONS, DatabaseSlice
@@ -86,9 +88,16 @@ class _FewReads:
 class Draft:
     """One snapshot of a database. Its owner may use it in any thread, but only in one at a time."""
 
-    def __init__(self, engine: Engine, snapshot: EngineSnapshot, begin: Callable[[EngineReads], DatabaseSlice]) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        snapshot: EngineSnapshot,
+        begin: Callable[[EngineReads], DatabaseSlice],
+        log: ChangeLog | None,
+    ) -> None:
         """`begin` returns a slice that reads from the snapshot."""
         self._engine = engine
+        self._log = log
         self._snapshot = snapshot
         self._target = begin(OverlaidSnapshot(snapshot, {}))
         # Later than everything that is stored.
@@ -101,6 +110,19 @@ class Draft:
         missing = [name for name in names if target.collection(name) is None]
         for id_, name in enumerate(missing, FIRST_NEW_ID):
             target.add_collection(name, id_, target.staged.time_ms, EMPTY_OPTIONS)
+
+    def rewind(self, index: Index, wanted: Wanted) -> None:
+        """Go back to the state after an entry, before any write. See `changes.rewind`."""
+        rewind(self._target, self._log, index, wanted)
+
+    def rewind_briefly(self, index: Index, wanted: Wanted) -> bool:
+        """Do the same, if that takes about a millisecond at most. Return whether it is done."""
+
+        def done(wanted: Wanted) -> bool:
+            self.rewind(index, wanted)
+            return True
+
+        return self._briefly(done, wanted) is not None
 
     def do_briefly(self, command: bytes) -> Outcome | None:
         """Return the outcome of `do`, if that takes about a millisecond at most. None: nothing was done."""

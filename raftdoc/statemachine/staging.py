@@ -21,6 +21,7 @@ from raftdoc.limits import APPLY_FETCH_KEYS
 from raftdoc.raft.messages import Entry
 from raftdoc.statemachine.effort import ENDLESS, TakesLong
 from raftdoc.statemachine.idempotency.queues import QueueSlice
+from raftdoc.statemachine.operation_time import TIMES_SINCE, operation_time, slot_of
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.storage.engine import Changes, Engine, EngineReads
 from raftdoc.storage.keyspace import HEAD_BYTES, GroupKeys
@@ -192,6 +193,7 @@ class Staged:
         "freed_bytes",
         "index",
         "index_bytes",
+        "is_alone",
         "is_sealed",
         "kept",
         "keys",
@@ -202,6 +204,7 @@ class Staged:
         "revisions_above",
         "revisions_begin",
         "sessions",
+        "time_before_ms",
         "time_ms",
         "transaction",
         "violations",
@@ -224,7 +227,10 @@ class Staged:
         self.fetched: dict[bytes, bytes | None] = {}
         """The engine's values for some of them. They do not change before this slice is written."""
         self.index = progress.applied_index
-        self.time_ms = progress.log_time_ms
+        self.time_ms = self.time_before_ms = progress.log_time_ms
+        """The log time of the current entry, and of the one before it."""
+        self.is_alone = False
+        """The current command is the only one of its entry."""
         self.ordinal = 0
         self.command = 0
         """The number of the current command in its entry."""
@@ -256,11 +262,20 @@ class Staged:
         progress = self.progress
         assert entry.index == progress.applied_index + 1, (entry.index, progress.applied_index)
         progress.applied_index = self.index = entry.index
+        self.time_before_ms = progress.log_time_ms
+        if not slot_of(self.keys.group, entry.index) and progress.feature_level >= TIMES_SINCE:
+            # Else the operation time could go back.
+            progress.log_time_ms += 1
         progress.log_time_ms = self.time_ms = max(progress.log_time_ms, entry.time_ms)
         self.ordinal = 0
         self._effort_stop = self.effort + self.effort_max
         self._work_bytes_before = self.work_bytes
         self.index_bytes = 0
+
+    @property
+    def operation_time(self) -> int:
+        """The operation time of the current entry."""
+        return operation_time(self.keys.group, self.index, self.time_ms)
 
     @property
     def entry_work_bytes(self) -> int:

@@ -12,16 +12,13 @@ from pymongo.errors import OperationFailure
 
 from raftdoc.access.grants import parse_grants
 from raftdoc.database.changes import batches
-from raftdoc.database.changes.batches import Event
 from raftdoc.database.changes.feeds import Feeds
-from raftdoc.database.changes.token import Reached
 from raftdoc.database.database import Database
 from raftdoc.errors import NoLeader
 from raftdoc.gateway.change_streams import streams as change_streams
 from raftdoc.gateway.change_streams.differences import difference
-from raftdoc.gateway.change_streams.streams import cluster_time
 from raftdoc.gateway.server import GatewayServer
-from raftdoc.ids import REVISION_ORDINAL_BITS, NodeId
+from raftdoc.ids import NodeId
 from raftdoc.limits import NS_PER_MS
 from tests.database.world import World
 from tests.gateway.wire import Wire
@@ -231,18 +228,12 @@ async def test_what_a_stream_cannot_be_is_refused(client: Any, orders: Any) -> N
         (260, {"resume_after": {"_data": "made up"}}),
         (260, {"resume_after": {}}),
         (2, {"pipeline": [{"$group": {"_id": None}}]}),
-        (2, {"start_at_operation_time": bson.Timestamp(1, 1)}),
     ):
         with pytest.raises(OperationFailure) as refused:
             await orders.watch(**options)
         assert refused.value.code == number
     with pytest.raises(OperationFailure, match="not of the cluster"):
         await client.watch()
-
-
-async def test_a_stream_that_is_to_begin_at_a_time_is_told_to_use_a_token(orders: Any) -> None:
-    with pytest.raises(OperationFailure, match=r"cannot begin at a time.*resumeAfter"):
-        await orders.watch(start_at_operation_time=bson.Timestamp(1, 1))
 
 
 async def test_the_filter_of_a_stream_follows_its_collation(orders: Any) -> None:
@@ -290,16 +281,6 @@ async def test_a_waiting_reader_gets_nothing_after_its_right_is_revoked(client: 
         await ada.shop.orders.insert_one({"_id": 1})
         with pytest.raises(OperationFailure):
             await waiting
-
-
-def test_the_time_of_a_later_change_is_never_earlier() -> None:
-    moments = [(1000, 2047), (1000, 2048), (1999, 2049), (2000, 2050)]
-    times = [
-        cluster_time(Event("insert", Reached(index << REVISION_ORDINAL_BITS), time_ms=time_ms))
-        for time_ms, index in moments
-    ]
-    assert times == sorted(set(times))
-    assert [time.time for time in times[:2]] == [1, 1]
 
 
 def test_a_difference_names_paths() -> None:

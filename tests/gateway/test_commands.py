@@ -616,7 +616,7 @@ async def test_an_option_that_changes_nothing_is_accepted(client: Any, orders: A
         ("find", {"limit": -1}, 2),
         ("find", {"limit": "1"}, 14),
         ("find", {"tailable": True}, 72),
-        ("find", {"readConcern": {"level": "snapshot"}}, 72),
+        ("count", {"readConcern": {"level": "snapshot"}}, 72),
         ("find", {"bypassDocumentValidation": True, "fields": {}}, 40415),
         ("insert", {"documents": [{}], "writeConcern": {"w": "two-sites"}}, 79),
         ("create", {"validationLevel": "moderate"}, 72),

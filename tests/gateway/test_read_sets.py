@@ -103,6 +103,14 @@ async def test_the_second_page_of_the_client_widens_its_check(
     assert await run_count(own, None, Step("books", "find", [{}], {}), FAR) == 2
 
 
+@pytest.mark.extended
+async def test_a_limit_in_the_order_of_inserts_depends_on_every_insert(own: AsyncClient, client: Any) -> None:
+    await client.shop.create_collection("books", capped=True, size=10_000)
+    await own["shop"]["books"].insert_many(BOOKS)
+    newest = Step("books", "find", [{}], {"sort": [("$natural", -1)], "limit": 1})
+    assert [await run_count(own, driver, newest, NEAR) for driver in (None, client)] == [2, 2]
+
+
 # Against a model: the same function, alone in a twin database ------------------------------------
 
 

@@ -627,12 +627,6 @@ async def test_a_function_is_run_again_if_its_database_is_dropped_meanwhile(clie
     assert await client.shop.orders.distinct("_id") == ([0, 2] if is_created else [2])
 
 
-async def test_a_snapshot_session_is_refused_with_what_to_use(client: Any, shop: Any) -> None:
-    async with client.start_session(snapshot=True) as session:
-        with pytest.raises(OperationFailure, match=r"no snapshot sessions.*in a transaction"):
-            await shop.stock.find_one({}, session=session)
-
-
 async def test_a_command_that_no_transaction_can_have_is_refused_and_ends_none(client: Any, shop: Any) -> None:
     async with client.start_session() as session, await session.start_transaction():
         await shop.orders.insert_one({}, session=session)

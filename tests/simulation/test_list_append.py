@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftdoc.simulation.checkers.cycles import components
-from raftdoc.simulation.checkers.list_append import check_list_append
+from raftdoc.simulation.checkers.list_append import check_list_append, check_snapshot_isolation
 from raftdoc.simulation.checkers.verdict import Verdict
 from raftdoc.simulation.history import HistoryInvalid, Operation
 
@@ -262,3 +262,24 @@ def test_verdicts_are_those_of_trying_every_order() -> None:
         assert (report.verdict is Verdict.OK) == is_ok, (seed, report, history)
         verdicts.append(is_ok)
     assert 500 < sum(verdicts) < 2500
+
+
+@pytest.mark.parametrize(
+    ("history", "anomaly"),
+    [
+        (at_once("x= y= x+1", "x= y= y+2", "x=1 y=2"), None),
+        (at_once("x= y= x+1", "x= y= y+2"), None),
+        (at_once("x= x+1", "x= x+2", "x=12"), "lost update"),
+        (at_once("x= x+1", "x= x+2"), "lost update"),
+        (at_once("x+1 y+2", "x= y=2", "x=1"), "G-single"),
+        (at_once("x+1 y+2", "x= y=2"), "G-single"),
+        (at_once("x+1", "y+2", "x=1 y=", "x= y=2"), "G2"),
+        (at_once("x+1", "x= x=1"), "internal"),
+        ([txn("x+1", 0, 1), txn("x=", 2, 3)], "real time"),
+    ],
+    ids=["write skew", "unread skew", "lost", "unread loss", "read skew", "unread half", "long fork", "fuzzy", "stale"],
+)
+def test_snapshot_isolation_allows_write_skew_and_nothing_else(history: list[Operation], anomaly: str | None) -> None:
+    assert found(*history)
+    details = check_snapshot_isolation(history).details
+    assert (details[0].partition(":")[0] if details else None) == anomaly

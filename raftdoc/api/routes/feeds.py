@@ -35,6 +35,7 @@ from raftdoc.errors import AccessDenied, Fatal, InvalidCursor, InvalidRequest, R
 from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
 from raftdoc.routing.cancellation import report_cancellation
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.changes.log import split_transaction
 from raftdoc.statemachine.documents.guards import check_size_with_grants
 
 TOKEN_EVERY_MS: Final = 4500
@@ -455,7 +456,7 @@ def _line(event: Event, token: bytes, more: bytes = b"") -> Line:
     if event.transaction > 1:
         text += b',"together":%d' % event.transaction
     if event.over_groups:
-        text += b',"transaction":"%b"' % event.over_groups.hex().encode()
+        text += b',"transaction":"%b"' % split_transaction(event.over_groups)[0].hex().encode()
     if event.order:
         text += b',"order":%d' % event.order
     if event.document is not None:

@@ -36,7 +36,7 @@ from raftdoc.api.routes.generated_ids import derived_line_id
 from raftdoc.api.routes.page_cursors import Continuation, decode_continuation, rows_expected, rows_wanted
 from raftdoc.api.routes.query_parameters import find_body
 from raftdoc.api.routes.shapes import COLLATION, COUNT, COUNT_OR_NULL, TEXT, Parameter, Schema, options_of, ref
-from raftdoc.api.routes.transactions import read_pending
+from raftdoc.api.routes.transactions import read_pending, read_snapshot
 from raftdoc.auth.permissions import reads_all
 from raftdoc.collators import tables_version
 from raftdoc.database.outputs.spec import Output, split_output
@@ -61,6 +61,7 @@ from raftdoc.query.reads.paging import KEPT_SINCE, NO_LIMIT, Paging
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import AggregateQuery, ReadRequest
 from raftdoc.routing.cancellation import Cancellation, report_cancellation
+from raftdoc.statemachine.operation_time import TIMES_SINCE
 from raftdoc.statemachine.outcome import Outcome
 
 JsonObject: TypeAlias = dict[str, Any]
@@ -127,7 +128,8 @@ _PENDING: Final[Schema] = {
         "type": ["array", "null"],
         "items": ref("TransactionWrite"),
         "description": "Writes of a transaction that is not committed yet. The response is as if they were done.",
-    }
+    },
+    "at": {"type": ["string", "null"], "description": "A snapshot of the database. The response is as of that state."},
 }
 _BUDGETS: Final[Schema] = _LIMITS | _PENDING
 _FILTER: Final[Schema] = {"filter": {"type": ["object", "null"], "description": "The filter for the documents."}}
@@ -419,6 +421,8 @@ class Queries:
         """Write what a pipeline returns to a collection."""
         if request.pending is not None:
             raise InvalidRequest(f"{output.name} cannot be used with pending", pointer="/pending")
+        if request.at:
+            raise InvalidRequest(f"{output.name} cannot be used with at", pointer="/at")
         # Safety: every read may have this header, but the caller of a write means to keep what exists.
         if b"if-none-match" in call.fields:
             raise UnknownOption(f"the header If-None-Match cannot be used with {output.name}")
@@ -569,12 +573,14 @@ class Queries:
         if request.body.get("max_docs_examined") is not None and not _knows_costs(call):
             detail = f"you may read some documents of {collection} only, and max_docs_examined would tell of the others"
             raise AccessDenied(detail)
-        asked = PreparedRead.of(request, work)
+        asked, call.request.at = PreparedRead.of(request, work), request.at
+        is_of_transaction = _PREFERS_READ_SET.search(call.header(b"prefer")) is not None
         is_first = request.cursor is None and call.read_set is None
-        tells_read_set = is_first and request.kind in WITH_READ_SET and _PREFERS_READ_SET.search(call.header(b"prefer"))
+        # A snapshot does not change, so it has no read set.
+        tells_read_set = is_of_transaction and is_first and request.kind in WITH_READ_SET and not request.at
         run = partial(
             # Safety: the client would not know which of its pending writes are below a view.
-            self._database.run_without_views if tells_read_set else self._database.run_query,
+            self._database.run_without_views if is_of_transaction else self._database.run_query,
             call.request,
             checked_database(database),
             checked_collection(collection),
@@ -603,7 +609,12 @@ class Queries:
 
     def _with_pending(self, read: Callable[[JsonObject], ReadRequest[Q]], body: JsonObject) -> ReadRequest[Q]:
         pending = body.pop("pending", None)
+        at = body.pop("at", None)
         request = read(body)
+        if at is not None:
+            if self._database.level < TIMES_SINCE:
+                raise UpgradeUnfinished(TIMES_SINCE, self._database.level)
+            request = replace(request, at=read_snapshot(at))
         return request if pending is None else replace(request, pending=self._read_pending(pending))
 
     def _aggregation(

@@ -1,8 +1,12 @@
-"""POST /v1/dbs/{db}/txn: checks, and writes in several collections that are done together or not at all."""
+"""POST /v1/dbs/{db}/txn: checks, and writes in several collections that are done together or not at all.
+
+POST /v1/dbs/{db}/snapshots: a state that the reads of a transaction can share.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -35,11 +39,13 @@ from raftdoc.document import DocumentId, check_id, encode_json, id_key, with_id
 from raftdoc.document.document import ParsedDocument
 from raftdoc.errors import InvalidId, InvalidQuery, InvalidRequest, RaftdocError, TooLarge, shown, unknown_member
 from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.ids import GroupId, Index
 from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.portable import is_portable, portable_part
 from raftdoc.query.spec_size import SHORT, fits
 from raftdoc.statemachine.commands import expected_revision
+from raftdoc.statemachine.operation_time import TIMES_SINCE
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.transactions import checks
 from raftdoc.statemachine.transactions.transaction_limits import LARGE
@@ -104,6 +110,9 @@ SCHEMAS: Final[dict[str, Schema]] = {
         },
         required=(),
     ),
+    "Snapshot": options_of(
+        {"at": TEXT | {"description": "For `at` of a query, and for `since` of a check."}}, required=("at",)
+    ),
     "Transaction": options_of(
         {
             "results": {
@@ -148,6 +157,22 @@ class Transactions:
     def commit(self, call: Call) -> Later | Awaitable[Reply]:
         parse = partial(_read, identify=LineIdentifier(call, self._ids), bytes_max=self._bytes_max)
         return self._parser.then(call, parse, self._commit)
+
+    @Operation(
+        id="take_snapshot",
+        method="POST",
+        path=DATABASE + "/snapshots",
+        summary="Name the present state of a database, so that later queries can read it.",
+        access=Access.READ,
+        needs=Audience.SIGHTED,
+        responses=(ResponseSpec(200, "The snapshot. Nothing has to be done to end it.", "Snapshot"),),
+        level=TIMES_SINCE,
+        errors=(409,),
+    )
+    async def snapshot(self, call: Call) -> Reply:
+        database = checked_database(call.parameters[0])
+        call.request.indexes = (await self._database.history.snapshot(call.request, database)).indexes
+        return json_response({"at": ",".join(f"{group}:{index}" for group, index in call.request.indexes)})
 
     def _commit(self, call: Call, transaction: _Transaction) -> Later:
         database = checked_database(call.parameters[0])
@@ -229,6 +254,18 @@ def read_pending(value: Any, *, bytes_max: int) -> bytes:
         raise InvalidRequest(f"pending must be an array of writes, not {shown(value)}", pointer="/pending")
     writes = parse_writes(value, "/pending", identify=_named, bytes_max=bytes_max)
     return encode_transaction([], writes, bytes_max=bytes_max)
+
+
+def read_snapshot(value: Any) -> tuple[tuple[GroupId, Index], ...]:
+    """Return the snapshot that `at` names.
+
+    Raises:
+        InvalidRequest: it names none.
+    """
+    if isinstance(value, str) and value.isascii():
+        with suppress(InvalidRequest):
+            return indexes_of("at", value.encode())
+    raise InvalidRequest(f"at must come from POST /v1/dbs/{{db}}/snapshots, not {shown(value)}", pointer="/at")
 
 
 def _named(document: ParsedDocument, position: int) -> tuple[DocumentId, bytes]:

@@ -67,7 +67,7 @@ class Event(NamedTuple):
     old: bytes | None = None
     """The document before the change, for a feed that wants it."""
     over_groups: bytes = b""
-    """The id of the transaction over several groups that the change belongs to, if it does."""
+    """The transaction over several groups that the change belongs to, if it does: see `split_transaction`."""
     to: str = ""
     """The new name of a collection that was renamed."""
     order: int = 0

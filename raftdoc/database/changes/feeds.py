@@ -11,7 +11,7 @@ from typing import Final, Literal, TypeAlias
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import filter_of, sees
 from raftdoc.database.changes.batches import EVERYTHING, NOTHING, Batch, Event, FeedBatch, read_batch
-from raftdoc.database.changes.scope import Scope
+from raftdoc.database.changes.scope import Scope, Subject
 from raftdoc.database.changes.tail import Tail
 from raftdoc.database.changes.token import BEGINNING, REPLACED, Joint, Reached, decode_token, epoch_of
 from raftdoc.database.reads.documents import Reads
@@ -51,10 +51,12 @@ SILENT_MS_MAX: Final = 10_000
 """How long a node may have heard nothing from the leader, or lack an entry, and still say that nothing has changed."""
 LOSS_CHECK_TIMEOUTS: Final = 3
 """How many election timeouts a replica may take to find out whether the entries that it lacks for a token were lost."""
+WITH_OLD: Final = Scope(Subject(with_old=True))
 
-Since: TypeAlias = "Literal['now', 'start', 'documents'] | bytes | Reached"
+Since: TypeAlias = "Literal['now', 'start', 'documents'] | bytes | Reached | Joint"
 """Where a feed begins: with what changes from now on, with the oldest change that is kept, or with the documents as
-they are; else after a token (see `token`), or where a node that follows several groups has come to in this one."""
+they are; else after a token (see `token`), or where a node that follows several groups has come to in this one;
+or, of a sharded database, at a position in each group."""
 
 
 def has_ended(reached: Reached, end: int) -> bool:
@@ -351,6 +353,10 @@ class Feeds:
         return tail
 
     # The change log -------------------------------------------------------------------------------
+
+    async def keep_old(self, replica: Replica, deadline_ns: int) -> None:
+        """Have the change log of a group keep old documents, for a reader that is no feed."""
+        await self._change_log(replica, WITH_OLD, deadline_ns)
 
     async def _change_log(self, replica: Replica, scope: Scope, deadline_ns: int) -> ChangeLog:
         """Return how the change log is now, with all that the feed needs.

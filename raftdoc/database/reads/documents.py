@@ -13,8 +13,8 @@ from raftdoc.auth.permissions import row_filter_of
 from raftdoc.cluster.diagnostics.index_uses import IndexUses
 from raftdoc.database.rpcs import GET
 from raftdoc.document import DocumentId, JsonValue, id_key
-from raftdoc.errors import IsView, Moved, NotFound, NotHosted, StalenessNotMet
-from raftdoc.ids import CATALOG_GROUP, GroupId
+from raftdoc.errors import Compacted, IsView, Moved, NotFound, NotHosted, StalenessNotMet
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import KIB, LIST_BYTES_MAX, NS_PER_US
 from raftdoc.node.node import Node
 from raftdoc.node.replica import READ_US, Replica
@@ -260,6 +260,23 @@ class Reads:
                 view.close()
                 raise
             view.close()
+
+    async def reached(self, request: Request, database: str) -> tuple[Replica, Index]:
+        """Return the replica when it has the snapshot of a request, and its entry in that. This needs no leader.
+
+        Raises:
+            Compacted: the snapshot is of another database.
+        """
+        replica, at = await self.find(request, database), dict(request.at)
+        if replica.group not in at or replica.machine.applied_index < at[replica.group]:
+            replica = await self._router.read_barrier(replica.group, request.deadline_ns)
+        self.check_here(replica)
+        index = at.get(replica.group)
+        if index is None or index > replica.machine.applied_index:
+            raise Compacted(0, 0, f"the snapshot is of another database than the one that is called {database} now")
+        self._note(request, replica)
+        request.indexes = ((replica.group, index),)
+        return replica, index
 
     def _is_behind(self, request: Request, machine: DatabaseMachine) -> bool:
         """Return whether something may be committed that a request has to see, and is not visible yet."""

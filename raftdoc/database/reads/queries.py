@@ -9,7 +9,7 @@ first large document on.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from traceback import clear_frames
 from typing import Any, Final, TypeVar, TypeVarTuple
@@ -32,10 +32,14 @@ from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, is_brief
 from raftdoc.query.reads.answers import FindAnswer, Work
 from raftdoc.query.reads.paging import Rest
 from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.requests import GetManyQuery
 from raftdoc.query.spill import Spill, SpillFile, SpillStore
+from raftdoc.read_sets.dependencies import joined_by
 from raftdoc.routing.cancellation import Cancellation
+from raftdoc.routing.directory import database_machine
 from raftdoc.routing.outcomes import error_of, refusal_at
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.changes.rewind import Wanted
 from raftdoc.statemachine.commands import bulk_size
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.draft import Draft
@@ -96,14 +100,8 @@ class Queries:
         if max_time_ms is not None:
             deadline_ns = min(deadline_ns, started_ns + max_time_ms * NS_PER_MS)
         caller = request.caller
-        pending = work.value.pending if isinstance(work, PreparedRead) else None
         row_filter = None if caller is None else row_filter_of(request, database, collection)
-        if pending is None:
-            reader = await self._reads.pinned(request, database, DatabaseMachine.reader)
-        else:
-            command = permitted(request, database, pending)
-            draft = await self._reads.pinned(request, database, DatabaseMachine.draft)
-            reader = await self.with_pending(draft, pending, command)
+        reader = await self._reader(request, database, collection, work)
         now: JsonValue = date_value(request.now_ms or self._wall_ms())
         # The time is as good a seed as any: what is drawn has to be even, not secret.
         context = Context(now=now, seed=started_ns, held=[])
@@ -116,6 +114,7 @@ class Queries:
                 work.value.kind, work.value.body
             )
             documents = reader.collection(collection, row_filter)
+            request.note_order(documents)
             steps = work(documents, context)
             try:
                 answer = await self.finish(steps, context.budget, deadline_ns, request.group, request.cancellation)
@@ -140,6 +139,20 @@ class Queries:
                 self._let_go(context.held)
             if spill.files:
                 self.close_files(spill.files)
+
+    async def _reader(self, request: Request, database: str, collection: str, work: Work[Any]) -> DatabaseReader:
+        """Return the state that a query reads. The caller has to close it."""
+        pending = work.value.pending if isinstance(work, PreparedRead) else None
+        if request.at:
+            assert isinstance(work, PreparedRead), work
+            return await self.in_snapshot(
+                request, database, wanted_by(collection, work.value.body, work.query), pending
+            )
+        if pending is None:
+            return await self._reads.pinned(request, database, DatabaseMachine.reader)
+        command = permitted(request, database, pending)
+        draft = await self._reads.pinned(request, database, DatabaseMachine.draft)
+        return await self.with_pending(draft, pending, command)
 
     @contextmanager
     def spilling(self) -> Iterator[Spill]:
@@ -177,6 +190,33 @@ class Queries:
                 return await self.finish(steps, Budget(), request.deadline_ns)
         finally:
             reader.close()
+
+    async def in_snapshot(
+        self,
+        request: Request,
+        database: str,
+        wanted: Wanted,
+        pending: bytes | None,
+        numbers: Sequence[int] | None = None,
+    ) -> DatabaseReader:
+        """Return a state in which the wanted documents are as in the snapshot of a request. See also `with_pending`.
+
+        Raises:
+            Compacted: that state cannot be made any more.
+        """
+        command = b"" if pending is None else permitted(request, database, pending)
+        if pending is not None:
+            # Any document may have the unique value of a write.
+            wanted = {**wanted, **dict.fromkeys(bulk_size(pending)[0])}
+        replica, index = await self._reads.reached(request, database)
+        draft = database_machine(replica).draft()
+        try:
+            if not draft.rewind_briefly(index, wanted):
+                await self.aside(draft.rewind, index, wanted)
+        except BaseException:
+            draft.close()
+            raise
+        return draft.reader() if pending is None else await self.with_pending(draft, pending, command, numbers)
 
     async def with_pending(
         self, draft: Draft, pending: bytes, command: bytes, numbers: Sequence[int] | None = None
@@ -279,6 +319,13 @@ class Queries:
         finally:
             budget.spent_ns += self._now_ns() - started_ns
         raise AssertionError("work ended without an answer")
+
+
+def wanted_by(collection: str, body: Mapping[str, Any], query: object) -> Wanted:
+    """Return the documents that a query may read."""
+    if isinstance(query, GetManyQuery):
+        return {collection: frozenset(query.keys)}
+    return dict.fromkeys([collection, *joined_by(body.get("pipeline"))])
 
 
 def let_go(held: list[Any]) -> None:

@@ -20,6 +20,7 @@ from raftdoc.database.changes.scope import Scope
 from raftdoc.database.changes.token import (
     BEGINNING,
     REPLACED,
+    Joint,
     Reached,
     decode_joint,
     epoch_of,
@@ -88,7 +89,7 @@ class ShardedFeeds:
             first = await self._ask(request, database, shard_scope, groups, [since] * len(groups))
             reached = tuple(map(_start_of, first))
         else:
-            reached = await self._begin(request, database, shard_scope, groups, has_documents=since == "documents")
+            reached = await self._begin(request, database, shard_scope, groups, since)
         first_hashes = None, *[span.lo for span in spans(len(record.parts))]
         while True:
             needs_all = epoch is None or bool(scope.subject.until)
@@ -129,12 +130,14 @@ class ShardedFeeds:
     # Where it begins --------------------------------------------------------------------------------
 
     async def _begin(
-        self, request: Request, database: str, scope: Scope, groups: Sequence[GroupId], *, has_documents: bool
+        self, request: Request, database: str, scope: Scope, groups: Sequence[GroupId], since: Since
     ) -> tuple[Reached, ...]:
         """Return a position from which on all changes are kept, and at which every shard has the collections of the
-        primary shard."""
+        primary shard; or else the position that the caller has found."""
+        if isinstance(since, Joint):
+            return since.groups
         await self._ask(request, database, scope, groups, ["now"] * len(groups))
-        watermark = BEGINNING if has_documents else None
+        watermark = BEGINNING if since == "documents" else None
 
         async def settled(as_of: Request) -> tuple[Reached, ...] | None:
             assert as_of.snapshot is not None

@@ -20,7 +20,7 @@ from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.reads.memory_breaker import can_hold_much
-from raftdoc.database.reads.queries import Queries
+from raftdoc.database.reads.queries import Queries, wanted_by
 from raftdoc.database.reads.results import Results
 from raftdoc.database.rpcs import ShareOfShard
 from raftdoc.database.shards.pending import PendingShare, PendingWrites, ask_all, divide_pending
@@ -119,7 +119,7 @@ class ShardedQueries:
             RaftdocError: whatever a shard or the merge raises.
         """
         value = work.value
-        if value.pending is not None and request.consistency == "snapshot":
+        if value.pending is not None and request.consistency == "snapshot" and not request.at:
             raise OnePartOnly(f"{database} is sharded, and a read with pending writes cannot use a consistent snapshot")
         started_ns = self._reads.now_ns()
         subrequest = request
@@ -200,7 +200,8 @@ class ShardedQueries:
         reading = self._reading(database, collection, shared, spill, pending)
         plan = split(shared, reading.shards, paging, self._directory.level)
         # Without a join, a read of one shard is consistent by itself.
-        if request.consistency != "snapshot" or (len(plan.first) < 2 and shared.value.kind != "aggregate"):
+        is_consistent = bool(request.at) or (len(plan.first) < 2 and shared.value.kind != "aggregate")
+        if request.consistency != "snapshot" or is_consistent:
             return await self._merged(request, reading, plan)
 
         async def merged(subrequest: Request) -> Any:
@@ -485,7 +486,11 @@ class ShardedQueries:
                     states.append(own)
                     return await work(group, pinned, shard, terms)
             states.append(own)
-            if pending is None:
+            if request.at:
+                own.at, (writes, numbers) = request.at, pending or (None, None)
+                own.caller, wanted = request.caller, wanted_by(collection, shared.value.body, shared.query)
+                reader = await self._queries.in_snapshot(own, database, wanted, writes, numbers)
+            elif pending is None:
                 reader = await self._reads.pinned(own, database, DatabaseMachine.reader)
             else:
                 writes, numbers = PendingShare(*pending)
@@ -499,6 +504,7 @@ class ShardedQueries:
             with self._queries.spilling() as spill:
                 context = Context(budget=_budget(shared, spill, is_on_loop=is_on_loop), gathered=gathered)
                 documents = reader.collection(collection, row_filter, taken_for=distribution)
+                request.note_order(documents)
                 # One shard at a time: together they are no faster, and other requests would wait for a slice of each.
                 async with turn:
                     with closing(shared.work(shard, terms)(documents, context)) as steps:

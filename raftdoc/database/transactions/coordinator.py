@@ -23,6 +23,7 @@ from raftdoc.pauses import doubled
 from raftdoc.routing.fan_out import Begin, check_answers, fan_out
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import ParticipantShare
+from raftdoc.statemachine.commands.transactions import Verdict
 from raftdoc.statemachine.fencing.output_leases import PASSED
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.refusal import LOCKED
@@ -162,7 +163,7 @@ class Coordinator:
             raise
 
     async def _attempt(self, id: bytes, work: Work, deadline_ns: int, *, is_patient: bool) -> Decided:
-        is_committed: bool | None = False
+        is_committed: Verdict | None = False
         try:
             votes = await self._prepare(id, work, deadline_ns, is_patient=is_patient)
             refusals = [vote for vote in votes.values() if not vote.is_ok]
@@ -183,7 +184,7 @@ class Coordinator:
                     self._begin(self._resolve(id, work))
             else:
                 data = outcome.data if isinstance(outcome.data, dict) else {}
-                is_committed = outcome.is_ok and data.get("transaction") == id
+                is_committed = outcome.is_ok and data.get("transaction") == id and data.get("time", True)
             _check_decided(outcome)
             if not is_committed:
                 # These votes have written nothing, but come after what an earlier attempt may have written.
@@ -271,7 +272,7 @@ class Coordinator:
             if isinstance(answer, Outcome) and answer.is_ok:
                 await self._finish(id, work, is_committed=answer.data)
 
-    async def _finish(self, id: bytes, work: Work, *, is_committed: bool) -> None:
+    async def _finish(self, id: bytes, work: Work, *, is_committed: Verdict) -> None:
         """Tell all groups what became of a transaction. If that fails, their leaders find out by themselves."""
         deadline_ns = self._now_ns() + FINISH_TIMEOUT_MS * NS_PER_MS
         command = commands.finish(id, is_committed=is_committed)

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple
@@ -188,7 +189,9 @@ class CrossShardTransactions:
         answer: bytes | None,
         undecided: Collection[str],
     ) -> Decided:
-        key, ask = request.idempotency, partial(self._send, request, database)
+        # Only the entry that decides gives a transaction its time.
+        voting = request if request.written is None else replace(request, written=None)
+        key, ask = request.idempotency, partial(self._send, voting, database)
         is_alone = len(participants) == 1 and primary not in participants and not any(results)
         claiming = None
         if is_alone and (key is None or (request.is_key_fresh and not undecided)):
@@ -202,7 +205,7 @@ class CrossShardTransactions:
             and (to_claim := list(participants) if is_alone else _could_decide(participants, primary))
         ):
             # At the same time as the shards are prepared, so that nobody waits longer.
-            claiming = asyncio.ensure_future(self._primary.claim_in(to_claim, request, database))
+            claiming = asyncio.ensure_future(self._primary.claim_in(to_claim, voting, database))
             ask, undecided = partial(_ask_beside, claiming, primary, ask), (KEPT,)
         own = participants.pop(primary, ParticipantShare())
         decisive = key or self._router.own_key(primary)
@@ -210,6 +213,8 @@ class CrossShardTransactions:
             primary, own, participants, results, bytes_max, decisive, ask, answer, undecided, self._queries.aside
         )
         decided = await self._coordinator.commit(work, request.deadline_ns)
+        if request.written is not None and decided.answers:
+            request.written.note(primary, decided.outcome)
         if key is None:
             # Safety: the primary shard may have got the decision twice. Callers would take a replay for the work of
             # another request.

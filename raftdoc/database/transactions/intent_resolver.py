@@ -16,6 +16,7 @@ from raftdoc.database.transactions.coordinator import Ask
 from raftdoc.ids import GroupId
 from raftdoc.limits import TRANSACTION_MS
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.commands.transactions import Verdict
 from raftdoc.statemachine.transactions.locks import deadline_ms
 from raftdoc.statemachine.transactions.open_transactions import OpenTransactions
 
@@ -37,7 +38,12 @@ async def settle(
     old_ms = time_ms - LEFT_AFTER_MS
     if group == primary:
         decided = [(id, groups) for id, groups in left.decided() if deadline_ms(id) - TRANSACTION_MS < old_ms]
-        await _by_turns([partial(_finish, ask, primary, id, groups, deadline_ns) for id, groups in decided])
+        await _by_turns(
+            [
+                partial(_finish, ask, primary, id, groups, left.decision(id) or True, deadline_ns)
+                for id, groups in decided
+            ]
+        )
     else:
         await end_prepared(ask, group, primary, left.prepared(old_ms), deadline_ns)
 
@@ -55,9 +61,11 @@ async def _resolve(ask: Ask, group: GroupId, primary: GroupId, id: bytes, deadli
         await ask(group, commands.finish(id, is_committed=decision.data), deadline_ns)
 
 
-async def _finish(ask: Ask, primary: GroupId, id: bytes, groups: Sequence[GroupId], deadline_ns: int) -> None:
+async def _finish(
+    ask: Ask, primary: GroupId, id: bytes, groups: Sequence[GroupId], verdict: Verdict, deadline_ns: int
+) -> None:
     """Have all groups finish a committed transaction, then forget it."""
-    command = commands.finish(id, is_committed=True)
+    command = commands.finish(id, is_committed=verdict)
     answers = await _together([ask(group, command, deadline_ns) for group in groups])
     if all(answer.is_ok for answer in answers):
         await ask(primary, command, deadline_ns)

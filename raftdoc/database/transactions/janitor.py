@@ -25,6 +25,7 @@ from raftdoc.routing.pacing import STEP_TIMEOUT_MS
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.commands.transactions import Verdict
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.transactions.locks import patience_ms
@@ -151,17 +152,17 @@ class TransactionJanitor:
 
     async def _question(
         self, deadline_ns: int, primary: GroupId, database: str, ids: Sequence[bytes]
-    ) -> Sequence[bool | None]:
+    ) -> Sequence[Verdict | None]:
         return await self._dispatcher.do_in(
             primary, DECISIONS, self._dispatcher.own_request(deadline_ns), database, *ids
         )
 
-    async def _finish(self, replica: Replica, deadline_ns: int, id: bytes, is_committed: bool) -> None:
+    async def _finish(self, replica: Replica, deadline_ns: int, id: bytes, is_committed: Verdict) -> None:
         """End a transaction in the group of a replica here, and wait until the replica has applied that."""
         outcome = await self.ask(replica.group, commands.finish(id, is_committed=is_committed), deadline_ns)
         await self._node.wait_applied(replica, outcome.entry_index, deadline_ns)
 
-    async def decisions_here(self, request: Request, database: str, *ids: bytes) -> list[bool | None]:
+    async def decisions_here(self, request: Request, database: str, *ids: bytes) -> list[Verdict | None]:
         assert request.shard is not None, database
         replica = await self._router.read_barrier(request.shard, request.deadline_ns)
         transactions = database_machine(replica).transactions

@@ -13,8 +13,9 @@ from typing import Any, TypeAlias
 from raftdoc.errors import DeadlineExceeded
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_S
+from raftdoc.statemachine.commands.transactions import Verdict
 
-Question: TypeAlias = Callable[[Sequence[bytes]], Awaitable[Sequence[bool | None]]]
+Question: TypeAlias = Callable[[Sequence[bytes]], Awaitable[Sequence[Verdict | None]]]
 """Returns the primary shard's decisions, without causing one. None: not decided yet. False: the transaction cannot be
 committed any more; or it was, and the primary shard has forgotten that, because all groups have finished it
 meanwhile."""
@@ -23,7 +24,7 @@ Look: TypeAlias = Callable[[Sequence[bytes], int], Awaitable[Collection[bytes]]]
 
 
 async def see_committed(
-    waiting: Sequence[bytes], question: Question, finish: Callable[[bytes, bool], Awaitable[object]]
+    waiting: Sequence[bytes], question: Question, finish: Callable[[bytes, Verdict], Awaitable[object]]
 ) -> frozenset[bytes]:
     """Make visible in a group what was committed before this call of the transactions that it waits for. Return those
     that have ended.

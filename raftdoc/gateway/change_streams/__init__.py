@@ -1,6 +1,7 @@
 """MongoDB's change streams, built on the change feeds of `database.changes`.
 
 streams      the $changeStream stage, its events and its resume tokens
+event_times  the `clusterTime` of an event
 differences  the `updateDescription` of an update event
 
 What a resume token holds: `_token_of` in `streams`.

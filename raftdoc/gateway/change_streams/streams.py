@@ -28,14 +28,17 @@ from raftdoc.database.changes.scope import Scope, Subject
 from raftdoc.database.changes.token import Holder, Joint, Reached, encode_token
 from raftdoc.database.database import Database
 from raftdoc.document import JsonValue
-from raftdoc.errors import AccessDenied, Compacted, DatabaseReplaced, InvalidCursor
-from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.document.tagged import timestamp_value
+from raftdoc.errors import AccessDenied, Compacted, DatabaseReplaced, InvalidCursor, NotFound
+from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.change_streams.differences import difference
+from raftdoc.gateway.change_streams.event_times import EventTimes
 from raftdoc.gateway.codec.values import NUL, bson_of
 from raftdoc.gateway.protocol.failures import HISTORY_LOST, INVALID_TOKEN, STREAM_FAILED, UNKNOWN_FIELD, CommandRefused
 from raftdoc.gateway.reads.cursors import BATCH_BYTES, Batch
 from raftdoc.gateway.request.command import Command, shown_bson
-from raftdoc.ids import REVISION_ORDINAL_BITS
+from raftdoc.gateway.request.databases import in_database
+from raftdoc.gateway.request.operation_times import time_of, timestamp_of
 from raftdoc.limits import NS_PER_MS, PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.query.aggregate import Pipeline, parse_pipeline
@@ -46,8 +49,10 @@ from raftdoc.query.reads.requests import collation_in
 from raftdoc.query.spec_size import SHORT, check_spec_size
 from raftdoc.routing.rpc.attempts import ELSEWHERE
 from raftdoc.statemachine.documents.guards import check_size_with_grants
+from raftdoc.statemachine.operation_time import is_of_entry, ms_of
 
 STAGE: Final = "$changeStream"
+START_TIME: Final = "startAtOperationTime"
 TOKEN_DATA: Final = "_data"
 AWAIT_MS: Final = 1000
 """How long a getMore waits for the next change by default."""
@@ -63,6 +68,7 @@ OPTIONS: Final = frozenset(
         "fullDocumentBeforeChange",
         "resumeAfter",
         "startAfter",
+        START_TIME,
         "showExpandedEvents",
     }
 )
@@ -81,10 +87,10 @@ WITH_OLD: Final = frozenset({"update", "replace", "delete"})
 """The operations that have a pre-image."""
 IMAGES: Final = {"fullDocument": ["default", *LATE_IMAGES], "fullDocumentBeforeChange": ["off", *EARLY_IMAGES]}
 """The valid values of these options."""
+SKIPPED: Final = "skipped"
+TWO_STARTS: Final = 40674
 SHOWN_BYTES: Final = 1024
 """The estimated memory of a queued event, without its documents."""
-TICKS: Final = 1 << 31
-"""The fractions of a second in a timestamp's increment, which some drivers read as a signed number."""
 
 
 class _Shown(NamedTuple):
@@ -130,6 +136,10 @@ class ChangeStream:
         self._collation = collation_in(command.with_collation({}))
         self._options = self._read(pipeline)
         self._since = self._options.since
+        self._start = _start_time(command)
+        self._earliest_ms = 0
+        """A stream that starts at a time leaves out the events before this millisecond."""
+        self._times: EventTimes | None = None
         self.is_resumed = self._since != "now"
         self._scope = Scope(Subject(collection, row_filter, with_old=True))
         self._left: deque[_Shown] = deque()
@@ -140,6 +150,22 @@ class ChangeStream:
         """Draws a seed of `$rand` for each event."""
         self._patience_ns = (command.request.deadline_ns - command.started_ns) // 3
         """Only the first command carries the driver's `timeoutMS`, which may have to cover it and a getMore."""
+
+    async def find_start(self, command: Command) -> None:
+        """Go to the time at which the stream is to start, if it has one.
+
+        Raises:
+            CommandRefused: changes since then are not in the change log.
+        """
+        if self._start is None:
+            return
+        find = partial(self._database.history.start_at, command.request, self._name, self._start)
+        try:
+            self._since, self._earliest_ms = await in_database(self._database, command, find)
+        except Compacted as error:
+            detail = f"{error.detail}. It is on from now on: start at a later time, or keep it on with keep_changes"
+            raise CommandRefused(detail, HISTORY_LOST) from None
+        self.is_resumed = True
 
     async def fetch(self, command: Command, size: int | None) -> Batch:
         """Return the next events. If there are none, wait for them.
@@ -236,6 +262,11 @@ class ChangeStream:
 
     async def _follow(self, command: Command, wait_ms: int) -> FeedBatch:
         changes = await self._ask(command, wait_ms)
+        if self._times is None:
+            record = self._database.record_of(self._name)
+            if record is None:
+                raise NotFound("database", self._name)
+            self._times = EventTimes(record)
         # Safety: the stream moves only after the last wait. After an error, the driver may ask for the same batch.
         events = self._reportable(changes)
         self._left += await self._converted(changes, events)
@@ -259,6 +290,10 @@ class ChangeStream:
         """
         events: list[Event] = []
         for event in map(_as_seen, changes.batch.events):
+            if self._is_early(event):
+                # It still moves the token.
+                events.append(event._replace(operation=SKIPPED))
+                continue
             if event.old is None and event.operation in self._options.needs_old:
                 # Safety: an update would be reported as if it had removed no field.
                 if not events:
@@ -270,6 +305,17 @@ class ChangeStream:
             if self._ends_with(event):
                 break
         return events
+
+    def _is_early(self, event: Event) -> bool:
+        """Return whether an event is before the start. A shard logs a transaction a little after its time."""
+        if self._start is None:
+            return False
+        time = self._time_of(event)
+        return ms_of(time) < self._earliest_ms or (time < self._start and is_of_entry(self._start, time))
+
+    def _time_of(self, event: Event) -> int:
+        assert self._times is not None, self._name
+        return self._times.of(event)
 
     def _ends_with(self, event: Event) -> bool:
         return event.operation in ENDING and self._collection is not None
@@ -294,12 +340,22 @@ class ChangeStream:
             if event.operation in OPERATIONS:
                 shown.append(_Shown(_encoded(self._shown(event, token)), token, event.byte_count))
             if self._ends_with(event):
-                shown.append(_Shown(self._run_pipeline(event, _head(event, token, "invalidate")), token))
+                shown.append(_Shown(self._run_pipeline(self._head(event, token, "invalidate")), token))
         return shown
+
+    def _head(self, event: Event, token: dict[str, str], operation: str) -> dict[str, Any]:
+        """Return the members that every event has."""
+        time = timestamp_of(self._time_of(event))
+        return {
+            "_id": token,
+            "operationType": operation,
+            "clusterTime": timestamp_value(time.time, time.inc),
+            "wallTime": tagged_date(event.time_ms, ""),
+        }
 
     def _shown(self, event: Event, token: dict[str, str]) -> Any:
         """Return an event after the pipeline, or None if the pipeline drops it."""
-        shown = _head(event, token, event.operation)
+        shown = self._head(event, token, event.operation)
         shown["ns"] = {"db": self._name, "coll": event.collection}
         document = None if event.document is None else _read(event.document)
         old = None if event.old is None else _read(event.old)
@@ -314,9 +370,9 @@ class ChangeStream:
             shown["fullDocument"] = document
         if self._options.with_early and event.operation in WITH_OLD:
             shown["fullDocumentBeforeChange"] = old
-        return self._run_pipeline(event, shown)
+        return self._run_pipeline(shown)
 
-    def _run_pipeline(self, event: Event, shown: dict[str, Any]) -> Any:
+    def _run_pipeline(self, shown: dict[str, Any]) -> Any:
         """Return what the pipeline makes of `shown`, or None if it leaves the event out.
 
         Raises:
@@ -328,8 +384,6 @@ class ChangeStream:
             return None
         if made.get("_id") != shown["_id"]:
             raise CommandRefused("the pipeline must keep the _id of an event: it is the resume token", STREAM_FAILED)
-        if made.get("clusterTime") == shown["clusterTime"]:
-            return {**bson_of(made), "clusterTime": cluster_time(event)}
         return bson_of(made)
 
     # Where it begins ------------------------------------------------------------------------------
@@ -395,18 +449,6 @@ class ChangeStream:
         return {TOKEN_DATA: self._holder.seal(self._database.cursor_key(), token)}
 
 
-def refuse_start_time(pipeline: object) -> None:
-    """Refuse a stream that is to begin at a time. `pipeline` is still BSON, because JSON has no such time.
-
-    Raises:
-        CommandRefused: it has `startAtOperationTime`.
-    """
-    match pipeline:
-        case [{"$changeStream": {"startAtOperationTime": _}}, *_]:
-            detail = "a change stream cannot begin at a time: give a token as resumeAfter, not startAtOperationTime"
-            raise CommandRefused(detail, BAD_VALUE)
-
-
 def _cost_of(event: Event) -> int:
     return EVENT_BYTES + event.byte_count
 
@@ -420,14 +462,20 @@ def _encoded(shown: Any) -> Any:
     return shown
 
 
-def _head(event: Event, token: dict[str, str], operation: str) -> dict[str, Any]:
-    """Return the members that every event has."""
-    return {
-        "_id": token,
-        "operationType": operation,
-        "clusterTime": tagged_date(event.time_ms, ""),
-        "wallTime": tagged_date(event.time_ms, ""),
-    }
+def _start_time(command: Command) -> int | None:
+    """Return the operation time at which a stream with valid options is to start, if it has one.
+
+    Raises:
+        CommandRefused: it is no timestamp, or the stream has a token too.
+    """
+    asked = command.body["pipeline"][0][STAGE]
+    if (start := asked.get(START_TIME)) is None:
+        return None
+    if not isinstance(start, Timestamp):
+        raise CommandRefused(f"{START_TIME} must be a Timestamp, not {shown_bson(start)}", TYPE_MISMATCH)
+    if asked.get("resumeAfter") is not None or asked.get("startAfter") is not None:
+        raise CommandRefused(f"a change stream starts either after a token or at {START_TIME}", TWO_STARTS)
+    return time_of(start)
 
 
 def _read(text: bytes) -> Any:
@@ -447,13 +495,3 @@ def _without_nul(value: Any) -> Any:
 
 def _as_seen(event: Event) -> Event:
     return event._replace(operation=SEEN_AS[event.operation]) if event.operation in SEEN_AS else event
-
-
-def cluster_time(event: Event) -> Timestamp:
-    """Return the cluster time of a change. It never decreases, because programs order changes by it.
-
-    Writes of one millisecond differ by their index in the log, which adds half a second in a billion. Those that came
-    into the log together have the same time.
-    """
-    ticks = event.time_ms * TICKS // 1000 + (event.reached.position >> REVISION_ORDINAL_BITS)
-    return Timestamp(ticks // TICKS, ticks % TICKS)

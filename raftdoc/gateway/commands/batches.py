@@ -21,6 +21,7 @@ from raftdoc.gateway.codec.encoding import DocumentArray
 from raftdoc.gateway.protocol.failures import CURSOR_NOT_FOUND, QUERY_PLAN_KILLED, CommandRefused
 from raftdoc.gateway.reads.cursors import BATCH_BYTES, FIRST_PAGE, Batch, Cursors
 from raftdoc.gateway.request.command import Command
+from raftdoc.ids import GroupId, Index
 from raftdoc.limits import KIB, LIST_LIMIT_MAX, NS_PER_S
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindAnswer
@@ -83,6 +84,8 @@ class Found:
         self._is_single = is_single
         self._now_ms: int | None = None
         """The `$$NOW` of the first batch. A later one would make a filter on it lose documents between batches."""
+        self._at: tuple[tuple[GroupId, Index], ...] = ()
+        """The snapshot of the first batch, if it has one."""
         self._bookmark: Bookmark | None = None
         self._ahead: _Ahead | None = None
         self._reads_ahead = True
@@ -91,6 +94,7 @@ class Found:
     async def fetch(self, command: Command, size: int | None) -> Batch:
         request, is_first = command.request, self._request.query.after is None
         request.now_ms = self._now_ms = self._now_ms or request.now_ms or self._database.wall_ms()
+        request.at = self._at = self._at or request.at
         wanted = self._wanted(size)
         prepared = None if self._ahead is None else await self._take_ahead(self._ahead, request, wanted)
         prepared = prepared or await self._prepare(command, wanted)

@@ -23,8 +23,15 @@ from raftdoc.errors import (
     TooLarge,
     TransactionConflict,
 )
-from raftdoc.gateway.protocol.failures import NO_SUCH_TRANSACTION, TRANSACTION_COMMITTED, TRANSIENT, CommandRefused
+from raftdoc.errors.mongo_codes import INVALID_OPTIONS
+from raftdoc.gateway.protocol.failures import (
+    NO_SUCH_TRANSACTION,
+    TRANSACTION_COMMITTED,
+    TRANSIENT,
+    CommandRefused,
+)
 from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.reads.snapshot_sessions import SnapshotSessions
 from raftdoc.gateway.request.command import Command, Row, settled
 from raftdoc.gateway.request.databases import in_database
 from raftdoc.gateway.request.retries import RETENTION_MS, key_of, next_key
@@ -64,7 +71,10 @@ ASKED_AT_ONCE: Final = 64
 
 
 class Commits:
-    def __init__(self, database: Database, settings: GatewaySettings, transactions: Transactions) -> None:
+    def __init__(
+        self, database: Database, settings: GatewaySettings, transactions: Transactions, snapshots: SnapshotSessions
+    ) -> None:
+        self._snapshots = snapshots
         self._database = database
         self._settings = settings
         self._transactions = transactions
@@ -101,6 +111,31 @@ class Commits:
             raise overtaken(NotFound("database", transaction.database))
         transaction.limits = limits_at(self._database.level)
         await self._claim(command, transaction)
+        await self._take_snapshot(command, transaction)
+
+    async def _take_snapshot(self, command: Command, transaction: Transaction) -> None:
+        """Give a new transaction its snapshot, if the node has that isolation.
+
+        Raises:
+            CommandRefused: it asks for a time in the past, and would be serializable.
+        """
+        has_time = (command.body.get("readConcern") or {}).get("atClusterTime") is not None
+        if self._settings.mongo_isolation != "snapshot":
+            if has_time:
+                raise CommandRefused("atClusterTime in a transaction needs mongo_isolation=snapshot", INVALID_OPTIONS)
+            return
+        caller, database = command.request.caller, transaction.database
+        if transaction.snapshot or (caller is not None and not caller.rights.sees(database)):
+            # A bulkWrite is refused only later.
+            return
+        try:
+            history = self._database.history
+            taking = (
+                self._snapshots.snapshot(command, database) if has_time else history.snapshot(command.step(), database)
+            )
+            transaction.snapshot, transaction.before_query = (await taking).indexes, None
+        except NotFound as error:
+            raise overtaken(error) from None
 
     def _keeps_changes(self, database: str) -> bool:
         primary, (followed, until_ns) = self._database.primary_of(database), self._followed.get(database, (None, 0))

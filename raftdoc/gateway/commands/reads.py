@@ -13,9 +13,9 @@ from bson.int64 import Int64
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.document import DocumentId, JsonValue, encode_json
-from raftdoc.errors import IsView, NotFound
-from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, INVALID_NAMESPACE, TYPE_MISMATCH
-from raftdoc.gateway.change_streams.streams import STAGE, ChangeStream, refuse_start_time
+from raftdoc.errors import Compacted, IsView, NotFound
+from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
+from raftdoc.gateway.change_streams.streams import STAGE, ChangeStream
 from raftdoc.gateway.codec.converter import Converter
 from raftdoc.gateway.codec.documents import CONVERTED_AT_ONCE_BYTES_MAX, encode_values
 from raftdoc.gateway.codec.encoding import DocumentArray
@@ -25,7 +25,7 @@ from raftdoc.gateway.commands.tails import Tail
 from raftdoc.gateway.monitoring.collection_stats import collection_stats
 from raftdoc.gateway.monitoring.usage import Usage
 from raftdoc.gateway.options.field_types import BOOLEAN, check_types
-from raftdoc.gateway.protocol.failures import HISTORY_LOST, NOT_IN_TRANSACTIONS, CommandRefused
+from raftdoc.gateway.protocol.failures import HISTORY_LOST, NOT_IN_TRANSACTIONS, CommandRefused, snapshot_too_old
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import BATCH_BYTES, FIRST_BATCH, FIRST_PAGE, Cursors
 from raftdoc.gateway.reads.without_input import SOURCE, run_without_collections, run_without_input, taking_nothing
@@ -121,7 +121,7 @@ class Reads:
             variables = command.variables(self.now_of(command))
             filter_, projection = variables.in_filter(filter_), variables.in_projection(projection)
         limit = command.integer("limit", 0)
-        if not isinstance(filter_, dict) or not _is_only_filter(command.body):
+        if not isinstance(filter_, dict) or not _is_only_filter(command.body) or command.reads_snapshot:
             return self._find(command, collection, filter_, projection, limit)
         id = named_id(filter_) if len(filter_) == 1 and "_id" in filter_ else None
         if id is None:
@@ -266,6 +266,8 @@ class Reads:
             if error.what not in ("database", "collection"):
                 raise
             return None
+        except Compacted as error:
+            raise snapshot_too_old(error) from None
 
     def converted(self, command: Command, texts: list[bytes]) -> Awaitable[DocumentArray]:
         """Return documents as the batch of an answer."""
@@ -311,7 +313,6 @@ class Reads:
     # aggregate, count, distinct -------------------------------------------------------------------
 
     async def aggregate(self, command: Command) -> Body:
-        refuse_start_time(command.body.get("pipeline"))
         pipeline = command.variables(self.now_of(command)).in_pipeline(command.json("pipeline"))
         if not isinstance(pipeline, list) or not all(isinstance(stage, dict) for stage in pipeline):
             raise CommandRefused("'pipeline' option must be specified as an array of objects", TYPE_MISMATCH)
@@ -397,6 +398,7 @@ class Reads:
         namespace = command.namespace(collection or "$cmd.aggregate")
         size = _size(command.cursor_options()) or None
         open_stream = partial(self._cursors.open, command, namespace, stream.fetch, size)
+        await stream.find_start(command)
         if not stream.is_resumed:
             return await in_database(self._database, command, open_stream)
         try:
@@ -477,6 +479,8 @@ def _is_tailable(command: Command) -> bool:
         raise CommandRefused("singleBatch cannot be used with tailable")
     if is_tailable and command.is_in_transaction:
         raise CommandRefused("a tailable cursor cannot be in a multi-document transaction.", NOT_IN_TRANSACTIONS)
+    if is_tailable and command.reads_snapshot:
+        raise CommandRefused("a tailable cursor cannot have the read concern snapshot", INVALID_OPTIONS)
     return is_tailable
 
 

@@ -77,6 +77,7 @@ WRITE_CONFLICT: Final = 112
 UNSATISFIABLE: Final = 100
 QUERY_PLAN_KILLED: Final = 175
 DATABASE_DROP_PENDING: Final = 215
+SNAPSHOT_TOO_OLD: Final = 239
 NO_SUCH_TRANSACTION: Final = 251
 TRANSACTION_COMMITTED: Final = 256
 NOT_IN_TRANSACTIONS: Final = 263
@@ -139,6 +140,7 @@ NAMES: Final[Mapping[int, str]] = MappingProxyType(
         215: "DatabaseDropPending",
         217: "IncompleteTransactionHistory",
         225: "TransactionTooOld",
+        239: "SnapshotTooOld",
         251: "NoSuchTransaction",
         256: "TransactionCommitted",
         260: "InvalidResumeToken",
@@ -239,6 +241,11 @@ def number_of(error: RaftdocError) -> int:
     if isinstance(error, NotFound):
         return _MISSING.get(error.what, NAMESPACE_NOT_FOUND)
     return next((number for cls, number in _CODES if isinstance(error, cls)), INTERNAL_ERROR)
+
+
+def snapshot_too_old(error: Compacted, *, is_in_transaction: bool = False) -> CommandRefused:
+    """Return the error of a read whose snapshot is lost. The next run of a transaction gets a new one."""
+    return CommandRefused(error.detail, SNAPSHOT_TOO_OLD, labels=(TRANSIENT,) if is_in_transaction else ())
 
 
 def name_of(number: int) -> str:

@@ -4,6 +4,7 @@
     hints      resolves an index hint
     retries    derives the idempotency key of a retryable write
     databases  creates a database on its first write
+    operation_times  the `operationTime` of responses
 
 Whether a retried write is applied once: `retries`. When a command times out: `command`.
 """

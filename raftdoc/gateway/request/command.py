@@ -69,6 +69,8 @@ EVERYWHERE: Final = frozenset(
 LONG_MEMBERS: Final = ("filter", "query", "pipeline", "update", "arrayFilters", "projection", "fields", "let")
 """The fields that handlers read with `Command.json`."""
 
+IN_SNAPSHOTS: Final = frozenset({"find", "aggregate", "distinct"})
+
 WITH_COLLATION: Final = frozenset({"find", "aggregate", "count", "distinct", "findAndModify", "findandmodify"})
 """Commands that can have a collation; updates and deletions say it in each statement."""
 
@@ -132,10 +134,12 @@ class Command:
         "makes_database",
         "name",
         "nodes_wanted",
+        "reads_snapshot",
         "request",
         "session",
         "size",
         "started_ns",
+        "time_member",
         "to",
     )
 
@@ -163,6 +167,10 @@ class Command:
         """See `Row.is_of_account`."""
         self.has_denied_write = False
         """One write of a `bulkWrite` was denied. The response may report that only in a later batch."""
+        self.reads_snapshot = False
+        """It has the read concern `snapshot`, and is in no transaction."""
+        self.time_member = b""
+        """The `operationTime` of a read: see `operation_times`."""
         self.to = ""
         """For the audit: what a pipeline or a rename writes to, such as `shop.orders`."""
         self.makes_database = False
@@ -196,7 +204,7 @@ class Command:
             raise CommandRefused(detail, INVALID_OPTIONS)
         if body.get("readConcern"):
             check_read_form(body["readConcern"])
-            check_read_concern(body)
+            self.reads_snapshot = reads_snapshot(self.name, body)
         if body.get("writeConcern"):
             self.nodes_wanted = nodes_of(body["writeConcern"])
         if self.name in WITHOUT_CONCERNS:
@@ -377,17 +385,23 @@ def integer_of(body: Body, name: str, default: int) -> int:
     return int(number)
 
 
-def check_read_concern(body: Body) -> None:
-    """Reject reads at a past time. Every other read concern is weaker than what each read gets."""
+def reads_snapshot(name: str, body: Body) -> bool:
+    """Return whether a command outside a transaction reads a snapshot. Other read concerns ask for less than it gets.
+
+    Raises:
+        CommandRefused: the command cannot have its read concern.
+    """
     concern = body["readConcern"]
-    if not isinstance(concern, dict):
-        return
-    if "atClusterTime" in concern or (concern.get("level") == "snapshot" and not body.get("startTransaction")):
-        detail = (
-            "there are no snapshot sessions, as no earlier state is kept: read in a transaction, whose commit checks "
-            "that the reads were consistent"
-        )
+    is_snapshot = concern.get("level") == "snapshot"
+    if concern.get("atClusterTime") is not None and (not is_snapshot or concern.get("afterClusterTime") is not None):
+        raise CommandRefused("atClusterTime needs the level snapshot, and excludes afterClusterTime", INVALID_OPTIONS)
+    # A cursor keeps the snapshot with which it was opened.
+    if not is_snapshot or body.get("startTransaction") or name in ("getMore", "killCursors"):
+        return False
+    if name not in IN_SNAPSHOTS or "autocommit" in body:
+        detail = "only find, aggregate, distinct and the first command of a transaction take the read concern snapshot"
         raise CommandRefused(detail, INVALID_OPTIONS)
+    return True
 
 
 def checked_namespace(database: str, collection: str | None = None) -> str:

@@ -5,6 +5,7 @@
     write_set          the documents that a transaction has written, before and after
     unique_values      the unique index values that these writes take or release
     pending            lets the reads of a transaction see its buffered writes
+    first_committer    the conflicts of snapshot isolation
     write_conflicts    reports a conflict at the write, as MongoDB does
 
 The commit itself is in `gateway.commands.commits`.

@@ -23,9 +23,11 @@ from raftdoc.database.updates.results import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key, with_id
 from raftdoc.document.tagged import timestamp_at
-from raftdoc.errors import Conflict, DuplicateKey, InvalidCursor, NotFound, RaftdocError, TooLarge
+from raftdoc.errors import Compacted, Conflict, DuplicateKey, InvalidCursor, NotFound, RaftdocError, TooLarge
+from raftdoc.gateway.protocol.failures import snapshot_too_old
 from raftdoc.gateway.request.command import Command
 from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.gateway.transactions.first_committer import check_unchanged
 from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions, Unchecked, overtaken, seeing
 from raftdoc.gateway.transactions.pending import Pending, Search
 from raftdoc.gateway.transactions.unique_values import NO_MOVE, Move, UniqueValues, unique_values
@@ -105,7 +107,8 @@ class HeldWrites:
         found = await self._found_by_id(transaction, request, collection, plan)
         if found is None:
             found = await self._found(transaction, command, request, collection, plan.spec)
-        _note_answered(transaction, request)
+        if not transaction.snapshot:
+            _note_answered(transaction, request)
         largest = plan.change_size + max(map(len, found), default=0)
         budget = Budget(on_loop=plan.is_all_brief and largest <= LARGE_DOCUMENT_BYTES)
         changed, writes = await self._database.finish_steps(
@@ -209,11 +212,13 @@ class HeldWrites:
             written = transaction.written[collection] = WriteSet(collection)
         if len(writes) == 1 and self._needs_no_trial(transaction, command, collection, writes[0]):
             await self._take_intents(transaction, command, collection, writes, [])
+            await self._check_first_writes(transaction, command, written, writes)
             self._transactions.add_written(transaction, written, writes, [NO_MOVE])
             return None
         written.unique = written.unique or await unique_values(self._database, command, collection)
         moves = await self._moves(command, written.unique, writes)
         await self._take_intents(transaction, command, collection, writes, moves)
+        await self._check_first_writes(transaction, command, written, writes)
         refused = await self._try(transaction, command, written, writes, moves)
         if refused is not None and isinstance(refused.error, DuplicateKey) and written.documents:
             # The index may be new. Then the trial may have left out the write that gives the value up.
@@ -221,9 +226,45 @@ class HeldWrites:
             await self._database.aside_if_large(0, written.follow, unique, is_brief=False)
             moves = await self._moves(command, unique, writes)
             refused = await self._try(transaction, command, written, writes, moves)
+        if transaction.snapshot:
+            refused = await self._in_snapshot(transaction, command, written, writes, moves, refused)
         if refused is None:
             self._transactions.add_written(transaction, written, writes, moves)
         return refused
+
+    async def _check_first_writes(
+        self, transaction: Transaction, command: Command, written: WriteSet, writes: Sequence[HeldWrite]
+    ) -> None:
+        if transaction.snapshot:
+            first = [write for write in writes if write.before is not None and write.key not in written.documents]
+            await check_unchanged(self._database, self._transactions, transaction, command, written.collection, first)
+
+    async def _in_snapshot(
+        self,
+        transaction: Transaction,
+        command: Command,
+        written: WriteSet,
+        writes: Sequence[HeldWrite],
+        moves: Sequence[Move],
+        refused: _Refused | None,
+    ) -> _Refused | None:
+        """Return which of some writes cannot be done in the snapshot. `refused` says that of the present state.
+
+        Raises:
+            CommandRefused: another client has taken or freed an id or a unique value since the snapshot.
+        """
+        if refused is None:
+            new = [write.item.id for write in writes if write.before is None and write.key not in written.documents]
+            if not new or not await self._pending.in_snapshot(transaction, command.step(), written.collection, new):
+                return None
+        elif not isinstance(refused.error, DuplicateKey):
+            return refused
+        else:
+            then = await self._try(transaction, command, written, writes, moves, is_in_snapshot=True)
+            if then is not None and then.position == refused.position:
+                return refused
+        detail = f"another client has written the same id or unique value in {written.collection} since the snapshot"
+        raise overtaken(Conflict(detail))
 
     def _needs_no_trial(self, transaction: Transaction, command: Command, collection: str, write: HeldWrite) -> bool:
         """Return whether a write updates only fields that no schema, index or grant refers to."""
@@ -271,18 +312,23 @@ class HeldWrites:
         written: WriteSet,
         writes: Sequence[HeldWrite],
         moves: Sequence[Move],
+        *,
+        is_in_snapshot: bool = False,
     ) -> _Refused | None:
-        """Try new writes on a private copy of the state. Return the ones that fail."""
+        """Try new writes on a private copy of the present state, or of the snapshot. Return the ones that fail."""
         collection, earlier = written.collection, written.writes_before(writes, moves)
         pending = await self._pending.encoded(earlier + [TransactionWrite(collection, each.item) for each in writes])
         request, ids = command.step(), [write.item.id for write in writes]
+        request.at, try_here = request.at if is_in_snapshot else (), self._database.early_checks.try_here
         try:
             with seeing(len(earlier)):
-                if not await self._database.early_checks.try_here(request, command.database, collection, ids, pending):
+                if is_in_snapshot or not await try_here(request, command.database, collection, ids, pending):
                     # In a sharded database, only the shards of these documents are asked.
                     read = replace(requests.parse_get_many({"ids": ids, "projection": {"_id": 1}}), pending=pending)
                     asked = PreparedRead.of(read, answers.get_many_work)
                     await self._database.run_query(request, command.database, collection, asked, max_time_ms=None)
+        except Compacted as error:
+            raise snapshot_too_old(error, is_in_transaction=True) from None
         except RaftdocError as error:
             if isinstance(error, NotFound) and error.what == "database":
                 # It was dropped. The next transaction creates it again.

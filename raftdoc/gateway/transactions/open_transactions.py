@@ -3,7 +3,7 @@
 Transactions are optimistic: nothing is written before the commit. Writes are held back here, and every later read of
 the transaction answers as if they were done. What was read becomes checks: the commit is one command of the database,
 which does all writes if nothing that was read has changed since, and else nothing. Most conflicts show earlier: see
-`write_conflicts`.
+`write_conflicts`. Under snapshot isolation, reads see one snapshot and need no checks: see `first_committer`.
 
 A driver sends all commands of a transaction to one node. If that node is lost, another node finds the outcome by the
 commit's idempotency key (`commands.commits`).
@@ -78,6 +78,8 @@ class Transaction:
     """The database that had the name at the first command. Safety: no other knows the key of an earlier attempt."""
     limits: TransactionLimits = SMALL
     """The limits of the cluster version, from the first command on."""
+    snapshot: tuple[tuple[GroupId, Index], ...] = ()
+    """The state that all its reads see. Empty: it is serializable, and reads the present state."""
     before_query: Callable[[Command, str], Awaitable[None]] | None = None
     """Prepares the database for the check of a query in a collection. None: it is prepared."""
     reads: list[TransactionRead] = field(default_factory=list)

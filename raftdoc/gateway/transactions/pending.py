@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from inspect import isawaitable
 from typing import Any, Final, NamedTuple, TypeVar
@@ -13,19 +13,22 @@ from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import filter_of
 from raftdoc.database.database import Database
 from raftdoc.database.read_set import ReadSet
+from raftdoc.database.store import unless_missing
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.document import DocumentId, JsonValue, id_key
-from raftdoc.errors import InvalidQuery, IsView, NotFound, QueryOverBudget
+from raftdoc.errors import Compacted, InvalidQuery, IsView, NotFound, QueryOverBudget
+from raftdoc.gateway.protocol.failures import snapshot_too_old
 from raftdoc.gateway.request.command import Command
-from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions, seeing
+from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions, overtaken, seeing
 from raftdoc.gateway.transactions.write_set import WriteSet
 from raftdoc.query.context import Budget
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.portable import portable_part
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, is_brief
+from raftdoc.query.reads.answers import get_many_work
 from raftdoc.query.reads.prepared import PreparedRead
-from raftdoc.query.reads.requests import ReadRequest
+from raftdoc.query.reads.requests import ReadRequest, parse_get_many
 from raftdoc.read_sets.dependencies import Read, read_by
 from raftdoc.read_sets.equalities import required_keys
 from raftdoc.routing.requests import Request
@@ -46,7 +49,7 @@ class Got(NamedTuple):
 
     text: bytes | None
     revision: int | None = None
-    """The revision of the stored document, or 0 if it is absent. None: the transaction has written it."""
+    """The revision of the stored document, or 0 if it is absent. None: it needs no check."""
 
 
 @dataclass(slots=True)
@@ -75,6 +78,9 @@ class Pending:
         held = None if written is None else written.documents.get(id_key(id))
         if held is not None:
             return Got(held.text)
+        if transaction.snapshot:
+            found_then = await self.in_snapshot(transaction, request, collection, [id])
+            return Got(found_then[0] if found_then else None)
         try:
             asked = self._database.get_document(request, transaction.database, collection, id)
             found = await asked if isawaitable(asked) else asked
@@ -99,6 +105,8 @@ class Pending:
         self, transaction: Transaction, request: Request, collection: str, search: Search, work: PreparedRead[T]
     ) -> T:
         """Return a page of a search, and have the commit check what it depends on, also if it fails."""
+        if transaction.snapshot:
+            return await self._query_snapshot(transaction, request, collection, work)
         database, read_set = transaction.database, None
         if search.reads is None and transaction.narrows_reads:
             read_set = ReadSet(self._database, request, database, collection, search.read)
@@ -115,6 +123,32 @@ class Pending:
         finally:
             for name, filter in read_by(collection, search.read.body) if search.reads is None else search.reads:
                 self._transactions.note_read(transaction, name, filter, request)
+
+    async def in_snapshot(
+        self, transaction: Transaction, request: Request, collection: str, ids: Sequence[DocumentId]
+    ) -> list[bytes]:
+        """Return those of some documents that are in the snapshot of a transaction. Of several, only the ids."""
+        projection = {} if len(ids) == 1 else {"projection": {"_id": 1}}
+        work = PreparedRead.of(parse_get_many({"ids": [*ids], **projection}), get_many_work)
+        with unless_missing():
+            return (await self._query_snapshot(transaction, request, collection, work)).documents
+        return []
+
+    async def _query_snapshot(
+        self, transaction: Transaction, request: Request, collection: str, work: PreparedRead[T]
+    ) -> T:
+        assert request.at == transaction.snapshot, request.at
+        try:
+            with seeing():
+                return await self._database.run_without_views(
+                    request, transaction.database, collection, work, max_time_ms=None
+                )
+        except Compacted as error:
+            raise snapshot_too_old(error, is_in_transaction=True) from None
+        except NotFound as error:
+            if error.what == "database":
+                raise overtaken(error) from None
+            raise
 
     async def for_read(
         self, transaction: Transaction, command: Command, collection: str, body: Mapping[str, Any]

@@ -48,6 +48,11 @@ class Prefix(NamedTuple):
         fields = [*(() if self.sort is None else self.sort.fields), SortField(ID_PATH, is_descending=False)]
         return fields[: min(FIELDS_MAX, 1 + [field.path for field in fields].index(ID_PATH))]
 
+    @property
+    def is_natural(self) -> bool:
+        """Whether it follows the collection's own order, which is that of the ids unless the collection is capped."""
+        return self.sort is None or self.sort.is_natural
+
     def last_one(self) -> dict[str, Any]:
         """Return the body of a find for the last document."""
         fields = () if self.sort is None else self.sort.fields

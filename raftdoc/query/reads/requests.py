@@ -10,6 +10,7 @@ from raftdoc.document.path import Path, split_path
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidId, InvalidQuery, shown, unknown_member
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
+from raftdoc.ids import GroupId, Index
 from raftdoc.limits import (
     GET_MANY_IDS_MAX,
     LIST_BYTES_MAX,
@@ -54,6 +55,8 @@ class ReadRequest(Generic[Query]):
     """The body from which it was parsed."""
     pending: bytes | None = None
     """Writes that the answer should include as if they were done: a command of `statemachine.commands`, opaque here."""
+    at: tuple[tuple[GroupId, Index], ...] = ()
+    """The snapshot that the body has named, for the request of the database."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,7 +189,7 @@ def split_page(body: Body) -> tuple[Body, int | None, str | None]:
 
     Raises as `parse_find` does.
     """
-    check_members(body, (*AGGREGATE_MEMBERS, *PAGE_MEMBERS, "pending"))
+    check_members(body, (*AGGREGATE_MEMBERS, *PAGE_MEMBERS, "pending", "at"))
     limit, cursor = _integer(body, "limit", 1, LIST_LIMIT_MAX), _cursor(body)
     rest = {name: value for name, value in body.items() if name not in PAGE_MEMBERS}
     return rest, limit or (None if cursor is None else LIST_LIMIT_DEFAULT), cursor

@@ -14,7 +14,7 @@ from raftdoc.ids import GroupId, Index
 from raftdoc.query.context import Budget
 from raftdoc.query.joined_reads import JoinedReads
 from raftdoc.routing.cancellation import Cancellation
-from raftdoc.routing.requests import ConsistentSnapshot, Pin, Request
+from raftdoc.routing.requests import ConsistentSnapshot, Pin, Request, Written
 from raftdoc.routing.rpc.errors import decode_fault, encode_fault
 from raftdoc.statemachine.outcome import Idempotency
 
@@ -82,8 +82,8 @@ def encode_call(kind: Kind[Any], database: str, arguments: Sequence[Any], reques
     pin = None if request.snapshot is None else request.snapshot.pin
     terms = request.consistency, request.max_staleness_ms, request.min_index, request.idempotency, sender, pin
     # Nodes of cluster version 2 take no further terms, and no request has any at that version.
-    wanted = request.joined_reads is not None, not request.validates
-    later = wanted if any(wanted) else ()
+    asks = request.joined_reads is not None, not request.validates, request.written is not None, request.at
+    later = asks if any(asks) else ()
     arguments = kind.encode_arguments(arguments)
     return _pack((kind.name, database, arguments, (*terms, request.attempt, request.now_ms, *later)))
 
@@ -103,7 +103,7 @@ def decode_call(data: bytes, kinds: Mapping[str, Kind[Any]], deadline_ns: int) -
 def _decode_call(data: bytes, kinds: Mapping[str, Kind[Any]], deadline_ns: int) -> Call:
     name, database, arguments, terms = msgpack.unpackb(data, strict_map_key=False)
     consistency, max_staleness_ms, min_index, idempotency, sender, pin, attempt, now_ms, *later = terms
-    notes_joins, is_unvalidated = later or (False, False)
+    notes_joins, is_unvalidated, notes_time, at = later or (False, False, False, ())
     kind = kinds[name]
     request = Request(
         deadline_ns,
@@ -116,6 +116,8 @@ def _decode_call(data: bytes, kinds: Mapping[str, Kind[Any]], deadline_ns: int) 
         now_ms=now_ms,
         joined_reads=JoinedReads() if notes_joins else None,
         validates=not is_unvalidated,
+        written=Written() if notes_time else None,
+        at=tuple([(GroupId(group), Index(index)) for group, index in at]),
         snapshot=None if pin is None else ConsistentSnapshot(Pin(*pin)),
         cancellation=Cancellation() if kind.is_write else None,
     )
@@ -137,7 +139,10 @@ def encode_failure(request: Request, error: RaftdocError) -> bytes:
 
 def _state_of(request: Request) -> Plain:
     state = request.group, request.indexes, request.leader, request.staleness_ms, request.violations, _costs_of(request)
-    return state if request.joined_reads is None else (*state, request.joined_reads.filters())
+    joined, written = request.joined_reads, request.written
+    if joined is None and written is None:
+        return state
+    return *state, None if joined is None else joined.plain(), 0 if written is None else written.time
 
 
 def decode_answer(kind: Kind[Result], data: bytes, request: Request) -> Result:
@@ -155,9 +160,12 @@ def decode_answer(kind: Kind[Result], data: bytes, request: Request) -> Result:
 
 def _decode_answer(kind: Kind[Result], data: bytes, request: Request) -> Result:
     is_result, state, value = msgpack.unpackb(data, use_list=kind.has_lists, strict_map_key=False)
-    group, indexes, request.leader, request.staleness_ms, violations, costs, *joined = state
-    if joined and request.joined_reads is not None:
-        request.joined_reads.take_in(with_lists(joined[0]))
+    group, indexes, request.leader, request.staleness_ms, violations, costs, *later = state
+    joined, time = later or (None, 0)
+    if request.joined_reads is not None and joined is not None:
+        request.joined_reads.take_in(*with_lists(joined))
+    if request.written is not None:
+        request.written.time = max(request.written.time, time)
     request.work = None if costs is None else Budget(costs=RemoteCosts(*costs))
     request.violations = None if violations is None else tuple(violations)
     request.group = group

@@ -26,7 +26,7 @@ from itertools import chain, pairwise
 from math import inf
 from typing import Any, Final, NamedTuple
 
-from raftdoc.simulation.checkers.cycles import JOINT, Edge, Search, Way
+from raftdoc.simulation.checkers.cycles import JOINT, Edge, Graph, Search, Way
 from raftdoc.simulation.checkers.verdict import DETAILS_MAX, Report, report
 from raftdoc.simulation.history import HistoryInvalid, Operation
 
@@ -57,6 +57,16 @@ class _List:
         """The longest list that was read. Every other list has to be a beginning of it."""
 
 
+def check_snapshot_isolation(operations: Sequence[Operation]) -> Report:
+    """Return whether each transaction read one snapshot, and no two concurrent ones wrote the same list.
+
+    That is so if every cycle has two rw edges in a row, as write skew has. Raises as `check_list_append` does.
+
+    Source: A. Cerone, A. Gotsman, Analysing Snapshot Isolation (2016), theorem 9.
+    """
+    return _History([one for one in operations if one.f == "txn"], allows_write_skew=True).judge()
+
+
 def check_list_append(operations: Sequence[Operation]) -> Report:
     """Return whether the transactions can have run one after another, each between its invocation and its answer.
 
@@ -67,7 +77,8 @@ def check_list_append(operations: Sequence[Operation]) -> Report:
 
 
 class _History:
-    def __init__(self, transactions: Sequence[Operation]) -> None:
+    def __init__(self, transactions: Sequence[Operation], *, allows_write_skew: bool = False) -> None:
+        self._allows_write_skew = allows_write_skew
         self._all = transactions
         self._lists: dict[str, _List] = {}
         self._illegal: list[str] = []
@@ -210,12 +221,15 @@ class _History:
 
     def _cycles(self) -> Iterator[str]:
         """Yield the smallest cycles, the worst first."""
-        search = Search(self._graph, joints_from=len(self._all), found_max=DETAILS_MAX)
+        graph, nodes = self._graph, [*self._all]
+        if self._allows_write_skew:
+            graph, nodes = _without_two_rw(graph, len(nodes)), nodes * 2
+        search = Search(graph, joints_from=len(nodes), found_max=DETAILS_MAX)
         for cycle in chain.from_iterable(search.cycles(first, rest) for first, rest in CYCLES):
             yield f"{_kind(cycle)}: {self._tell(cycle)}"
-        joints = len(self._graph) - len(self._all)
-        starts = [one.start for one in self._all] + [-1] * joints
-        stops = [inf if one.stop is None else one.stop for one in self._all] + [inf] * joints
+        joints = len(graph) - len(nodes)
+        starts = [one.start for one in nodes] + [-1] * joints
+        stops = [inf if one.stop is None else one.stop for one in nodes] + [inf] * joints
         for way in search.backwards(starts, stops):
             over = f"{self._name(way[-1].target)} was over before {self._name(way[0].source)} began"
             yield f"real time: {self._tell(way)}; but {over}"
@@ -234,8 +248,22 @@ class _History:
 
     def _name(self, number: int) -> str:
         """Return the process and the span in the history, in the form that all messages use."""
-        one = self._all[number]
+        one = self._all[number % len(self._all)]
         return f"p{one.process}[{one.start}-{'' if one.stop is None else one.stop}]"
+
+
+def _without_two_rw(graph: Graph, count: int) -> list[list[Edge]]:
+    """Return a graph whose paths are those that have no two rw edges in a row.
+
+    Each of the `count` transactions gets a twin, `count` places later. An rw edge leads to a twin, and none leaves one.
+    The joints, to which only rw edges lead, move behind the twins.
+    """
+
+    def moved(edge: Edge, source: int) -> Edge:
+        return edge._replace(source=source, target=edge.target + (count if edge.kind in (RW, JOINT) else 0))
+
+    own = [[moved(edge, node) for edge in out] for node, out in enumerate(graph[:count])]
+    return own + [[moved(edge, node + count) for edge in out if edge.kind != RW] for node, out in enumerate(graph)]
 
 
 def _kind(cycle: Way) -> str:

@@ -4,6 +4,8 @@
     retention      the settings of the log, and when it forgets
     handlers       SET_CHANGES
     since          whether a change has outdated a query
+    rewind         undoes changes, for the reads of a snapshot
+    times          finds an operation time in the log
     filter_index   finds the few among many filters that a document may match
 
 Where it is decided:

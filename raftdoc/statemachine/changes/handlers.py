@@ -6,16 +6,18 @@ from raftdoc.levels import LEVEL_MAX
 from raftdoc.statemachine.changes.retention import ChangeLog, end_of
 from raftdoc.statemachine.commands import ChangesAction, Op
 from raftdoc.statemachine.commands.ops import Command
-from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.database_slice import FIRST_COLLECTION_ID, DatabaseSlice
+from raftdoc.statemachine.operation_time import TIMES_SINCE, operation_time
 from raftdoc.statemachine.outcome import OK, Outcome
 
 
 def follow(target: DatabaseSlice, *, with_old: bool) -> None:
     """Note that the change log has a reader. It is on from the next entry on, with old documents if needed."""
-    set_changes(target, (Op.SET_CHANGES, LEVEL_MAX, None, ChangesAction.FOLLOW, with_old, 0))
+    set_changes(target, (Op.SET_CHANGES, LEVEL_MAX, None, ChangesAction.FOLLOW, with_old, 0), is_part=True)
 
 
-def set_changes(target: DatabaseSlice, command: Command) -> Outcome:
+def set_changes(target: DatabaseSlice, command: Command, *, is_part: bool = False) -> Outcome:
+    """Apply the command. `is_part`: it is a step of another one, which may change documents."""
     _, _, _, action, with_old, keep_ms = command
     staged, before = target.staged, target.log
     if action == ChangesAction.STOP:
@@ -25,6 +27,9 @@ def set_changes(target: DatabaseSlice, command: Command) -> Outcome:
     # An entry is logged completely or not at all, so logging begins with the next one.
     begin = end_of(staged.index)
     log = before or ChangeLog(begin, None, begun_ms=staged.time_ms, read_ms=staged.time_ms)
+    if before is None and staged.progress.feature_level >= TIMES_SINCE:
+        is_quiet = staged.is_alone and not is_part
+        log = log._replace(first_time=_last_time_before(target) if is_quiet else staged.operation_time)
     first_old = log.first_old
     if with_old and first_old is None:
         first_old = begin
@@ -38,3 +43,12 @@ def set_changes(target: DatabaseSlice, command: Command) -> Outcome:
     target.set_log(log)
     data = {"first": log.first, "first_old": log.first_old}
     return Outcome(OK, created=before is None, data=data, time_ms=staged.time_ms)
+
+
+def _last_time_before(target: DatabaseSlice) -> int:
+    """Return an operation time that no change before the current entry is later than."""
+    staged = target.staged
+    if target.next_collection_id == FIRST_COLLECTION_ID and not target.collections():
+        # There never was one. Not 0, which stands for an unknown time.
+        return 1
+    return operation_time(staged.keys.group, staged.index - 1, staged.time_before_ms)

@@ -64,6 +64,8 @@ OPERATIONS: Final = (
     "rename_collection",
 )
 """The operations by their number in a record. The meaning of a number never changes."""
+TRANSACTION_ID_BYTES: Final = 16
+TIME_BYTES: Final = 8
 PAUSE_RECORDS: Final = 128
 """How many records are read at most between two steps."""
 
@@ -89,7 +91,7 @@ class Change(NamedTuple):
     transaction: int
     """The number of documents that the same command changed, all visible at once. 1 for a single write."""
     over_groups: bytes = b""
-    """The id of the cross-shard transaction that it belongs to, if it does."""
+    """The cross-shard transaction that it belongs to, if it does: see `split_transaction`."""
     id: bytes | None = None
     """The JSON of the id as a deleted document had it, where neither `old` nor the key tells that."""
     order: int = 0
@@ -198,6 +200,11 @@ class ChangeView:
         return self._log.first
 
     @property
+    def first_time(self) -> int:
+        """See `ChangeLog.first_time`."""
+        return self._log.first_time
+
+    @property
     def keeps_old(self) -> bool:
         """Whether old documents are kept now. Every change above `first_old` has one."""
         return self._log.first_old is not None
@@ -210,6 +217,13 @@ class ChangeView:
     def read_ms(self) -> int:
         """The log time at which a reader last reported itself: see `commands.set_changes`."""
         return self._log.read_ms
+
+    def first_after(self, position: int) -> Change | None:
+        """Return the next change, without its `transaction`."""
+        _, stop = self._keys.kind_range(KeyKind.CHANGE)
+        for key, value in self._snapshot.scan(self._keys.change(position + 1), stop):
+            return decode_change(change_position(key), value)[0]
+        return None
 
     def read(self, after: int, bytes_max: int) -> Iterator[Change]:
         """Yield the changes above a position in their order: whole entries, at least one, until they have `bytes_max`.
@@ -262,6 +276,18 @@ class ChangeView:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
+
+
+def with_commit_time(id: bytes, time: int) -> bytes:
+    """Return what the records of a shard say of their transaction: its id, and the operation time of its commit."""
+    return id + time.to_bytes(TIME_BYTES, "big")
+
+
+def split_transaction(over_groups: bytes) -> tuple[bytes, int]:
+    """Return the id of the transaction of a change, and the time of its commit. 0: it is that of the change's entry."""
+    if len(over_groups) < TRANSACTION_ID_BYTES + TIME_BYTES:
+        return over_groups, 0
+    return over_groups[:-TIME_BYTES], int.from_bytes(over_groups[-TIME_BYTES:], "big")
 
 
 def last_change_ms(engine: Engine, keys: GroupKeys, log: ChangeLog, position: int) -> int | None:

@@ -8,13 +8,14 @@ log time and stored data, so every replica forgets the same with the same entry.
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
 from raftdoc.errors import StateCorrupt
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.limits import CHANGES_BYTES_MAX, CHANGES_KEEP_MS, CHANGES_KEEP_MS_MIN, CHANGES_UNREAD_MS_MAX, MIB
+from raftdoc.statemachine.operation_time import start_of
 from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, Progress
 from raftdoc.storage.engine import Engine, EngineSnapshot
 from raftdoc.storage.keyspace import GroupKeys
@@ -60,6 +61,8 @@ class ChangeLog(NamedTuple):
     is_kept: bool = False
     """The log was asked to stay on, with or without readers."""
     segments: tuple[Segment, ...] = ()
+    first_time: int = 0
+    """Every change after this operation time is in the log. 0: the log began below cluster version 3."""
 
     @property
     def closed_bytes(self) -> int:
@@ -67,7 +70,7 @@ class ChangeLog(NamedTuple):
 
     def encode(self) -> bytes:
         segments = [(*segment[:3], segment.digest.to_bytes(DIGEST_BYTES, "big")) for segment in self.segments]
-        record: bytes = msgpack.packb((*self[:-1], segments))
+        record: bytes = msgpack.packb((*self[:-2], segments, *([self.first_time] if self.first_time else [])))
         return record
 
 
@@ -108,6 +111,8 @@ def forget(log: ChangeLog, time_ms: int, data_bytes: int, bounds: ChangeBounds) 
         first, count = segment.last, count + 1
         byte_count -= segment.byte_count
     first_old = None if log.first_old is None else max(first, log.first_old)
+    if count and log.first_time:
+        log = log._replace(first_time=start_of(log.segments[count - 1].time_ms + 1) - 1)
     return log._replace(first=first, first_old=first_old, segments=log.segments[count:])
 
 
@@ -142,12 +147,11 @@ def load_log(reader: Engine | EngineSnapshot, keys: GroupKeys) -> ChangeLog | No
 def parse_log(keys: GroupKeys, stored: bytes) -> ChangeLog:
     """Return the log of a META record. Raises the same errors as `load_log`."""
     try:
-        *fields, segments = msgpack.unpackb(stored)
-        log = ChangeLog(*fields)
-        return log._replace(segments=tuple([_segment(*record) for record in segments]))
+        log = ChangeLog(*msgpack.unpackb(stored))
+        return log._replace(segments=tuple([_segment(*record) for record in log.segments]))
     except (ValueError, TypeError) as error:
         raise StateCorrupt(f"group {keys.group}: the record META {CHANGES_NAME!r}: {error}") from error
 
 
-def _segment(last: int, time_ms: int, byte_count: int, digest: bytes) -> Segment:
+def _segment(last: int, time_ms: int, byte_count: int, digest: Any) -> Segment:
     return Segment(last, time_ms, byte_count, int.from_bytes(digest, "big"))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from raftdoc.ids import GroupId
 from raftdoc.limits import DOCUMENT_BYTES_MAX
@@ -55,6 +55,11 @@ def transaction(
         ParticipantShare(checks, writes, changes, skips_missing=skips_missing), bytes_max, answer
     )
     return encode(Op.TRANSACTION, idempotency, *fields, needs=_level_of_size(len(checks), len(writes)))
+
+
+Verdict: TypeAlias = int
+"""False: a cross-shard transaction is aborted. Else it is committed: True, or from cluster version 3 on the operation
+time of its commit."""
 
 
 def transaction_id(deadline_ms: int, random: bytes, slow_count: int = 0) -> bytes:
@@ -124,7 +129,7 @@ def refuse(code: str, data: Any = None, *, about: tuple[str, bytes] | None = Non
     return decide(bytes(16), ParticipantShare(writes=writes), refusal=(code, data), idempotency=idempotency)
 
 
-def finish(id: bytes, *, is_committed: bool) -> bytes:
+def finish(id: bytes, *, is_committed: Verdict) -> bytes:
     """Commit or abort a prepared transaction. In the primary shard: record that all participants have done so.
 
     Outcome: ok, also if it is finished already.
@@ -135,7 +140,7 @@ def finish(id: bytes, *, is_committed: bool) -> bytes:
 def resolve(id: bytes) -> bytes:
     """Ask the primary shard for its decision. If there is none yet, the transaction is aborted.
 
-    Outcome: ok, data = whether it is committed.
+    Outcome: ok, data = its `Verdict`.
     """
     return encode(Op.RESOLVE, None, id)
 

@@ -341,7 +341,7 @@ def align(target: DatabaseSlice, command: Command) -> Outcome:
         (_, (decided, _, fields, *_)), *collections = collections
         # Safety: only once. A repeated STOP would delete the log that a reader has switched on since.
         if (epoch, decided) > (service.epoch, service.aligned):
-            set_changes(target, (Op.SET_CHANGES, level, None, *orjson.loads(fields)))
+            set_changes(target, (Op.SET_CHANGES, level, None, *orjson.loads(fields)), is_part=True)
     closed = set(service.closed)
     for name, described in collections:
         _align(target, name, described)

@@ -15,9 +15,11 @@ import msgpack
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.operation_time import TIMES_SINCE
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Undecided
 from raftdoc.statemachine.transactions.handlers import Transaction, begin, do_writes, validate_checks
+from raftdoc.statemachine.transactions.locks import Decision, decode_decision
 from raftdoc.statemachine.transactions.prepare import ABORTED, Numbers, end, first_refusal, is_over, renumbered
 from raftdoc.storage.keyspace import KeyKind
 
@@ -42,7 +44,10 @@ def decide(target: DatabaseSlice, command: Command) -> Outcome:
     if not outcome.is_ok:
         return renumbered(outcome, numbers)
     if groups:
-        staged.put_meta(decision, msgpack.packb(groups))
+        decided = Decision(groups, staged.operation_time if staged.progress.feature_level >= TIMES_SINCE else True)
+        staged.put_meta(decision, decided.encode())
+        if decided.verdict is not True:
+            outcome = outcome._replace(data={**outcome.data, "time": decided.verdict})
         staged.progress.decision_count += 1
     here = iter(outcome.data["results"])
     merged = tuple([next(here) if result is None else result for result in results])
@@ -76,8 +81,8 @@ def _refuse(target: DatabaseSlice, fields: Transaction, id: bytes, numbers: Numb
 def resolve(target: DatabaseSlice, command: Command) -> Outcome:
     _, _, _, id = command
     staged = target.staged
-    if staged.get(staged.keys.transaction(KeyKind.DECISION, id)) is not None:
-        return Outcome(OK, data=True, time_ms=staged.time_ms)
+    if (record := staged.get(staged.keys.transaction(KeyKind.DECISION, id))) is not None:
+        return Outcome(OK, data=decode_decision(record).verdict, time_ms=staged.time_ms)
     ended = staged.get(staged.keys.transaction(KeyKind.ENDED, id))
     if ended is None and not is_over(target, id):
         end(target, id, is_committed=False)

@@ -8,7 +8,7 @@ remembered. Its proposer tries again.
     PREPARED    [log time, bytes, [[collection, id key]], [collection], vote, [earlier write]]
     LOCK        [[transaction], revision, operation, document or nil]      revision 0: the document was only checked
     CONDITION   [filter (JSON), or nil for every document]
-    DECISION    [group]
+    DECISION    [group]; from cluster version 3 on {"groups": [group], "time": operation time}
     ENDED       is committed
 
     earlier write   [revision, operation, collection, id key, document or nil]
@@ -29,6 +29,7 @@ import orjson
 
 from raftdoc.document.later_types import as_read_at
 from raftdoc.errors import InvalidRequest
+from raftdoc.ids import GroupId
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.spec_size import SHORT
 from raftdoc.statemachine.changes.filter_index import LEVEL, FilterIndex
@@ -36,6 +37,7 @@ from raftdoc.statemachine.changes.log import REPLACE
 from raftdoc.statemachine.changes.since import matches, parsed
 from raftdoc.statemachine.collection import DOCUMENT_HEADER
 from raftdoc.statemachine.commands.ops import Command, Documents, Op
+from raftdoc.statemachine.commands.transactions import Verdict
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Handler
 from raftdoc.statemachine.documents.updates import Written
@@ -100,6 +102,24 @@ class Prepared(NamedTuple):
     @property
     def locked(self) -> Locked:
         return Locked(self.since_ms, self.byte_count, self.documents, self.conditions)
+
+
+class Decision(NamedTuple):
+    """A transaction that the primary shard has committed, until all its groups have finished it."""
+
+    groups: tuple[GroupId, ...]
+    verdict: Verdict
+
+    def encode(self) -> bytes:
+        record: bytes = msgpack.packb(
+            self.groups if self.verdict is True else {"groups": self.groups, "time": self.verdict}
+        )
+        return record
+
+
+def decode_decision(record: bytes) -> Decision:
+    fields = msgpack.unpackb(record, use_list=False)
+    return Decision(fields["groups"], fields["time"]) if isinstance(fields, dict) else Decision(fields, True)
 
 
 def decode_prepared(record: bytes) -> Prepared:

@@ -8,8 +8,9 @@ from typing import Final, NamedTuple
 import msgpack
 
 from raftdoc.ids import GroupId
+from raftdoc.statemachine.commands.transactions import Verdict
 from raftdoc.statemachine.staging import Locked, Progress
-from raftdoc.statemachine.transactions.locks import Lock, deadline_ms, lock_key, patience_ms
+from raftdoc.statemachine.transactions.locks import Lock, deadline_ms, decode_decision, lock_key, patience_ms
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.keyspace import GroupKeys, KeyKind
 
@@ -40,12 +41,12 @@ class OpenTransactions(NamedTuple):
             return []
         records = self.engine.scan(*self.keys.kind_range(KeyKind.DECISION))
         start = len(self.keys.prefix(KeyKind.DECISION))
-        return [(key[start:], msgpack.unpackb(value, use_list=False)) for key, value in records]
+        return [(key[start:], decode_decision(value).groups) for key, value in records]
 
-    def decision(self, id: bytes) -> bool | None:
+    def decision(self, id: bytes) -> Verdict | None:
         """Return whether a transaction was committed here. None: it may still be."""
-        if self.engine.get(self.keys.transaction(KeyKind.DECISION, id)) is not None:
-            return True
+        if (record := self.engine.get(self.keys.transaction(KeyKind.DECISION, id))) is not None:
+            return decode_decision(record).verdict
         ended = self.engine.get(self.keys.transaction(KeyKind.ENDED, id))
         if ended is not None:
             return bool(msgpack.unpackb(ended))

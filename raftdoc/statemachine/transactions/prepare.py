@@ -16,12 +16,15 @@ from typing import Any, Final
 
 import msgpack
 
+from raftdoc.statemachine.changes.log import with_commit_time
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.commands.ops import Command
+from raftdoc.statemachine.commands.transactions import Verdict
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.documents.update_steps import creates_document
 from raftdoc.statemachine.documents.updates import Written
 from raftdoc.statemachine.documents.writes import delete_document, write_document
+from raftdoc.statemachine.operation_time import ms_of
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Undecided
 from raftdoc.statemachine.shards.service import MOVED
@@ -144,15 +147,15 @@ def _hold(
 
 
 def finish(target: DatabaseSlice, command: Command) -> Outcome:
-    _, _, _, id, is_committed = command
-    staged = target.staged
+    _, _, _, id, verdict = command
+    staged, is_committed = target.staged, bool(verdict)
     progress, keys = staged.progress, staged.keys
     if (locked := staged.prepared.get(id)) is not None:
         staged.afford(LOCK_EFFORT * len(locked.documents))
     decision, prepared = keys.transaction(KeyKind.DECISION, id), keys.transaction(KeyKind.PREPARED, id)
     waiting = staged.get(prepared)
     if waiting is not None:
-        _release(target, id, decode_prepared(waiting), is_committed=is_committed)
+        _release(target, id, decode_prepared(waiting), verdict)
         staged.put_meta(prepared, None)
         staged.prepared = {other: locked for other, locked in staged.prepared.items() if other != id}
         progress.prepared_count -= 1
@@ -168,9 +171,11 @@ def finish(target: DatabaseSlice, command: Command) -> Outcome:
     return Outcome(OK, time_ms=staged.time_ms)
 
 
-def _release(target: DatabaseSlice, id: bytes, record: Prepared, *, is_committed: bool) -> None:
+def _release(target: DatabaseSlice, id: bytes, record: Prepared, verdict: Verdict) -> None:
     staged = target.staged
-    staged.transaction = id
+    # If the clocks of the two leaders disagree, the time of the commit could put a document's changes out of order.
+    has_time = not isinstance(verdict, bool) and record.since_ms <= ms_of(verdict) <= staged.time_ms
+    staged.transaction = with_commit_time(id, verdict) if has_time else id
     last = []
     for document in record.documents:
         lock = lock_of(staged, document)
@@ -179,7 +184,7 @@ def _release(target: DatabaseSlice, id: bytes, record: Prepared, *, is_committed
         staged.put_meta(lock_key(staged.keys, document), msgpack.packb(Lock(others)) if others else None)
         if lock.revision:
             last.append(Written(lock.revision, lock.operation, *document, lock.document))
-    if is_committed:
+    if verdict:
         _commit(target, record.earlier, last)
     for name in record.conditions:
         staged.put_meta(staged.keys.lock_prefix(KeyKind.CONDITION, name) + id, None)

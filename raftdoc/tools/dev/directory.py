@@ -67,6 +67,8 @@ class DevDirectory(NamedTuple):
     """With TLS: the CA, and the certificates of these nodes and the next one."""
     replica_set: str | None = None
     """Its name, for MongoDB's clients."""
+    isolation: str | None = None
+    """The setting `mongo_isolation`. None: its default."""
 
     @property
     def mongo_uri(self) -> str | None:
@@ -100,6 +102,8 @@ class DevDirectory(NamedTuple):
         }
         if node.mongo_port is not None:
             options["--mongo"] = f"{LOOPBACK}:{node.mongo_port}"
+            if self.isolation is not None:
+                options["--mongo-isolation"] = self.isolation
             if self.replica_set is not None:
                 options["--mongo-replica-set"] = self.replica_set
                 options["--mongo-advertise"] = ",".join(map("=".join, self._mongo_addresses().items()))
@@ -147,6 +151,7 @@ def open_directory(
     has_tls: bool = False,
     mongo_port: int | None = None,
     replica_set: str | None = None,
+    isolation: str | None = None,
 ) -> DevDirectory:
     """Return the cluster in this directory. A missing directory is created, with a new identity.
 
@@ -183,7 +188,7 @@ def open_directory(
     )
     next_number = max(map(_number, founders | members | removed)) + 1
     certificates = _certificates(data.resolve(), [*names, f"n{next_number}"]) if has_tls else None
-    return DevDirectory(data.resolve(), identity.cluster_id, nodes, next_number, certificates, replica_set)
+    return DevDirectory(data.resolve(), identity.cluster_id, nodes, next_number, certificates, replica_set, isolation)
 
 
 def _certificates(data: Path, names: list[str]) -> Store:

@@ -58,6 +58,9 @@ class OneOfEach:
     def decided(self) -> list[tuple[bytes, tuple[GroupId, ...]]]:
         return [(self.id, (PART, GroupId(3)))]
 
+    def decision(self, id: bytes) -> bool:
+        return True
+
 
 COMMIT, ABORT = (commands.finish(OneOfEach.id, is_committed=each) for each in (True, False))
 RESOLVE = commands.resolve(OneOfEach.id)

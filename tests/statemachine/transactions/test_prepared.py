@@ -25,6 +25,7 @@ from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX, ChangeKind, Step, decode_results
 from raftdoc.statemachine.indexes.reads import IndexRef
+from raftdoc.statemachine.operation_time import ms_of
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.transactions import checks
 from raftdoc.statemachine.transactions.checks import Check
@@ -672,7 +673,8 @@ def test_the_primary_shard_writes_its_share_commits_and_remembers_the_answer_in_
     assert [result.revision for result in decode_results(outcome.data["results"])] == [9, 1 << 20]
     assert (outcome.data["answer"], outcome.data["transaction"]) == (b'"x"', T)
     assert primary.one(command) == outcome._replace(replayed=True)
-    assert primary.one(commands.resolve(T)).data is True
+    assert primary.one(commands.resolve(T)).data == outcome.data["time"]
+    assert ms_of(outcome.data["time"]) == outcome.time_ms
     assert qty(primary, "pen") == 1
 
 
@@ -720,7 +722,7 @@ def test_the_primary_shard_forgets_a_commit_only_when_all_have_finished_and_the_
     for _ in range(FORGET_EACH_ENTRIES):
         primary.one(commands.sweep(1), time_ms=late)
     assert (
-        primary.one(commands.resolve(T), time_ms=late).data,
+        bool(primary.one(commands.resolve(T), time_ms=late).data),
         primary.one(commands.resolve(U), time_ms=late).data,
     ) == (
         True,

@@ -80,12 +80,19 @@ def test_command_of_each_node_is_a_valid_call_of_serve(tmp_path: Path) -> None:
 
 def test_members_of_a_replica_set_name_each_other(tmp_path: Path) -> None:
     place = open_directory(
-        tmp_path, node_count=2, http_port=8101, peer_offset=1000, mongo_port=27017, replica_set="rs0"
+        tmp_path,
+        node_count=2,
+        http_port=8101,
+        peer_offset=1000,
+        mongo_port=27017,
+        replica_set="rs0",
+        isolation="snapshot",
     )
     assert place.mongo_uri == "mongodb://127.0.0.1:27017,127.0.0.1:27018/?replicaSet=rs0"
     command = place.command(place.nodes[1])
     flags = dict(itertools.pairwise(command))
     assert flags["--mongo-replica-set"] == "rs0"
+    assert flags["--mongo-isolation"] == "snapshot"
     assert flags["--mongo-advertise"] == "n1=127.0.0.1:27017,n2=127.0.0.1:27018"
 
 

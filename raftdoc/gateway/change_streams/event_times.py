@@ -1,0 +1,24 @@
+"""The `clusterTime` of events. It is the `operationTime` of their writes: see `statemachine.operation_time`."""
+
+from __future__ import annotations
+
+from raftdoc.database.changes.batches import Event
+from raftdoc.database.changes.token import Joint
+from raftdoc.document.shard_hash import spans
+from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId
+from raftdoc.statemachine.catalog.records import DatabaseRecord
+from raftdoc.statemachine.changes.log import split_transaction
+from raftdoc.statemachine.operation_time import operation_time
+
+
+class EventTimes:
+    def __init__(self, record: DatabaseRecord) -> None:
+        first_hashes = [span.lo for span in spans(len(record.parts))] if record.parts else []
+        self._groups: dict[int | None, GroupId] = {None: record.group}
+        self._groups.update(zip(first_hashes, record.parts, strict=True))
+
+    def of(self, event: Event) -> int:
+        """Return the time of an event: that of its entry, or of the commit of its cross-shard transaction."""
+        reached, (_, commit_time) = event.reached, split_transaction(event.over_groups)
+        group = self._groups[reached.first_hash if isinstance(reached, Joint) else None]
+        return commit_time or operation_time(group, reached.position >> REVISION_ORDINAL_BITS, event.time_ms)

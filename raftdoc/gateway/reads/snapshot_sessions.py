@@ -1,0 +1,102 @@
+"""Reads with the read concern `snapshot` outside a transaction. The first one returns a time, and later ones name it.
+
+In a database of one group, a time says which state is meant. Over shards it does not, so the primary shard remembers
+the snapshot of each time that was given out. The next read of the session may reach any node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from hashlib import blake2b
+from typing import Final
+
+import orjson
+
+from raftdoc.database.database import Database
+from raftdoc.database.history import Snapshot
+from raftdoc.database.store import status_of_request
+from raftdoc.errors import Compacted, KeyReused, NotFound
+from raftdoc.errors.mongo_codes import INVALID_OPTIONS
+from raftdoc.gateway.protocol.failures import CommandRefused, snapshot_too_old
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.request.command import Command
+from raftdoc.gateway.request.operation_times import OperationTimes, time_of, timestamp_of
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index
+from raftdoc.limits import WALL_CLOCK_SKEW_MS_MAX
+from raftdoc.query.aggregate import is_writing
+from raftdoc.statemachine.operation_time import ms_of
+from raftdoc.statemachine.outcome import Idempotency
+
+REMEMBERED_MS: Final = 300_000
+"""How long a session can read a sharded database that changes. MongoDB keeps its snapshots as long."""
+OF_NO_DATABASE: Final = ((CATALOG_GROUP, Index(0)),)
+"""The snapshot of a database that does not exist. One that is created meanwhile refuses it."""
+OF_THE_PRESENT: Final = frozenset({"$changeStream", "$collStats"})
+
+
+class SnapshotSessions:
+    def __init__(self, database: Database, times: OperationTimes) -> None:
+        self._database = database
+        self._times = times
+
+    async def read(self, command: Command, handle: Callable[[], Awaitable[Body]]) -> Body:
+        """Do a read in its snapshot, and name the time of that in the response."""
+        pipeline = command.body.get("pipeline")
+        first = pipeline[0] if isinstance(pipeline, list) and pipeline else None
+        if is_writing(pipeline) or (isinstance(first, dict) and first.keys() & OF_THE_PRESENT):
+            detail = "a pipeline with $out, $merge, $changeStream or $collStats cannot have the read concern snapshot"
+            raise CommandRefused(detail, INVALID_OPTIONS)
+        snapshot = await self.snapshot(command, command.database)
+        command.request.at = snapshot.indexes
+        answer, at = await handle(), {"atClusterTime": timestamp_of(snapshot.time)}
+        return {**answer, "cursor": answer["cursor"] | at} if "cursor" in answer else answer | at
+
+    async def snapshot(self, command: Command, database: str) -> Snapshot:
+        """Return the snapshot that the read concern of a command asks for.
+
+        Raises:
+            CommandRefused: its time is in the future, or too long ago.
+        """
+        asked = command.body["readConcern"].get("atClusterTime")
+        time = None if asked is None else time_of(asked)
+        if time is not None and not 0 < ms_of(time) <= self._database.wall_ms() + WALL_CLOCK_SKEW_MS_MAX:
+            raise CommandRefused("atClusterTime must not be zero, or later than the present", INVALID_OPTIONS)
+        try:
+            return await (self._new(command, database) if time is None else self._at(command, database, time))
+        except NotFound:
+            return Snapshot(OF_NO_DATABASE, time or self._times.now())
+        except Compacted as error:
+            raise snapshot_too_old(error) from None
+
+    async def _new(self, command: Command, database: str) -> Snapshot:
+        snapshot = await self._database.history.snapshot(command.step(), database)
+        while len(snapshot.indexes) > 1 and not await self._remember(command, database, snapshot):
+            snapshot = snapshot._replace(time=snapshot.time + 1)
+        return snapshot
+
+    async def _at(self, command: Command, database: str, time: int) -> Snapshot:
+        while True:
+            record = self._database.record_of(database)
+            if record is None or record.parts:
+                status = await status_of_request(self._database, command.step(), database, _key(time))
+                if status is not None:
+                    pairs = orjson.loads(status.outcome.data["answer"])
+                    return Snapshot(tuple([(GroupId(group), Index(index)) for group, index in pairs]), time)
+            snapshot = await self._database.history.snapshot_at(command.step(), database, time)
+            if len(snapshot.indexes) == 1 or await self._remember(command, database, snapshot):
+                return snapshot
+
+    async def _remember(self, command: Command, database: str, snapshot: Snapshot) -> bool:
+        """Have the primary shard remember a snapshot under its time. Return False if another one has that time."""
+        answer, request = orjson.dumps(snapshot.indexes), self._database.own_step(command.request)
+        request.idempotency = Idempotency(_key(snapshot.time), blake2b(answer, digest_size=16).digest(), REMEMBERED_MS)
+        with suppress(KeyReused):
+            await self._database.commit_transaction(request, database, [], [], bytes_max=0, answer=answer)
+            return True
+        return False
+
+
+def _key(time: int) -> str:
+    # No client can name a key with a space.
+    return f"snapshot {time}"

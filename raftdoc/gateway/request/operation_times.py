@@ -1,0 +1,82 @@
+"""The `operationTime` of responses. A change stream that starts at one misses nothing that the command has not seen.
+
+    a write     the time of its last entry, which is the `clusterTime` of that entry's events
+    a read      a time before every write that it may have missed; so a stream can repeat some that it has seen
+    others      the present, by the clock of this node
+
+Drivers ask later reads of a session to be as new as this time: all of them are. A `$clusterTime`, which they would send
+with every command from then on, says nothing more, and costs them a twentieth of a read.
+"""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import Final
+
+from bson.timestamp import Timestamp
+
+from raftdoc.database.database import Database
+from raftdoc.gateway.request.command import Command
+from raftdoc.limits import NS_PER_MS, REQUEST_TIMEOUT_MS
+from raftdoc.routing.requests import Written
+from raftdoc.statemachine.operation_time import TIMES_SINCE, ms_of, start_of
+
+READS: Final = frozenset({"find", "aggregate", "count", "distinct", "getMore"})
+FRESH_NS: Final = 10 * NS_PER_MS
+"""How long reads share a time. A write through this node ends that sooner."""
+DATABASES_MAX: Final = 1024
+_MEMBER: Final = Struct("<15sQ")
+_NAME: Final = b"\x11operationTime\0"
+
+
+class OperationTimes:
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        self._latest = 0
+        self._of_reads: dict[str, bytes] = {}
+        self._fresh_until_ns = 0
+
+    def begin(self, command: Command) -> None:
+        """Prepare a command that is about to run."""
+        if command.name in READS:
+            is_fresh = command.started_ns < self._fresh_until_ns
+            command.time_member = (is_fresh and self._of_reads.get(command.database)) or self._of_read(command)
+            if command.name != "aggregate":
+                return
+        if self._database.level >= TIMES_SINCE:
+            command.request.written = Written()
+
+    def member(self, command: Command | None) -> bytes:
+        """Return the member of the response to a command, as BSON."""
+        if command is not None:
+            written = command.request.written
+            if written is not None and written.time:
+                self._latest, self._fresh_until_ns = written.time, 0
+                return _MEMBER.pack(_NAME, written.time)
+            if command.time_member:
+                return command.time_member
+        return _MEMBER.pack(_NAME, self.now())
+
+    def now(self) -> int:
+        wall_ms = self._database.wall_ms()
+        # Safety: the clock of the last write may be far ahead. A stream of another database would wait for it.
+        return (self._latest if ms_of(self._latest) == wall_ms else start_of(wall_ms)) + 1
+
+    def _of_read(self, command: Command) -> bytes:
+        if command.started_ns >= self._fresh_until_ns or len(self._of_reads) >= DATABASES_MAX:
+            self._of_reads, self._fresh_until_ns = {}, command.started_ns + FRESH_NS
+        # A write gets its time before it commits. Without a replica here, it may be under way for a whole timeout.
+        in_flight = start_of(max(0, self._database.wall_ms() - REQUEST_TIMEOUT_MS))
+        time = max(self._database.history.time_here(command.database), in_flight) + 1
+        member = _MEMBER.pack(_NAME, time)
+        if self._database.record_of(command.database) is not None:
+            self._of_reads[command.database] = member
+        return member
+
+
+def timestamp_of(time: int) -> Timestamp:
+    return Timestamp(*divmod(time, 1 << 32))
+
+
+def time_of(timestamp: Timestamp) -> int:
+    return timestamp.time << 32 | timestamp.inc

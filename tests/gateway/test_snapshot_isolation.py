@@ -1,0 +1,312 @@
+"""Snapshot isolation: a transaction reads one state, and conflicts only with writers of the same documents."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import count
+from random import Random
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from bson.timestamp import Timestamp
+from pymongo import AsyncMongoClient
+from pymongo.errors import DuplicateKeyError, OperationFailure, PyMongoError
+
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import InvalidRequest, InvalidUse
+from raftdoc.errors import UpgradeUnfinished
+from raftdoc.gateway.server import GatewayServer
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.gateway.transactions import held_writes
+from raftdoc.simulation.checkers.list_append import check_snapshot_isolation
+from raftdoc.simulation.history import Operation
+from raftdoc.statemachine import draft
+from raftdoc.statemachine.changes import rewind
+from raftdoc.telemetry.metrics import Registry
+from tests.database.world import World
+from tests.simulation.histories import operation
+
+from .test_serial_order import own
+
+__all__ = ["own"]
+
+SNAPSHOT = GatewaySettings(mongo_isolation="snapshot")
+TRANSIENT = "TransientTransactionError"
+STOCK = [{"_id": id, "qty": qty, "code": id.upper()} for id, qty in (("a", 1), ("b", 2), ("c", 3))]
+JOIN = [{"$lookup": {"from": "stock", "localField": "sku", "foreignField": "_id", "as": "item"}}]
+LAYOUTS = [pytest.param({}, id="one shard"), pytest.param({"parts": 3}, id="three", marks=pytest.mark.extended)]
+
+
+@asynccontextmanager
+async def driver_of(world: World, node: str) -> AsyncIterator[Any]:
+    server = GatewayServer(world.database(node), SNAPSHOT, Registry(), Random(1), world.members[node].fatal.append)
+    await server.start("127.0.0.1", 0)
+    try:
+        async with AsyncMongoClient("127.0.0.1", server.port, serverSelectionTimeoutMS=10_000) as client:
+            yield client
+    finally:
+        await server.close(drain_s=5)
+
+
+@pytest_asyncio.fixture(params=LAYOUTS)
+async def shop(request: Any, world: World) -> AsyncIterator[Any]:
+    await world.database("n1").create_database(world.request(), "shop", request.param)
+    async with driver_of(world, "n1") as client:
+        if not request.param:
+            await client.shop.stock.create_index("code", unique=True)
+        await client.shop.stock.create_index("qty")
+        await client.shop.stock.insert_many(STOCK)
+        await client.shop.orders.insert_one({"_id": 1, "sku": "b"})
+        yield client.shop
+
+
+async def turn_over(shop: Any) -> None:
+    """Change, delete and insert documents, and pass a unique value on."""
+    await shop.stock.delete_one({"_id": "b"})
+    await shop.stock.update_one({"_id": "a"}, {"$set": {"qty": 7, "code": "B"}})
+    await shop.stock.update_one({"_id": "a"}, {"$inc": {"qty": 1}})
+    await shop.stock.insert_one({"_id": "d", "qty": 2, "code": "A"})
+    await shop.news.insert_one({})
+
+
+async def check_reads_as_before(shop: Any, session: Any) -> None:
+    stock = shop.stock
+    assert await stock.find({}, batch_size=1, session=session).to_list() == STOCK
+    assert await stock.find({"qty": {"$lt": 3}}, sort=[("qty", -1)], session=session).to_list() == STOCK[1::-1]
+    assert [await stock.find_one({"_id": id}, session=session) for id in "abd"] == [*STOCK[:2], None]
+    assert await stock.find_one({"code": "B"}, session=session) == STOCK[1]
+    assert await stock.count_documents({}, session=session) == 3
+    assert await stock.distinct("qty", session=session) == [1, 2, 3]
+    assert (await (await shop.orders.aggregate(JOIN, session=session)).next())["item"] == [STOCK[1]]
+    assert await shop.news.find_one({}, session=session) is None
+
+
+@asynccontextmanager
+async def transaction(shop: Any) -> AsyncIterator[Any]:
+    async with shop.client.start_session() as session, await session.start_transaction():
+        await shop.orders.find_one({"_id": 1}, session=session)
+        yield session
+
+
+async def test_every_read_sees_the_snapshot_and_no_read_conflicts(shop: Any) -> None:
+    async with transaction(shop) as session:
+        await turn_over(shop)
+        await check_reads_as_before(shop, session)
+        await shop.stock.update_many({"qty": {"$gte": 3}}, {"$inc": {"qty": 10}}, session=session)
+        assert await shop.stock.distinct("qty", session=session) == [1, 2, 13]
+    assert await shop.stock.distinct("qty") == [2, 8, 13]
+
+
+async def test_a_write_to_what_another_client_has_written_since_is_refused_at_once(shop: Any) -> None:
+    stock, add = shop.stock, {"$inc": {"qty": 1}}
+    for other, own_write in [
+        (lambda: stock.update_one({"_id": "a"}, add), lambda s: stock.update_one({"_id": "a"}, add, session=s)),
+        (lambda: stock.update_one({"_id": "a"}, add), lambda s: stock.delete_many({}, session=s)),
+        (lambda: stock.delete_one({"_id": "b"}), lambda s: stock.update_one({"qty": 2}, add, session=s)),
+        (lambda: stock.insert_one({"_id": "e", "code": 1}), lambda s: stock.insert_one({"_id": "e"}, session=s)),
+        (lambda: stock.delete_one({"_id": "e"}), lambda s: stock.insert_one({"_id": "e"}, session=s)),
+    ]:
+        async with transaction(shop) as session:
+            await other()
+            with pytest.raises(OperationFailure) as refusal:
+                await own_write(session)
+            await session.abort_transaction()
+        assert (refusal.value.code, refusal.value.has_error_label(TRANSIENT)) == (112, True)
+    with pytest.raises(DuplicateKeyError):
+        async with transaction(shop) as session:
+            await stock.insert_one({"_id": "a"}, session=session)
+
+
+async def test_a_plain_write_after_that_of_the_transaction_is_not_lost(shop: Any) -> None:
+    with pytest.raises(OperationFailure, match="WriteConflict"):  # noqa: PT012
+        async with transaction(shop) as session:
+            await shop.stock.update_one({"_id": "a"}, {"$inc": {"qty": 10}}, session=session)
+            await shop.stock.update_one({"_id": "a"}, {"$inc": {"qty": 1}})
+    assert (await shop.stock.find_one({"_id": "a"}))["qty"] == 2
+
+
+@pytest.mark.extended
+async def test_a_lost_snapshot_makes_the_transaction_run_again(shop: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rewind, "UNDONE_MAX", 0)
+    for lose in (lambda: turn_over(shop), shop.stock.drop):
+        async with transaction(shop) as session:
+            await lose()
+            with pytest.raises(OperationFailure) as refusal:
+                await shop.stock.find_one({}, session=session)
+            await session.abort_transaction()
+        assert (refusal.value.code, refusal.value.has_error_label(TRANSIENT)) == (239, True)
+
+
+@pytest.mark.extended
+async def test_a_snapshot_has_views_and_the_order_of_a_capped_collection(shop: Any) -> None:
+    await shop.command("create", "few", viewOn="stock", pipeline=[{"$match": {"qty": {"$lt": 3}}}])
+    log = await shop.create_collection("log", capped=True, size=10_000, max=3)
+    await log.insert_many([{"_id": 2}, {"_id": 1}])
+    async with transaction(shop) as session:
+        await turn_over(shop)
+        await log.update_one({"_id": 2}, {"$set": {"n": 1}})
+        await log.insert_one({"_id": 0})
+        await shop.stock.update_one({"_id": "c"}, {"$set": {"qty": 0}}, session=session)
+        assert await shop.few.distinct("_id", session=session) == ["a", "b", "c"]
+        assert await shop.few.find_one({"_id": "b"}, session=session) == STOCK[1]
+        assert await log.find({}, session=session).to_list() == [{"_id": 2}, {"_id": 1}]
+        await log.insert_one({"_id": 3})
+        with pytest.raises(OperationFailure, match="capped"):
+            await log.find_one({}, session=session)
+        await session.abort_transaction()
+
+
+async def test_a_snapshot_session_reads_one_state_and_cannot_write(shop: Any) -> None:
+    async with shop.client.start_session(snapshot=True) as session:
+        await shop.orders.find_one({}, session=session)
+        await turn_over(shop)
+        await check_reads_as_before(shop, session)
+        with pytest.raises(OperationFailure) as refusal:
+            await shop.stock.insert_one({}, session=session)
+    assert refusal.value.code == 72
+
+
+@pytest.mark.extended
+async def test_a_read_at_a_time_has_the_writes_up_to_it_or_is_refused(client: Any) -> None:
+    async def ids_at(time: Timestamp) -> list[int]:
+        found = await client.shop.command("find", "log", readConcern={"level": "snapshot", "atClusterTime": time})
+        assert found["cursor"]["atClusterTime"] == time
+        return [document["_id"] for document in found["cursor"]["firstBatch"]]
+
+    async def insert(id: int) -> Timestamp:
+        return (await client.shop.command("insert", "log", documents=[{"_id": id}]))["operationTime"]
+
+    unlogged, last = await insert(0), await insert(1)
+    assert await ids_at(last) == [0, 1]
+    times = [last, await insert(2), await insert(3), (await client.shop.command("ping"))["operationTime"]]
+    assert [await ids_at(time) for time in times] == [[0, 1], [0, 1, 2], [0, 1, 2, 3], [0, 1, 2, 3]]
+    for time, code in ((unlogged, 239), (Timestamp(last.time + 3600, 1), 72)):
+        with pytest.raises(OperationFailure) as refusal:
+            await ids_at(time)
+        assert refusal.value.code == code
+
+
+@pytest.mark.extended
+async def test_the_client_reads_one_snapshot_and_runs_again_only_for_a_write(own: AsyncClient) -> None:
+    stock, seen = own["shop"]["stock"], []
+    await stock.insert_many(STOCK)
+
+    async def sell(txn: Any) -> None:
+        txn["stock"].update_one({"_id": "c"}, {"$inc": {"qty": 10}})
+        # The first run writes the same document.
+        await stock.update_one({"_id": "a" if seen else "c"}, {"$inc": {"qty": 1}})
+        seen.append([(await txn["stock"].get("a"))["qty"], await txn["stock"].distinct("qty"), await txn["no"].get(1)])
+
+    await own["shop"].transaction(sell, isolation="snapshot")
+    assert seen == [[1, [1, 2, 13], None], [1, [1, 2, 14], None]]
+    assert await stock.distinct("qty") == [2, 14]
+    with pytest.raises(InvalidUse, match="isolation must be"):
+        await own["shop"].transaction(sell, isolation="none")  # type: ignore[arg-type]
+    with pytest.raises(InvalidRequest, match="at must come from"):
+        await stock.count_documents({}, at="now")
+
+
+@pytest.mark.extended
+async def test_there_are_no_snapshots_before_the_upgrade_is_finished() -> None:
+    async with World(1, old=["n1"], old_level=2) as world:
+        await world.create("shop")
+        with pytest.raises(UpgradeUnfinished):
+            await world.database("n1").history.snapshot(world.request(), "shop")
+
+
+# Histories -----------------------------------------------------------------------------------------
+
+
+class Appenders:
+    """Clients that append to lists and read them, in transactions and by plain writes."""
+
+    def __init__(self) -> None:
+        self.history: list[Operation] = []
+        self._clock, self._values = count(), count()
+
+    async def run(self, driver: Any, process: int, transaction_count: int) -> None:
+        random = Random(f"{process} {len(self.history)}")
+        for _ in range(transaction_count):
+            key, other = random.sample("abcde", 2)
+            read, append = ["r", key, None], ["append", key, next(self._values)]
+            both = [append, ["append", other, next(self._values)]]
+            steps = random.choice([[append], [read, ["r", other, None], append], [read, ["r", other, None]], both])
+            start = next(self._clock)
+            type, seen = await self._do(driver, steps)
+            stop = None if type == "info" else next(self._clock)
+            self.history.append(operation("txn", steps, start, stop, process=process, type=type, result=seen))
+
+    async def _do(self, driver: Any, steps: list[Any]) -> tuple[str, Any]:
+        lists, seen = driver.shop.lists, []
+        async with driver.start_session() as session:
+            try:
+                if len(steps) > 1:
+                    await session.start_transaction()
+                for f, key, value in steps:
+                    if f == "append":
+                        await lists.update_one({"_id": key}, {"$push": {"values": value}}, session=session)
+                        seen.append([f, key, value])
+                    else:
+                        seen.append([f, key, (await lists.find_one({"_id": key}, session=session))["values"]])
+                if len(steps) > 1:
+                    await session.commit_transaction()
+            except PyMongoError as error:
+                return "fail" if error.has_error_label(TRANSIENT) else "info", None
+        return "ok", seen
+
+    async def anomalies(self, driver: Any) -> tuple[str, ...]:
+        steps, start = [["r", key, None] for key in "abcde"], next(self._clock)
+        type, seen = await self._do(driver, steps)
+        assert type == "ok"
+        last = operation("txn", steps, start, next(self._clock), process=0, type=type, result=seen)
+        return check_snapshot_isolation([*self.history, last]).details
+
+
+async def fill(driver: Any) -> None:
+    await driver.shop.lists.insert_many([{"_id": key, "values": []} for key in "abcde"])
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["one shard", "two shards"])
+async def test_concurrent_transactions_are_isolated_while_a_leader_is_lost(options: dict[str, Any]) -> None:
+    async with World(3) as world, AsyncExitStack() as stack:
+        await world.database("n1").create_database(world.request(), "shop", options)
+        record = world.database("n1").record_of("shop")
+        assert record is not None
+        group = (record.group, *record.parts)[-1]
+        await world.until("a leader is known", lambda: world.router("n1").seen(group)[0])
+        leader = world.router("n1").seen(group)[0]
+        drivers = [await stack.enter_async_context(driver_of(world, node)) for node in world.ids if node != leader]
+        await fill(drivers[0])
+        clients = Appenders()
+
+        async def lose_leader() -> None:
+            await world.until("some are done", lambda: len(clients.history) >= 30)
+            await world.kill(leader)
+
+        await asyncio.gather(lose_leader(), *[clients.run(drivers[number % 2], number, 20) for number in range(4)])
+        assert await clients.anomalies(drivers[0]) == ()
+        assert any(one.type == "ok" and len(one.value) == 3 for one in clients.history[40:])
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("fault", ["reads see the present", "writes are not checked"])
+async def test_the_checker_finds_a_planted_fault(world: World, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    async def unchecked(*_: object) -> None:
+        """Let every write pass."""
+
+    if fault == "reads see the present":
+        monkeypatch.setattr(draft, "rewind", lambda *_: None)
+    else:
+        monkeypatch.setattr(held_writes, "check_unchanged", unchecked)
+    async with driver_of(world, "n1") as driver:
+        await fill(driver)
+        clients = Appenders()
+        for _ in range(20):
+            await asyncio.gather(*[clients.run(driver, number, 8) for number in range(6)])
+            if check_snapshot_isolation(clients.history).details:
+                break
+        assert await clients.anomalies(driver)
