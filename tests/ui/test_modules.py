@@ -59,7 +59,7 @@ def test_a_document_read_and_written_is_the_same_text(run: Any) -> None:
         ('{\n  "a": hello\n}', "Line 2, column 8: put hello in quotes"),
         ('[ObjectId("65f0")]', 'Line 1, column 2: write {"$oid": "…"} in place of ObjectId(…)'),
         ('[new Date("2026-05-01")]', 'Line 1, column 2: write {"$date": "2026-05-01T00:00:00Z"} in place of Date(…)'),
-        ("[NumberLong(5)]", "Line 1, column 2: write a value of JSON in place of NumberLong(…)"),
+        ("[BinData(0)]", "Line 1, column 2: write a value of JSON in place of BinData(…)"),
         ("[True]", "Line 1, column 2: write true in place of True"),
         ("[None]", "Line 1, column 2: write null in place of None"),
         ('{"a": 1, "a": 2}', "Line 1, column 10: the name a is there twice"),
