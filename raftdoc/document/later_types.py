@@ -35,12 +35,16 @@ UNTAGGED: Final = " (no tag)"
 _NAMES: Final = "|".join(sorted(tag[1:] for tag in LATER_TAGS)).encode()
 _TAG = re.compile(rb'\{"\$(?<!\{"\$date":\{"\$)(?:%b)(?=":)' % _NAMES)
 _DECIMAL_NAN: Final = b'{"$numberDecimal":"NaN'
+_ANY = re.compile(rb'\{"\$(?:(?<!\{"\$date":\{"\$)(?:%b)"|numberDecimal":"NaN)' % _NAMES)
 
 
 def has_later_values(data: bytes) -> bool:
     """Return whether one of the values is in JSON without white space, or in a message that contains such JSON."""
-    # The search for one byte is many times faster.
-    return ord("$") in data and (_TAG.search(data) is not None or _DECIMAL_NAN in data)
+    # Every write comes here. The search for one byte is many times faster, and most documents have few tags.
+    first = data.find(b"$")
+    if first < 0:
+        return False
+    return _ANY.search(data, max(0, first - len(b'{"')), data.rfind(b"$") + len(_DECIMAL_NAN)) is not None
 
 
 def as_read_at(level: int, text: bytes) -> bytes:

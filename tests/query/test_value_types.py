@@ -13,6 +13,7 @@ from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.indexes.partial_filters import with_earlier_numbers
 from raftdoc.query.updates.update import parse_update
+from raftdoc.query.validation.rules import CollectionRules
 from tests.document.later_values import LATER
 
 DOCUMENTS = {name: {"a": value} for name, value in {**LATER, "int": 5, "text": "Ab"}.items()} | {"missing": {}}
@@ -47,6 +48,17 @@ def test_a_condition_matches_its_values(condition: Any, names: set[str]) -> None
 def test_nan_is_within_no_bound_of_a_schema() -> None:
     filter = parse_filter({"$jsonSchema": {"properties": {"a": {"minimum": 0}}}})
     assert [filter.matches(DOCUMENTS[name]) for name in ("nan", "decimal", "long")] == [False, False, True]
+
+
+def test_a_stored_schema_lists_a_long_only_from_cluster_version_3_on() -> None:
+    def accepts(listed: list[Any], level: int) -> bool:
+        rules = CollectionRules(
+            encode_json({"on_violation": "refuse", "schema": {"properties": {"a": {"enum": listed}}}})
+        )
+        return rules.fault(b'{"_id":1,"a":1}', level=level) is None
+
+    assert [accepts([ONE], level) for level in (2, 3)] == [False, True]
+    assert accepts([1, {"$timestamp": "as an earlier release took it"}], 3)
 
 
 def updated(value: Any, operator: str, argument: Any, level: int) -> Any:

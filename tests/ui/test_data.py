@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from tests.document.later_values import LATER
+
 from .conftest import PATIENCE_MS, Look, expect
 
 if TYPE_CHECKING:
@@ -64,6 +66,20 @@ def test_a_database_is_created_renamed_filled_and_deleted(look: Look, raftdoc_da
     page.get_by_role("button", name="Delete the database").click()
     expect(page.get_by_role("heading", name="Data")).to_be_visible()
     expect(page.get_by_role("link", name=f"{name}-b")).to_have_count(0)
+
+
+@pytest.mark.extended
+def test_an_edit_keeps_the_types_of_what_it_does_not_change(look: Look, raftdoc_database: Any) -> None:
+    kinds = raftdoc_database["kinds"].with_options(exact=True)
+    kinds.insert_one({"_id": {"$numberLong": "77"}, "stock": 180, **LATER})
+    page = look.at(f"data/{raftdoc_database.name}/kinds")
+    page.get_by_role("button", name="77").click()
+    text = text_of(page)
+    expect(text).to_have_value(re.compile("180"))
+    text.fill(text.input_value().replace("180", "181"))
+    text.press("Control+s")
+    expect(page.get_by_text("Saved", exact=True)).to_be_visible()
+    assert kinds.get(77) == {"_id": {"$numberLong": "77"}, "stock": 181, **LATER}
 
 
 @pytest.mark.extended

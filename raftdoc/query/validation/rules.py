@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import orjson
 
+from raftdoc.document.json_writer import encode_json
+from raftdoc.document.later_types import TYPES_LEVEL, without_later_tags
 from raftdoc.document.tagged import date_value, tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidRequest
+from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import RULE_STEPS_MAX, RULE_STEPS_PER_BYTE_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import Filter, parse_filter
@@ -30,6 +34,7 @@ class _Compiled(NamedTuple):
     schema: Schema | None
     names_id: bool
     validator: Filter | None
+    level: int
 
 
 class CollectionRules:
@@ -62,13 +67,18 @@ class CollectionRules:
         time = orjson.loads(body).get(self.time_field)
         return not isinstance(time, dict) or tag_of(time) != DATE_TAG
 
-    def fault(self, body: bytes, now_ms: int = 0, report: Callable[[int], None] | None = None) -> Fault | None:
+    def fault(
+        self, body: bytes, now_ms: int = 0, report: Callable[[int], None] | None = None, level: int = LEVEL_MAX
+    ) -> Fault | None:
         """Return the first rule that a document, given as JSON, breaks. None: it breaks none.
 
         If `_id` does not occur in a schema, the schema is about the document without it. `$$NOW` is at `now_ms`.
-        `report` gets the number of steps, see `Meter`.
+        `report` gets the number of steps, see `Meter`. Apply names the `level` of its group.
         """
-        schema, names_id, validator = self._compiled or self._compile()
+        compiled = self._compiled
+        if compiled is None or compiled.level != level:
+            compiled = self._compile(level)
+        schema, names_id, validator, _ = compiled
         document = orjson.loads(body)
         if validator is not None:
             if report is not None:
@@ -85,15 +95,25 @@ class CollectionRules:
         except Overworked:
             return Fault(f"takes more than {steps_max} steps to judge, or schemas too deep in each other", "")
 
-    def _compile(self) -> _Compiled:
+    def _compile(self, level: int) -> _Compiled:
         options = orjson.loads(self._options)
         spec, validator = options.get("schema"), options.get("validator")
         self._compiled = _Compiled(
-            None if spec is None else compile_schema(spec, ""),
+            None if spec is None else _schema_at(level, spec),
             any(text == "_id" for text in _texts(spec)),
             parse_filter(validator, limits=SHORT) if validator else None,
+            level,
         )
         return self._compiled
+
+
+def _schema_at(level: int, spec: JsonValue) -> Schema:
+    """Compile a stored schema. Below `TYPES_LEVEL`, a value with a later tag in `enum` or `const` is an object."""
+    if level >= TYPES_LEVEL:
+        # An earlier release has stored any content under such a tag. If it is not valid, it stays an object.
+        with suppress(InvalidRequest):
+            return compile_schema(spec, "")
+    return compile_schema(orjson.loads(without_later_tags(encode_json(spec))), "")
 
 
 def _steps_of(validator: Filter, body: bytes) -> int:

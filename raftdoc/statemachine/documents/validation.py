@@ -46,7 +46,12 @@ def check_document(
         raise Refused(Outcome(InvalidDocument.code, data={"detail": detail}, time_ms=staged.time_ms))
     if rules.validation == OFF or not validates:
         return
-    fault_of = partial(rules.fault, now_ms=staged.time_ms, report=lambda steps: staged.spend(steps * RULE_STEP))
+    fault_of = partial(
+        rules.fault,
+        now_ms=staged.time_ms,
+        report=lambda steps: staged.spend(steps * RULE_STEP),
+        level=staged.progress.feature_level,
+    )
     fault = fault_of(document)
     if fault is None or (rules.validation == MODERATE and old is not None and fault_of(old) is not None):
         return
