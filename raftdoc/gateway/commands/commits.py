@@ -143,8 +143,8 @@ class Commits:
 
     async def _keep_changes_if_there(self, database: str, command: Command, collection: str) -> None:
         if not self._keeps_changes(database):
-            # The query finds that too.
-            with suppress(NotFound):
+            # The query finds that too: there is no such database, or the collection is a view.
+            with suppress(NotFound, InvalidRequest):
                 await self._follow(command, database, collection)
             if command.request.barriers is not None:
                 # The query must be of a state that has the log.

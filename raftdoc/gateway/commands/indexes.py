@@ -14,6 +14,7 @@ from raftdoc.errors import (
     NOT_NOW,
     AccessDenied,
     Conflict,
+    IsView,
     LoginRequired,
     NotFound,
     RaftdocError,
@@ -22,6 +23,7 @@ from raftdoc.errors.mongo_codes import BAD_VALUE, CANNOT_CREATE_INDEX, INVALID_O
 from raftdoc.gateway.commands.catalog import ID_INDEX
 from raftdoc.gateway.commands.collections import create_collection
 from raftdoc.gateway.commands.index_builds import Builds
+from raftdoc.gateway.options.collection_options import clustered_index
 from raftdoc.gateway.options.field_types import number_in
 from raftdoc.gateway.options.index_specifications import definition_of, shown_index, specification_of
 from raftdoc.gateway.protocol.failures import (
@@ -81,9 +83,13 @@ class Indexes:
             raise CommandRefused(f"listIndexes can have only one of {' and '.join(BUILD_FLAGS)}", INVALID_OPTIONS)
         try:
             found = await self._indexes(command, collection)
+            options = (await self._database.collection_info(command.step(), command.database, collection)).options
         except NotFound:
             raise CommandRefused(f"ns does not exist: {command.namespace(collection)}", NAMESPACE_NOT_FOUND) from None
-        documents = [ID_INDEX, *map(shown_index, listed(found))]
+        if "view_on" in options:
+            raise IsView.of(collection)
+        of_id = {**clustered_index(options), "clustered": True} if "clustered" in options else ID_INDEX
+        documents = [*([] if "time_series" in options else [of_id]), *map(shown_index, listed(found))]
         if has_builds:
             documents = [{"spec": each} for each in documents]
 

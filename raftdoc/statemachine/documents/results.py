@@ -1,12 +1,14 @@
 """The outcome of a bulk in a form that is small enough to be remembered. 14 bytes per item would be too many.
 
 The created documents have consecutive revisions. So the first revision, the number of items and the positions of failed
-items are enough. The index that refused a document is stored, but not its key.
+items are enough. Only in a capped collection there are gaps: the deletions that make room. The index that refused a
+document is stored, but not its key.
 """
 
 from __future__ import annotations
 
 from enum import IntEnum
+from itertools import pairwise
 from typing import Any, TypeAlias
 
 from raftdoc.statemachine.outcome import OK
@@ -20,6 +22,8 @@ class Shape(IntEnum):
     MANY = 1
     """All failed items have the same code, and no index refused them."""
     MIXED = 2
+    GAPS = 3
+    """The fields of MIXED, and the steps from each revision to the next."""
 
 
 def compact_data(data: Any) -> tuple[Any, ...]:
@@ -32,7 +36,9 @@ def compact_data(data: Any) -> tuple[Any, ...]:
             failures.setdefault((code, *index), []).append(position)
     revisions = [result[1] for result in data if result[0] == OK]
     first = revisions[0] if revisions else 0
-    assert revisions == list(range(first, first + len(revisions))), first
+    if revisions != list(range(first, first + len(revisions))):
+        steps = [later - earlier for earlier, later in pairwise(revisions)]
+        return int(Shape.GAPS), len(data), first, tuple(failures.items()), steps
     if len(failures) > 1 or any(len(failure) > 1 for failure in failures):
         return int(Shape.MIXED), len(data), first, tuple(failures.items())
     (((failure,), failed),) = failures.items() or [(("",), [])]
@@ -44,13 +50,14 @@ def expand_data(shape: int, *stored: Any) -> Any:
     if shape == Shape.PLAIN:
         return stored[0]
     count, revision, *rest = stored
-    failures = rest[0] if shape == Shape.MIXED else (((rest[0],), rest[1]),)
+    failures = (((rest[0],), rest[1]),) if shape == Shape.MANY else rest[0]
+    steps = iter(rest[1] if shape == Shape.GAPS else ())
     failed = {position: (code, 0, *index) for (code, *index), positions in failures for position in positions}
     results: list[ItemResult] = []
     for position in range(count):
         result = failed.get(position)
         if result is None:
             result = (OK, revision)
-            revision += 1
+            revision += next(steps, 1)
         results.append(result)
     return tuple(results)

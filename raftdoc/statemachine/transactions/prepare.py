@@ -107,6 +107,10 @@ def _refuse_collections(target: DatabaseSlice, fields: Transaction) -> Outcome |
         if collection is not None and any(index.definition.unique for index in collection.indexes):
             detail = f"{collection.name} has a unique index, and transactions over groups cannot write it here"
             return Outcome("conflict", data={"detail": detail}, time_ms=target.staged.time_ms)
+        if collection is not None and collection.order is not None:
+            # Safety: it deletes its oldest documents whatever has locked them. It is in the shard that decides.
+            detail = f"{collection.name} is capped, and transactions over groups cannot write it here"
+            return Outcome("conflict", data={"detail": detail}, time_ms=target.staged.time_ms)
     return None
 
 

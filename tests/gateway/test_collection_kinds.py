@@ -1,0 +1,185 @@
+"""Capped collections, views, validators and time series, as a driver sees them, with one shard and with three."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from datetime import datetime
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from pymongo import AsyncMongoClient, CursorType
+from pymongo.errors import OperationFailure
+
+from raftdoc.access.grants import Grant, Verb
+from raftdoc.gateway.server import GatewayServer
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from tests.database.world import World
+
+from .users import PASSWORD, add_user
+
+IDS = [5, "b", 9, 1, "a", 7]
+
+
+@pytest_asyncio.fixture(params=[1, pytest.param(3, marks=pytest.mark.extended)])
+async def shop(world: World, client: Any, request: pytest.FixtureRequest) -> Any:
+    if request.param > 1:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": request.param})
+    return client.shop
+
+
+async def ids(cursor: Any) -> list[Any]:
+    return [each["_id"] async for each in (await cursor if isinstance(cursor, Awaitable) else cursor)]
+
+
+async def refusal(call: Awaitable[object]) -> int | None:
+    with pytest.raises(OperationFailure) as refused:
+        await call
+    return refused.value.code
+
+
+async def test_a_capped_collection_has_its_newest_documents_in_the_order_of_their_inserts(shop: Any) -> None:
+    log = await shop.create_collection("log", capped=True, size=4096, max=5)
+    await log.create_index("n")
+    await log.insert_many([{"_id": id, "n": -position} for position, id in enumerate(IDS)])
+    await log.update_one({"_id": 9}, {"$set": {"seen": True}})
+    assert await ids(log.find(batch_size=2)) == await ids(log.aggregate([])) == IDS[1:]
+    assert await ids(log.find().sort("$natural", -1).limit(2)) == [7, "a"]
+    assert await ids(log.find({"n": {"$gt": -3}}).sort("n")) == [9, "b"]
+    await shop.command("collMod", "log", cappedMax=2)
+    await log.insert_one({"_id": 0})
+    assert await ids(log.find()) == [7, 0]
+    assert await log.options() == {"capped": True, "size": 4096, "max": 2}
+
+
+async def test_a_tailable_cursor_waits_for_inserts_until_it_is_overtaken(shop: Any) -> None:
+    log = await shop.create_collection("log", capped=True, size=4096, max=3)
+    await log.insert_one({"_id": 9})
+    cursor = log.find({"skipped": None}, cursor_type=CursorType.TAILABLE_AWAIT).max_await_time_ms(20_000)
+    assert await cursor.next() == {"_id": 9}
+    waiting = asyncio.ensure_future(cursor.next())
+    await log.insert_one({"_id": 5, "skipped": True})
+    assert not waiting.done()
+    await log.insert_one({"_id": 1})
+    assert await waiting == {"_id": 1}
+    await log.insert_many([{} for _ in range(5)])
+    more = {"getMore": cursor.cursor_id, "collection": "log"}
+    assert await refusal(shop.command(more, session=cursor._session)) == 136
+
+
+async def test_a_transaction_makes_room_in_a_capped_collection(client: Any, shop: Any) -> None:
+    log = await shop.create_collection("log", capped=True, size=4096, max=2)
+    await log.insert_many([{"_id": id} for id in IDS])
+    async with client.start_session() as session, await session.start_transaction():
+        await shop.orders.insert_many([{"_id": id} for id in IDS], session=session)
+        await log.insert_one({"_id": 0}, session=session)
+    assert await ids(log.find()) == [7, 0]
+
+
+async def test_only_a_capped_collection_can_be_tailed(shop: Any) -> None:
+    await shop.orders.insert_one({})
+    assert await refusal(shop.orders.find(cursor_type=CursorType.TAILABLE).next()) == 2
+
+
+async def test_a_collection_is_cloned_or_converted_to_a_capped_one(client: Any) -> None:
+    shop = client.shop
+    for id in IDS:
+        await shop.orders.insert_one({"_id": id, "text": "x" * 1000})
+    await shop.command("cloneCollectionAsCapped", "orders", toCollection="newest", size=3500)
+    await shop.command("convertToCapped", "orders", size=100_000)
+    await shop.orders.rename("all")
+    assert (await ids(shop.newest.find()), await ids(shop.all.find())) == (IDS[3:], IDS)
+
+
+async def test_a_view_is_read_like_a_collection_also_through_views_and_joins(shop: Any) -> None:
+    await shop.orders.insert_many([{"_id": n, "next": n + 1, "secret": 1} for n in range(6)])
+    await shop.create_collection("open", viewOn="orders", pipeline=[{"$unset": "secret"}])
+    low = await shop.create_collection("low", viewOn="open", pipeline=[{"$match": {"_id": {"$lt": 3}}}])
+    assert await ids(low.find({"secret": None}, batch_size=1).sort("_id", -1)) == [2, 1, 0]
+    assert await low.find_one({"_id": 1}) == {"_id": 1, "next": 2}
+    assert (await low.estimated_document_count(), await low.distinct("next")) == (3, [1, 2, 3])
+    one = {"$match": {"_id": 0}}
+    lookup = {"from": "low", "localField": "next", "foreignField": "_id", "as": "found"}
+    graph = {"from": "low", "startWith": "$next", "connectFromField": "next", "connectToField": "_id", "as": "found"}
+    for stage, wanted in (({"$lookup": lookup}, [1]), ({"$graphLookup": graph}, [1, 2])):
+        (joined,) = await (await shop.orders.aggregate([one, stage])).to_list()
+        assert sorted(joined["found"], key=str) == [{"_id": id, "next": id + 1} for id in wanted]
+    assert sorted(await ids(shop.orders.aggregate([one, {"$unionWith": "low"}]))) == [0, 0, 1, 2]
+    await shop.command("collMod", "low", viewOn="orders", pipeline=[one])
+    assert await low.find().to_list() == [{"_id": 0, "next": 1, "secret": 1}]
+    assert sorted(await shop.list_collection_names(filter={"type": "view"})) == ["low", "open"]
+
+
+async def test_a_view_is_not_written_and_does_not_read_itself(shop: Any) -> None:
+    await shop.orders.insert_one({"_id": 1})
+    view = await shop.create_collection("view", viewOn="orders")
+    await shop.create_collection("outer", viewOn="view")
+    for call in (view.insert_one({}), view.delete_one({"_id": 1}), view.create_index("n"), view.index_information()):
+        assert await refusal(call) == 166
+    assert await refusal(shop.command("collMod", "view", viewOn="orders", pipeline=[{"$unionWith": "outer"}])) == 5
+    await view.drop()
+    assert (await ids(shop.outer.find()), await ids(shop.orders.find())) == ([], [1])
+
+
+async def test_a_transaction_sees_its_own_writes_through_a_view(client: Any, shop: Any) -> None:
+    await shop.orders.insert_one({"_id": 1, "n": 1})
+    view = await shop.create_collection("view", viewOn="orders", pipeline=[{"$match": {"n": 1}}])
+    async with client.start_session() as session, await session.start_transaction():
+        await shop.orders.insert_one({"_id": 2, "n": 1}, session=session)
+        assert sorted(await ids(view.find(session=session))) == [1, 2]
+
+
+async def test_a_view_or_a_bypass_gives_a_user_no_more_rights(world: World, gateway: GatewayServer, shop: Any) -> None:
+    await shop.create_collection("orders", validator={"a": {"$exists": True}})
+    for name in ("orders", "secrets"):
+        await shop[name].insert_many([{"_id": 1, "a": 1}, {"_id": 2, "a": 2}])
+        await shop.create_collection(f"all_{name}", viewOn=name, pipeline=[{"$set": {"a": 1}}])
+    grants = [Grant("shop", name, {Verb.READ: None}) for name in ("all_orders", "all_secrets")]
+    await add_user(world, "ada", "root")
+    await add_user(world, "bob", grants=(*grants, Grant("shop", "orders", {Verb.READ: {"a": 1}, Verb.WRITE: None})))
+    async with AsyncMongoClient[Any]("127.0.0.1", gateway.port, username="bob", password=PASSWORD) as bob:
+        assert await ids(bob.shop.all_orders.find()) == [1]
+        assert await ids(bob.shop.orders.aggregate([{"$unionWith": "all_orders"}])) == [1, 1]
+        assert await refusal(bob.shop.all_secrets.find_one()) == 13
+        assert await refusal(bob.shop.orders.aggregate([{"$unionWith": "all_secrets"}])) == 13
+        assert await refusal(bob.shop.orders.insert_one({}, bypass_document_validation=True)) == 121
+
+
+async def test_a_filter_validates_unless_it_is_bypassed_or_the_document_was_invalid(shop: Any) -> None:
+    validator = {"$expr": {"$lte": ["$low", "$high"]}, "$or": [{"$jsonSchema": {"required": ["low"]}}]}
+    spans = await shop.create_collection("spans", validator=validator, validationLevel="moderate")
+    await spans.insert_one({"_id": 1, "low": 1, "high": 2})
+    assert await refusal(spans.insert_one({"high": 2})) == 121
+    assert await refusal(spans.update_one({"_id": 1}, {"$inc": {"low": 5}})) == 121
+    await spans.update_one({"_id": 1}, {"$inc": {"low": 5}}, bypass_document_validation=True)
+    await spans.update_one({"_id": 1}, {"$inc": {"low": 5}})
+    assert await spans.find().to_list() == [{"_id": 1, "low": 11, "high": 2}]
+    assert (await spans.options())["validator"] == validator
+
+
+async def test_a_validator_has_nothing_that_replicas_could_decide_differently(client: Any) -> None:
+    for expression in ({"$rand": {}}, {"$hour": {"date": "$at", "timezone": "Europe/Rome"}}, {"$sin": "$n"}):
+        assert await refusal(client.shop.create_collection("c", validator={"$expr": {"$gt": [expression, 0]}})) == 2
+    assert await refusal(client.shop.create_collection("c", validator={"s": {"$regex": r"(a)\1"}})) == 2
+
+
+async def test_a_time_series_needs_its_time_and_expires_by_it(world: World, shop: Any) -> None:
+    series = await shop.create_collection("series", timeseries={"timeField": "at", "metaField": "of"})
+    assert await refusal(series.insert_one({"at": "today"})) == 2
+    await series.insert_many([{"_id": 1, "at": datetime(1960, 1, 1)}, {"_id": 2, "at": datetime(2200, 1, 1)}])
+    await shop.command("collMod", "series", expireAfterSeconds=60)
+    assert (await series.options())["expireAfterSeconds"] == 60
+    assert [*await series.index_information()] == ["of_1_at_1"]
+    machines = [each.machine for each in world.node("n1").replicas.values()]
+    shards = [each for each in machines if isinstance(each, DatabaseMachine)]
+    await world.until("one expires", lambda: sum([c.document_count for m in shards for c in m.collections()]) == 1)
+    assert await ids(series.find()) == [2]
+
+
+async def test_no_new_kind_is_created_before_the_upgrade_has_finished(world: World, client: Any) -> None:
+    await client.shop.orders.insert_one({})
+    world.node("n1").level = 2
+    for options in ({"capped": True, "size": 4096}, {"viewOn": "orders"}, {"validator": {"n": 1}}):
+        with pytest.raises(OperationFailure, match="cluster version"):
+            await client.shop.create_collection("new", **options)
