@@ -137,7 +137,7 @@ INDEX_DEFINITION_BYTES_MAX: Final = 16 * KIB
 """The JSON size of a definition. It is rewritten at every build step, and its filter is evaluated at every write."""
 INDEX_KEY_BYTES_MAX: Final = 40 * MIB
 """With the exact form of its values, an entry has to fit into a frame of a snapshot."""
-INDEX_ENTRIES_PER_DOCUMENT_MAX: Final = 300_000
+INDEX_ENTRIES_PER_DOCUMENT_MAX: Final = 200_000
 """In all indexes, counted as elements of arrays and values below wildcards. They change in one write of the engine."""
 INDEX_BYTES_PER_DOCUMENT_MAX: Final = 128 * MIB
 """The keys of these entries, and other long keys. Each element of an array repeats the other fields of its index."""

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from raftdoc.document import JsonValue
-from raftdoc.document.key import INVERTED
+from raftdoc.document.key import INVERTED, ascending_key
 from raftdoc.document.path import MISSING, parse_path
 from raftdoc.errors import NotIndexable, escaped
 from raftdoc.limits import DOCUMENT_BYTES_CEILING
@@ -184,11 +184,19 @@ class OrderedKeyMaker:
 
     def _entries_of_values(self, values: list[Any], work: DocumentWork) -> dict[bytes, bytes]:
         """Return the entries for values of the only field. Of several with one key, the first counts."""
+        is_exact = EXACT_IN_KEY.issuperset(map(type, values))
+        keys = [*map(ascending_key if is_exact else ascending_field_key, values)]
+        if self._descending[0]:
+            keys = [key.translate(INVERTED) for key in keys]
+        for key in keys:
+            if len(key) > SHORT_KEY_BYTES:
+                work.hold_key(len(key), self.name)
+        if is_exact:
+            return dict.fromkeys(keys, b"")
         entries: dict[bytes, bytes] = {}
-        for value in values:
-            key = self._key_of_one(value, work)
+        for at, key in enumerate(keys):
             if key not in entries:
-                entries[key] = b"" if type(value) in EXACT_IN_KEY else exact_of_one(value)
+                entries[key] = exact_of_one(values[at])
         return entries
 
     def _expand(self, document: dict[str, JsonValue], work: DocumentWork) -> IndexEntries:

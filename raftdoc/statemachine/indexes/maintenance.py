@@ -310,9 +310,12 @@ def _plan(
     made, multikey_paths = index.maker.entries(after, making)
     if removed == made:
         removed = made = NO_ENTRIES
-    elif removed and (kept := removed.items() & made.items()):
-        removed = {key: exact for key, exact in removed.items() if (key, exact) not in kept}
-        made = {key: exact for key, exact in made.items() if (key, exact) not in kept}
+    elif removed:
+        # Not by operations on sets: they would hold other threads up for all entries of a long array.
+        removed, made = (
+            {key: exact for key, exact in removed.items() if made.get(key) != exact},
+            {key: exact for key, exact in made.items() if removed.get(key) != exact},
+        )
     return _Plan(index, removed, made, multikey_paths)
 
 

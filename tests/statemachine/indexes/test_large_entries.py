@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from raftdoc.limits import INDEX_ENTRIES_PER_DOCUMENT_MAX, MIB
 from raftdoc.query.indexes import ordered
+from raftdoc.query.indexes.keys import ascending_field_key
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.indexes.growth import ELEMENTS_MIN
@@ -62,8 +63,8 @@ def test_a_push_makes_keys_only_for_the_new_elements(monkeypatch: pytest.MonkeyP
     runner, messages = Runner(), [{"by": n} for n in range(2000)]
     runner.run(named("i", {"a.by": 1}), named("j", {"t": 1, "a.by": -1}), put("x", {"t": 1, "a": messages}))
     keys: list[Any] = []
-    make = ordered.ascending_field_key
-    monkeypatch.setattr(ordered, "ascending_field_key", lambda value: keys.append(value) or make(value))
+    for name in ("ascending_key", "ascending_field_key"):
+        monkeypatch.setattr(ordered, name, lambda value: keys.append(value) or ascending_field_key(value))
     grown = {"t": 1, "a": [*messages, {"by": -1}]}
     assert all(each.is_ok for each in runner.run(put("x", grown), put("x", {**grown, "title": "new"})))
     assert -1 in keys
