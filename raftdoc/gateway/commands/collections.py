@@ -25,9 +25,9 @@ from raftdoc.gateway.options.collection_options import (
 from raftdoc.gateway.options.field_types import NUMBER, coerced, shown_bson
 from raftdoc.gateway.protocol.failures import ILLEGAL_OPERATION, MISSING_FIELD, NAMESPACE_NOT_FOUND, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
-from raftdoc.gateway.reads.listed_indexes import listed
 from raftdoc.gateway.request.command import Command, Row, checked_namespace, parse_namespace
 from raftdoc.gateway.request.databases import in_database
+from raftdoc.gateway.request.listed_indexes import listed
 from raftdoc.gateway.transactions.open_transactions import Transactions
 from raftdoc.levels import KINDS_SINCE
 from raftdoc.query.collections.options import SPREADING, check_options, new_options

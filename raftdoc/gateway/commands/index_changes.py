@@ -18,8 +18,8 @@ from raftdoc.gateway.options.field_types import OBJECT, STRING, TRUTH, check_kno
 from raftdoc.gateway.options.index_specifications import INDEX_MEMBERS
 from raftdoc.gateway.protocol.failures import INDEX_OPTIONS_CONFLICT, NAMESPACE_NOT_FOUND, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
-from raftdoc.gateway.reads.listed_indexes import is_id_index, listed, only_index
 from raftdoc.gateway.request.command import Command, flag_of
+from raftdoc.gateway.request.listed_indexes import is_id_index, listed, only_index
 from raftdoc.limits import TTL_S_MAX
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.kinds import changed_definition, stored_name

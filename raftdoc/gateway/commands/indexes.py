@@ -35,8 +35,8 @@ from raftdoc.gateway.protocol.failures import (
 )
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import Batch, Cursors
-from raftdoc.gateway.reads.listed_indexes import is_id_index, listed, no_such_index, only_index
 from raftdoc.gateway.request.command import Command, Row, shown_bson
+from raftdoc.gateway.request.listed_indexes import is_id_index, listed, no_such_index, only_index
 from raftdoc.gateway.transactions.open_transactions import Transactions
 from raftdoc.limits import INDEXES_MAX
 from raftdoc.query.collections.options import needs_whole

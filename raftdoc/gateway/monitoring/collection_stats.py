@@ -11,8 +11,8 @@ from raftdoc.errors import IsView, NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.monitoring.usage import Usage, shown_latencies
 from raftdoc.gateway.protocol.failures import NAMESPACE_NOT_FOUND, UNKNOWN_FIELD, CommandRefused
-from raftdoc.gateway.reads.listed_indexes import listed
 from raftdoc.gateway.request.command import Command, integer_of, shown_bson
+from raftdoc.gateway.request.listed_indexes import listed
 from raftdoc.levels import CALLS_SINCE
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition

@@ -1,7 +1,6 @@
 """What the read commands share.
 
 cursors        open cursors, their limits and their expiry
-listed_indexes the indexes that drivers see
 plan_stages    plans in the format of explain
 snapshot_sessions  reads with the read concern `snapshot`
 without_input  pipelines that read no collection

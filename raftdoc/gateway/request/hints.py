@@ -14,8 +14,8 @@ from raftdoc.gateway.options.index_bounds import between, membership, with_condi
 from raftdoc.gateway.options.index_names import shown_name
 from raftdoc.gateway.options.index_specifications import is_key_of
 from raftdoc.gateway.protocol.failures import CommandRefused
-from raftdoc.gateway.reads.listed_indexes import listed
 from raftdoc.gateway.request.command import Command, shown_bson
+from raftdoc.gateway.request.listed_indexes import listed
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
 from raftdoc.query.indexes.hashed import HASHED_WORD
 from raftdoc.query.plans.planner import NO_PLAN
