@@ -156,6 +156,9 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "log time: it moves on by a millisecond where the operation time would go back",
                 "changes: the change log notes the operation time at which it begins",
                 "transactions: DECIDE keeps its operation time, and FINISH logs its changes with it",
+                "documents: names may begin with `$`, and filters and indexes may have those of a DBRef",
+                "documents: the `_id` may be null, empty, `.`, `..`, a DBRef, or have up to 2 KiB",
+                "idempotency: the command REMEMBER, by which the attempts of an insert agree on ids that rise",
             ),
         ),
     }

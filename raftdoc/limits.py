@@ -35,7 +35,7 @@ LOOP_BLOCK_MS_MAX: Final = 5
 # Documents --------------------------------------------------------------------------------------
 DOCUMENT_BYTES_MAX: Final = 1 * MIB
 DOCUMENT_BYTES_CEILING: Final = 16 * MIB
-DOCUMENT_ROOM_BYTES: Final = 8 * KIB
+DOCUMENT_ROOM_BYTES: Final = 32 * KIB
 """The room in a request besides its document: the `_id`, at most twice and with escapes, and the operation."""
 DOCUMENT_TEXT_FACTOR: Final = 3
 """By how much white space and escapes may make a text longer. An escape of JSON has up to three times the bytes of a
@@ -44,7 +44,10 @@ DOCUMENT_DEPTH_MAX: Final = 100
 BODY_DEPTH_MAX: Final = DOCUMENT_DEPTH_MAX + 10
 """The nesting depth of a body or a line with documents: a transaction has five levels around the members of a `$set`.
 It also limits a filter or an update in the log, because apply uses up to seven stack frames per level."""
-DOCUMENT_ID_BYTES_MAX: Final = 512
+DOCUMENT_ID_BYTES_MAX: Final = 2 * KIB
+"""An id is in every index entry of its document, in cursors, and with escapes in the path of a request."""
+EARLY_ID_BYTES_MAX: Final = 512
+"""The same below cluster version 3."""
 NAME_LENGTH_MAX: Final = 120
 """The bytes in the name of a database, a node, a role or a token."""
 COLLECTION_NAME_BYTES_MAX: Final = 255

@@ -218,7 +218,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
             if any(result.error and result.error.get("outcome") == "unknown" for result in results):
                 detail = f"{len(lines) - failed} of {len(lines)} documents were created"
             raise bulk_error(detail, results, response, has_own_key=self._has_own_key)
-        return InsertManyResult(tuple([result.id for result in results if result.id is not None]))
+        return InsertManyResult(tuple([result.id for result in results]))
 
     # Updates and deletions ------------------------------------------------------------------------
 
@@ -783,8 +783,8 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     def _document_path(self, id: DocumentId) -> str:
         if isinstance(id, str):
             return f"{self._path}/docs/{path_end(id, 'id_type')}"
-        if not isinstance(id, int | float | dict | datetime | bytes | Decimal | UUID):
-            raise InvalidUse(f"an id must be a string, a number, a boolean or a dict, not {id!r:.60}")
+        if not isinstance(id, int | float | dict | datetime | bytes | Decimal | UUID | None):
+            raise InvalidUse(f"an id must be a string, a number, a boolean, None or a dict, not {id!r:.60}")
         return f"{self._path}/docs/{segment_of(self._encode(id).decode())}?id_type=json"
 
 

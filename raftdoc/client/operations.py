@@ -144,8 +144,7 @@ def _names_document(filter: Mapping[str, Any]) -> bool:
         InvalidUse: the value is not a filter.
     """
     _check_filter(filter)
-    id = filter.get("_id")
-    return id is not None and not is_conditions(id)
+    return "_id" in filter and not is_conditions(filter["_id"])
 
 
 def is_conditions(value: object) -> bool:
@@ -153,7 +152,9 @@ def is_conditions(value: object) -> bool:
     if isinstance(value, re.Pattern):
         return True
     first = next(iter(value), None) if isinstance(value, Mapping) else None
-    return isinstance(first, str) and first.startswith("$") and first not in TAGS
+    return (
+        isinstance(first, str) and first.startswith("$") and first not in TAGS and first not in ("$ref", "$id", "$db")
+    )
 
 
 def _check_filter(filter: object) -> None:

@@ -17,7 +17,7 @@ from raftdoc.client.typed import Long, stands_for_value, tagged, tagged_number, 
 
 Json: TypeAlias = Any
 """A value of JSON: None, bool, int, float, str, list, dict; tagged scalars are dicts with one member."""
-DocumentId: TypeAlias = "str | int | float | bool | dict[str, Any] | datetime | bytes | Decimal | UUID"
+DocumentId: TypeAlias = "str | int | float | bool | dict[str, Any] | datetime | bytes | Decimal | UUID | None"
 Document: TypeAlias = dict[str, Any]
 DocumentT = TypeVar("DocumentT", bound=Mapping[str, Any])
 

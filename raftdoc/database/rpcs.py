@@ -36,6 +36,7 @@ from typing import Any, Final, TypeAlias
 
 from raftdoc.cluster.descriptions import OperationInfo
 from raftdoc.database.descriptions import IndexStatus, RequestStatus
+from raftdoc.document.value import id_value, stored_as_id
 from raftdoc.ids import GroupId, Index
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.plans.position_token import decode_position
@@ -135,7 +136,11 @@ def _decode_shares(arguments: Sequence[Any]) -> Sequence[Any]:
 # Kinds --------------------------------------------------------------------------------------------
 
 GET: Final[Kind[StoredDocument | None]] = Kind(
-    "get", unchanged, lambda value: None if value is None else StoredDocument(*value)
+    "get",
+    unchanged,
+    lambda value: None if value is None else StoredDocument(*value),
+    encode_arguments=lambda arguments: (arguments[0], id_value(arguments[1])),
+    decode_arguments=lambda arguments: (arguments[0], stored_as_id(with_lists(arguments[1]))),
 )
 QUERY: Final[Kind[Any]] = Kind(
     "query",

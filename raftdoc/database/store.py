@@ -195,6 +195,13 @@ class Store:
         commit = self._placements.newest(self.components.transactions.commit)
         return await commit(request, database, checks, writes, bytes_max=bytes_max, answer=answer)
 
+    async def remember(self, request: Request, database: str, value: str) -> str:
+        """Return the value that the first attempt under the key of a request has offered."""
+        assert request.idempotency is not None
+        command = commands.remember(value, request.idempotency)
+        request.shard = (await self._placements.record(database, deadline_ns=request.deadline_ns)).group
+        return str((await self.components.writes.write(request, database, command)).data["value"])
+
     async def refuse_write(self, request: Request, database: str, error: RaftdocError) -> None:
         """Raise an error, and record it under the key of the request. Return if another attempt has decided first."""
         await self.components.transactions.refuse(request, database, error)

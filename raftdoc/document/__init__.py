@@ -1,7 +1,7 @@
 """JSON documents: what they may be, how they are ordered, which bytes stand for them. Pure.
 
     parsed = parse_document(body)                 # strict; normal bytes
-    id = parsed.id or parse_id(path_segment)
+    id = parse_id(path_segment)
     stored = with_id(parsed.normal, id)           # `_id` first
     key = id_key(id)                              # memcmp order is the order of `compare`
 
@@ -24,6 +24,7 @@ It does not know collections, storage or the query language.
     key           bytes in the same order, with `number_key` for numbers and `text_key` for texts
     document      parses and validates documents and ids
     names         the names of databases, collections and indexes
+    field_names   which names that begin with `$` a document can have
     strict_json   the JSON parser, with `json_fault` for the position of an error
     json_writer   the canonical form of JSON
     members       decodes only the members that a caller needs
@@ -57,7 +58,7 @@ from raftdoc.document.key import decode_key, encode_key
 from raftdoc.document.names import parse_name
 from raftdoc.document.order import compare, sort_key
 from raftdoc.document.strict_json import parse_json
-from raftdoc.document.value import DocumentId, JsonValue
+from raftdoc.document.value import DocumentId, JsonValue, id_value
 
 __all__ = [
     "DocumentId",
@@ -73,6 +74,7 @@ __all__ = [
     "encode_value",
     "id_key",
     "id_text",
+    "id_value",
     "is_same_json",
     "parse_document",
     "parse_id",

@@ -17,9 +17,11 @@ from typing import Final, NamedTuple, TypeGuard
 
 import orjson
 
+from raftdoc.document.field_names import STREAM_NAMES, TYPE_NAMES, dollar_name_in
 from raftdoc.document.json_writer import encode_json, encode_to_keep
 from raftdoc.document.key import encode_key
 from raftdoc.document.later_types import RESERVED_NAMES, TYPES_LEVEL, UNTAGGED, tag_at
+from raftdoc.document.names import NAMES_SINCE
 from raftdoc.document.number_forms import with_plain_longs, with_stored_numbers
 from raftdoc.document.strict_json import (
     NOT_NORMAL,
@@ -32,7 +34,7 @@ from raftdoc.document.strict_json import (
 )
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.types import check_tagged
-from raftdoc.document.value import DocumentId, JsonValue
+from raftdoc.document.value import NULL_ID, DocumentId, JsonValue
 from raftdoc.errors import InvalidDocument, InvalidId, InvalidName, TooLarge, escaped
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import (
@@ -41,6 +43,7 @@ from raftdoc.limits import (
     DOCUMENT_ID_BYTES_MAX,
     DOCUMENT_ROOM_BYTES,
     DOCUMENT_TEXT_FACTOR,
+    EARLY_ID_BYTES_MAX,
 )
 from raftdoc.tags import DECIMAL_TAG, OBJECT_ID_TAG, REGEX_TAG
 
@@ -83,7 +86,7 @@ def parse_document(body: bytes, *, bytes_max: int = DOCUMENT_BYTES_MAX, level: i
         TooLarge: its length is over bytes_max.
         MalformedJson: the text is not JSON, or it is refused (see `strict_json`).
         InvalidDocument: the root is not an object, the nesting is too deep, or a tagged scalar is not valid.
-        InvalidName: a name begins with `$` and is not a tag.
+        InvalidName: a name is reserved (see `field_names`).
         InvalidId: `_id` cannot be an id.
     """
     check_text_length(body, bytes_max)
@@ -121,8 +124,15 @@ def _checked(value: dict[str, JsonValue], normal: bytes, bytes_max: int, level: 
             raise TooLarge("the document", limit=bytes_max, came=len(normal) - id_bytes)
     if _TO_CHECK.search(normal):
         _check_names(value, level)
+        if name := next((name for name in STREAM_NAMES if name in value), None):
+            raise InvalidName(f"the field name {name!r} {RESERVED} for the end of a stream", pointer=_step(name))
         normal = with_stored_numbers(normal)
     return ParsedDocument(normal, check_id(value["_id"]) if "_id" in value else None)
+
+
+def may_have_dollar_names(normal: bytes) -> bool:
+    """Return False if no name in normal bytes begins with `$`, except the tags of usual dates and object ids."""
+    return _TO_CHECK.search(normal) is not None
 
 
 def document_of(
@@ -152,7 +162,7 @@ def _normalise(body: bytes) -> tuple[JsonValue, bytes]:
 
 
 def _check_names(value: JsonValue, level: int = LEVEL_MAX) -> None:
-    """Check that `$` begins no name but a tag's. The depth is bounded by now.
+    """Check that no name is reserved. The depth is bounded by now.
 
     The pointer is put together where a fault is found: everywhere, it would take the time of a product.
     """
@@ -162,9 +172,11 @@ def _check_names(value: JsonValue, level: int = LEVEL_MAX) -> None:
                 _check_below(element, position, level)
     elif isinstance(value, dict):
         for name, member in value.items():
-            if name.startswith("$"):
-                is_named = level < TYPES_LEVEL and name in RESERVED_NAMES
-                purpose = f" for {RESERVED_NAMES[name]}, which cannot be stored yet" if is_named else ""
+            if level >= NAMES_SINCE:
+                if name in TYPE_NAMES:
+                    raise InvalidName(f"the field name {name!r} {RESERVED} for a type of value", pointer=_step(name))
+            elif name.startswith("$"):
+                purpose = f" for {RESERVED_NAMES[name]}, which cannot be stored yet" if name in RESERVED_NAMES else ""
                 raise InvalidName(f"the field name {name!r} {RESERVED}{purpose}", pointer=_step(name))
             if type(member) is dict or type(member) is list:
                 _check_below(member, name, level)
@@ -224,7 +236,7 @@ def stored_id(normal: bytes | memoryview) -> bytes | None:
 
 def id_key(id: DocumentId) -> bytes:
     """Return the storage key of a document: equal for ids that are equal by value, as 1 and 1.0 are."""
-    return encode_key(id)
+    return encode_key(None if id is NULL_ID else id)
 
 
 def id_text(id: DocumentId) -> str:
@@ -236,16 +248,18 @@ def check_id(value: JsonValue) -> DocumentId:
     """Return value, with its numbers in the stored form, if it can be the id of a document.
 
     Raises:
-        InvalidId: null, an array, a regular expression, a string that is empty, `.` or `..`, an object that cannot be
-            stored, or one of these that is too long.
+        InvalidId: an array, a regular expression, an object that cannot be stored or has an operator's name, or a
+            value that is too long.
     """
     if type(value) is str:
         _check_text(value)
     elif isinstance(value, dict):
         _check_object(value)
         return value if OBJECT_ID_TAG in value else _in_stored_form(value)
-    elif value is None or isinstance(value, list):
-        raise InvalidId(f"an _id cannot be {'null' if value is None else 'an array'}", pointer="/_id")
+    elif value is None:
+        return NULL_ID
+    elif isinstance(value, list):
+        raise InvalidId("an _id cannot be an array", pointer="/_id")
     return value
 
 
@@ -255,7 +269,7 @@ def _in_stored_form(id: dict[str, JsonValue]) -> DocumentId:
     return id if stored == text else orjson.loads(stored)
 
 
-def can_be_id(value: JsonValue) -> TypeGuard[DocumentId]:
+def can_be_id(value: JsonValue) -> bool:
     """Return whether a value can be the id of a document."""
     try:
         check_id(value)
@@ -264,9 +278,18 @@ def can_be_id(value: JsonValue) -> TypeGuard[DocumentId]:
     return True
 
 
+def is_early_id(value: JsonValue) -> TypeGuard[DocumentId]:
+    """Return whether a value can be the id of a document below cluster version 3."""
+    if type(value) is str:
+        return value not in ("", ".", "..") and can_be_id(value) and len(value.encode()) <= EARLY_ID_BYTES_MAX
+    if value is None or not can_be_id(value):
+        return False
+    if type(value) is not dict or OBJECT_ID_TAG in value:
+        return True
+    return len(encode_key(value)) <= EARLY_ID_BYTES_MAX and dollar_name_in(value) is None
+
+
 def _check_text(text: str) -> None:
-    if text in ("", ".", ".."):
-        raise InvalidId(f"{text!r} cannot be an _id", pointer="/_id")
     try:
         size = len(text.encode())
     except UnicodeEncodeError:
@@ -283,7 +306,7 @@ def _check_object(value: dict[str, JsonValue]) -> None:
         is_short = tag_of(value) is not None or _is_sound(value)
         size = len(encode_key(value)) if is_short else None
     except (InvalidDocument, InvalidName) as error:
-        raise InvalidId(error.detail, pointer=f"/_id{error.pointer or ''}") from None
+        raise InvalidId(error.detail, pointer=f"/_id{error.pointer or ''}") from error
     if size is None or size > DOCUMENT_ID_BYTES_MAX:
         came = "many more" if size is None else size
         raise InvalidId(f"an _id has at most {DOCUMENT_ID_BYTES_MAX} bytes, this one {came}", pointer="/_id")
@@ -302,6 +325,9 @@ def _is_sound(value: dict[str, JsonValue]) -> bool:
     if is_too_deep([value], text):
         raise InvalidDocument(f"more than {DOCUMENT_DEPTH_MAX} levels")
     _check_names(value)
+    if (name := dollar_name_in(value, in_references=False)) is not None:
+        # A filter would take it for an operator.
+        raise InvalidName(f"an _id cannot have the name {name!r}: only those of a DBRef can begin with $", pointer="")
     return True
 
 
@@ -313,5 +339,7 @@ def parse_id(text: str, *, is_json: bool = False) -> DocumentId:
         MalformedJson: is_json, and the text is not JSON.
     """
     if not is_json:
+        if text in (".", ".."):
+            raise InvalidId(f"browsers and proxies take {text!r} out of a path: send it as JSON, with id_type=json")
         return check_id(text)
     return check_id(parse_json(text.encode(errors="surrogatepass")))

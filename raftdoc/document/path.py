@@ -22,9 +22,11 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Final, TypeAlias
 
+from raftdoc.document.field_names import is_operator_name
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, shown
+from raftdoc.tags import TAGS
 
 PATH_DEPTH_MAX: Final = 200
 """Components of one path."""
@@ -50,7 +52,7 @@ def parse_path(text: str, pointer: str) -> Path:
     """Return the components of a field path of a projection, sort, expression or index.
 
     Raises:
-        InvalidQuery: it is empty, has an empty component, one that begins with `$` or holds a NUL, or is too deep.
+        InvalidQuery: it is empty, has an empty component, one that is an operator or holds a NUL, or is too deep.
     """
     if not text:
         raise InvalidQuery("a field path cannot be empty", pointer=pointer, mongo_code=40352)
@@ -62,7 +64,7 @@ def parse_path(text: str, pointer: str) -> Path:
     for name in path:
         if not name:
             raise InvalidQuery(f"the field path {shown(text)} has an empty name", pointer=pointer, mongo_code=15998)
-        if name.startswith("$"):
+        if is_operator_name(name):
             raise InvalidQuery(f"the name {shown(name)} cannot begin with '$'", pointer=pointer, mongo_code=16410)
     return path
 
@@ -123,7 +125,7 @@ def _collect(document: JsonValue, search: _Search, depth: int) -> None:
     for position in range(depth, len(path)):
         if isinstance(value, dict):
             name = path[position]
-            value = MISSING if name[:1] == "$" else value.get(name, MISSING)
+            value = MISSING if name in TAGS else value.get(name, MISSING)
         elif isinstance(value, list):
             _collect_through(value, search, position)
             return
@@ -191,7 +193,7 @@ def mapped_value(value: JsonValue, path: Path) -> Reached:
     """Return what the expression `"$a.b"` means: through an array, the array of what its objects have there."""
     for depth, name in enumerate(path):
         if isinstance(value, dict):
-            if name not in value or name[:1] == "$":
+            if name not in value or name in TAGS:
                 return MISSING
             value = value[name]
         elif isinstance(value, list):

@@ -52,7 +52,7 @@ class Placements:
         self._distributions: dict[tuple[GroupId, str], Distribution] = {}
         """By primary shard and name: the collections that are not distributed in the ordinary way."""
 
-    def known(self, database: str, collection: str = "", id: DocumentId = "") -> Placement | None:
+    def known(self, database: str, collection: str = "", id: DocumentId | None = None) -> Placement | None:
         """Return the placement of a document as this node knows it, or None if it does not know the database.
 
         Raises:
@@ -61,7 +61,7 @@ class Placements:
         record = self._directory.database(database)
         return None if record is None else self.of(self._group(record, self._distribution(record, collection), id))
 
-    def of_document(self, database: str, collection: str, id: DocumentId) -> Placement:
+    def of_document(self, database: str, collection: str, id: DocumentId | None) -> Placement:
         """Return the placement of a document in a database that this node has known.
 
         Raises:
@@ -150,7 +150,9 @@ class Placements:
         """Return the database that a group serves; None: there is none, or not any more, as far as this node knows."""
         return self._directory.database_of(group)
 
-    async def find(self, database: str, collection: str = "", id: DocumentId = "", *, deadline_ns: int) -> Placement:
+    async def find(
+        self, database: str, collection: str = "", id: DocumentId | None = None, *, deadline_ns: int
+    ) -> Placement:
         """Return the placement of a document. If this node does not know the database, it asks the catalog.
 
         Raises:
@@ -249,10 +251,10 @@ class Placements:
             if len(self._distributions) > LEARNED_MAX:
                 del self._distributions[next(iter(self._distributions))]
 
-    def _group(self, record: DatabaseRecord, distribution: Distribution, id: DocumentId) -> GroupId:
+    def _group(self, record: DatabaseRecord, distribution: Distribution, id: DocumentId | None) -> GroupId:
         if not record.parts or distribution.is_whole:
             return record.group
-        if id == "":
+        if id is None:
             raise OnePartOnly(f"{record.name} has {len(record.parts)} shards, and this does not work over several yet")
         return record.parts[shard_of(hash_of(id_key(id), distribution.near), len(record.parts))]
 

@@ -83,6 +83,11 @@ def _set_expiry(target: DatabaseSlice, collection: Collection, options: dict[str
         add_index(target, collection, wanted)
 
 
+def remember(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, value = command
+    return Outcome(OK, data={"value": value}, time_ms=target.staged.time_ms)
+
+
 def drop_collection(target: DatabaseSlice, command: Command) -> Outcome:
     _, _, _, name = command
     collection = target.collection(name)

@@ -134,6 +134,7 @@ DATABASE_HANDLERS: Final[Mapping[Op, Handlers]] = {
     Op.EXPIRE: Handlers(indexes.expire, beside_locks=partial(indexes.expire, is_held=locks.is_held)),
     # The group as a whole
     Op.SET_CHANGES: Handlers(changes.set_changes, on_primary=shards.set_changes_on_primary),
+    Op.REMEMBER: Handlers(database.remember),
     Op.BEGIN_RESTORE: Handlers(database.begin_restore),
     Op.BEGIN_EPOCH: Handlers(database.begin_epoch),
     Op.CLOSE_DATABASE: Handlers(_close_database),

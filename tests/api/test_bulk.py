@@ -68,8 +68,8 @@ async def test_line_ends_may_be_crlf_lines_empty_and_the_last_end_missing(shop: 
         (b"{", "malformed_json"),
         (b'{"a":1,"a":2}', "malformed_json"),
         (b"[]", "invalid_document"),
-        (b'{"_id":null}', "invalid_id"),
-        (b'{"$set":1}', "invalid_name"),
+        (b'{"_id":[]}', "invalid_id"),
+        (b'{"$uuid":1}', "invalid_name"),
     ],
 )
 async def test_a_bad_line_is_named_and_nothing_is_applied(shop: Api, database: Observed, bad: bytes, code: str) -> None:

@@ -94,7 +94,7 @@ async def test_an_id_that_does_not_decode_is_400(shop: Api, segment: str) -> Non
     assert (await shop("GET", f"{DOCS}/{segment}")).code == "invalid_request"
 
 
-@pytest.mark.parametrize("segment", [".", "..", "%2e", "%2E%2e", "x" * 513])
+@pytest.mark.parametrize("segment", [".", "..", "%2e", "%2E%2e", "x" * 2049])
 async def test_an_id_that_cannot_be_one_is_400(shop: Api, segment: str) -> None:
     answer = await shop("PUT", f"{DOCS}/{segment}", {})
     assert (answer.status, answer.code) == (400, "invalid_id")
@@ -127,7 +127,7 @@ async def test_ids_of_equal_value_are_one_document_and_true_is_no_number(shop: A
     assert 'is the object {"a":1}, add ?id_type=json' in missing.json()["detail"]
 
 
-@pytest.mark.parametrize("text", ["null", "[]", '{"a":{"$b":1}}', "nope", "NaN", "1e999", '"."'])
+@pytest.mark.parametrize("text", ["[]", '{"a":{"$b":1}}', "nope", "NaN", "1e999"])
 async def test_json_that_is_no_id_is_400(shop: Api, text: str) -> None:
     answer = await shop("PUT", f"{DOCS}/{quote(text, safe='')}?id_type=json", {})
     assert answer.status == 400

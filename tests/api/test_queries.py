@@ -172,7 +172,7 @@ async def test_explain_shows_the_plan_and_runs_it(shop: Api) -> None:
         ("aggregate", {"pipeline": [{"$where": 1}]}, "invalid_query", "/pipeline/0/$where"),
         ("explain", {"pipeline": [], "filter": {}}, "unknown_option", "/filter"),
         ("get-many", {}, "invalid_query", "/ids"),
-        ("get-many", {"ids": ["a", None]}, "invalid_id", "/ids/1"),
+        ("get-many", {"ids": ["a", []]}, "invalid_id", "/ids/1"),
     ],
 )
 async def test_body_that_is_wrong_is_a_400_with_a_pointer(

@@ -95,7 +95,7 @@ async def test_a_document_without_id_gets_one_and_a_retry_the_same(stock: Api) -
         ({"checks": [{"collection": "c", "id": 1, "absent": False}]}, "invalid_request", "/checks/0/absent"),
         ({"checks": [{"collection": "c", "id": 1, "etag": 5}]}, "invalid_request", "/checks/0/etag"),
         ({"checks": [{"collection": "c", "id": 1, "etag": "5"}]}, "invalid_request", "/checks/0"),
-        ({"checks": [{"collection": "c", "id": None, "absent": True}]}, "invalid_id", "/checks/0"),
+        ({"checks": [{"collection": "c", "id": [], "absent": True}]}, "invalid_id", "/checks/0"),
         ({"checks": [{"collection": "c", "since": 5}]}, "invalid_request", "/checks/0/since"),
         ({"checks": [{"collection": "c", "since": "x"}]}, "invalid_request", "/checks/0"),
         ({"checks": [{"collection": "c", "since": "1:5", "id": 1}]}, "invalid_request", "/checks/0/id"),

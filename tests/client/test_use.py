@@ -172,11 +172,10 @@ def test_a_document_is_a_mapping(document: object) -> None:
         encode_document(document)
 
 
-async def test_ids_that_cannot_be_a_path_are_refused() -> None:
+def test_ids_that_cannot_be_a_segment_are_sent_as_json() -> None:
     docs = AsyncClient(["http://127.0.0.1:9"]).database("d").collection("c")
-    for id in ("", ".", ".."):
-        with pytest.raises(errors.InvalidUse):
-            await docs.get(id)
+    ends = [docs._document_path(id).rpartition("/")[2] for id in ("", "..", None)]
+    assert ends == ["%22%22?id_type=json", "%22..%22?id_type=json", "null?id_type=json"]
 
 
 @given(st.one_of(st.text(min_size=1).filter(lambda text: text not in (".", "..")), st.integers(), st.booleans()))

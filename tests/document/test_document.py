@@ -24,6 +24,7 @@ from raftdoc.document import (
 )
 from raftdoc.document.strict_json import POSITION_SEARCH_MAX, is_too_deep
 from raftdoc.document.tagged import date_ms_of
+from raftdoc.document.value import NULL_ID
 from raftdoc.errors import InvalidDocument, InvalidId, InvalidName, InvalidRequest, MalformedJson, TooLarge
 from raftdoc.limits import DOCUMENT_BYTES_MAX, DOCUMENT_DEPTH_MAX, DOCUMENT_ID_BYTES_MAX
 from tests.long import examples
@@ -261,15 +262,15 @@ def test_a_text_that_is_too_long_for_a_document_is_not_parsed(text: bytes) -> No
 @pytest.mark.parametrize(
     ("body", "pointer"),
     [
-        (b'{"$a":1}', "/$a"),
-        (b'{"a":[1,{"$set":{}}]}', "/a/1/$set"),
-        (b'{"a/b":{"~":{"$x":1}}}', "/a~1b/~0/$x"),
+        (b'{"$uuid":1}', "/$uuid"),
+        (b'{"a":[1,{"$symbol":{}}]}', "/a/1/$symbol"),
+        (b'{"a/b":{"~":{"$uuid":1}}}', "/a~1b/~0/$uuid"),
         (b'{"a":{"$date":"2024-01-01T00:00:00Z","b":1}}', "/a/$date"),
-        (b'{"\\u0024a":1}', "/$a"),
+        (b'{"\\u0024uuid":1}', "/$uuid"),
         (b'{"$date":"2024-01-01T00:00:00Z"}', "/$date"),
     ],
 )
-def test_names_with_a_dollar_are_reserved(body, pointer) -> None:
+def test_the_names_of_types_are_reserved(body, pointer) -> None:
     with pytest.raises(InvalidName) as caught:
         parse_document(body)
     assert caught.value.pointer == pointer
@@ -289,8 +290,8 @@ def test_tagged_scalar_with_wrong_content_is_refused_with_its_pointer() -> None:
 @pytest.mark.parametrize(
     "id_",
     [
-        *(None, [], [1], "", ".", "..", "é" * 257, {"$date": "x"}, {"$oid": 1}),
-        *({"$a": 1}, {"a": [{"$ref": "c"}]}, {"a": {"$oid": 1}}, {"a": "é" * 257}, {"a": "x" * 100_000}),
+        *([], [1], "é" * 1025, {"$date": "x"}, {"$oid": 1}),
+        *({"$a": 1}, {"a": [{"$ref": "c"}]}, {"a": {"$oid": 1}}, {"a": "é" * 1025}, {"a": "x" * 100_000}),
     ],
 )
 def test_what_cannot_be_an_id_is_refused(id_) -> None:
@@ -303,17 +304,29 @@ def test_what_cannot_be_an_id_is_refused(id_) -> None:
 @pytest.mark.parametrize(
     "id_",
     [
-        *("a", "é" * 256, "...", "a/b", "\0", 0, -1.5, True, {"$oid": "65f0c0ffee65f0c0ffee65f0"}),
+        *(
+            "a",
+            "é" * 1024,
+            "",
+            "..",
+            {"$ref": "c", "$id": 1},
+            "a/b",
+            "\0",
+            0,
+            -1.5,
+            True,
+            {"$oid": "65f0c0ffee65f0c0ffee65f0"},
+        ),
         *({}, {"city": "Ulm", "street": "A"}, {"": None, "a": [[], {"b": 1.0}]}),
     ],
 )
-def test_every_scalar_but_null_and_every_object_can_be_an_id(id_) -> None:
+def test_scalars_and_objects_can_be_an_id(id_) -> None:
     assert check_id(id_) is id_
 
 
 def test_binary_id_is_bounded_like_a_string() -> None:
-    with pytest.raises(InvalidId, match="512"):
-        check_id({"$binary": {"base64": "AAAA" * 200, "subType": "00"}})
+    with pytest.raises(InvalidId, match="2048"):
+        check_id({"$binary": {"base64": "AAAA" * 800, "subType": "00"}})
 
 
 def test_ids_of_equal_value_are_one_document() -> None:
@@ -326,8 +339,9 @@ def test_path_form_is_a_string_and_json_form_is_what_it_says() -> None:
     assert parse_id("42") == "42"
     assert parse_id("42", is_json=True) == 42
     assert parse_id('{"$oid":"65f0c0ffee65f0c0ffee65f0"}', is_json=True) == {"$oid": "65f0c0ffee65f0c0ffee65f0"}
+    assert parse_id("null", is_json=True) is NULL_ID
     with pytest.raises(InvalidId):
-        parse_id("null", is_json=True)
+        parse_id("[]", is_json=True)
     with pytest.raises(MalformedJson):
         parse_id("nul", is_json=True)
     with pytest.raises(MalformedJson):
@@ -350,9 +364,9 @@ def test_names_of_other_forms_are_refused(name) -> None:
 @pytest.mark.parametrize(
     ("body", "pointer"),
     [
-        (b'{"$a":1}', "/$a"),
-        (b'{"a":1,"$b":1}', "/$b"),
-        (b'{"a":[0,{"b/c~":[[{"$d":1}]]}]}', "/a/1/b~1c~0/0/0/$d"),
+        (b'{"$uuid":1}', "/$uuid"),
+        (b'{"a":1,"$end":1}', "/$end"),
+        (b'{"a":[0,{"b/c~":[[{"$uuid":1}]]}]}', "/a/1/b~1c~0/0/0/$uuid"),
         (b'{"a":[0,{"b":0,"$date":1}]}', "/a/1/$date"),
         (b'{"a":[0,{"$date":"never"}]}', "/a/1"),
     ],
@@ -464,7 +478,7 @@ def test_document_takes_exactly_the_dates_that_can_be_read(fields, end) -> None:
 
 
 @pytest.mark.parametrize("tag", ['"$date":"2024-05-01T12:00:00Z"', '"$oid":"65f0c0ffee65f0c0ffee65f0"'])
-@pytest.mark.parametrize("form", ["{%s}", '{"a":{%s,"b":1}}', '{"a":{"b":1,%s}}', '{"a":[{%s},{"$x":1}]}'])
+@pytest.mark.parametrize("form", ["{%s}", '{"a":{%s,"b":1}}', '{"a":{"b":1,%s}}', '{"a":[{%s},{"$uuid":1}]}'])
 def test_valid_tag_is_a_reserved_name_unless_it_is_alone_in_a_value(tag: str, form: str) -> None:
     with pytest.raises(InvalidName):
         parse_document((form % tag).encode())

@@ -181,9 +181,8 @@ async def test_what_can_be_no_id_is_refused_by_its_name(shop: Shop) -> None:
     theirs, ours = shop.theirs, shop.ours
     for id, named in (
         ([1], "an array"),
-        (None, "null"),
         ({"a": {"$b": 1}}, r"\$b"),
-        ({"a": "x" * 600}, "512 bytes"),
+        ({"a": "x" * 2100}, "2048 bytes"),
     ):
         with pytest.raises(InvalidRequest, match=named):
             await ours.insert_one({"_id": id})

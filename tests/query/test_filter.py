@@ -128,7 +128,7 @@ def test_a_request_cannot_compare_with_a_pattern_which_would_be_true_for_all(ope
         ("$ne", {"$in": [5]}, "$not"),
         ("$ne", {"$gt": 1, "$lt": 9}, "$not"),
         ("$lt", {"$subtract": [9, 1]}, "$expr"),
-        ("$gt", {"$undefined": True}, "no document has"),
+        ("$gt", {"$undefined": True}, "not the operator"),
     ],
 )
 def test_a_request_cannot_compare_with_extended_json_that_no_document_has(operator: str, value: Any, hint: str) -> None:

@@ -102,7 +102,7 @@ INVALID = [
     ({"$nope": {}}, None, 9, "/update/$nope"),
     ({"$set": {"a": 1}, "b": 1}, None, 9, "/update/b"),
     ({"a": 1, "$set": {}}, None, 52, "/update"),
-    ({"$set": {"a": {"$x": 1}}}, None, 52, "/update/$set/a"),
+    ({"$set": {"a": {"$uuid": 1}}}, None, 52, "/update/$set/a"),
     ({"$set": {"a..b": 1}}, None, 56, "/update/$set/a..b"),
     ({"$set": {"a/b": 1, "a/b.c": 1}}, None, 40, "/update/$set/a~1b.c"),
     ({"$set": {"a": 1}, "$inc": {"a": 1}}, None, 40, "/update/$inc/a"),

@@ -148,6 +148,7 @@ EXAMPLES = [
     (commands.take_lease("c", "k", 3, 5, 7), [53, 2, None, "c", "k", 3, 5, 7]),
     (commands.renew_lease("c", "k", 3, 5, 7), [54, 2, None, "c", "k", 3, 5, 7]),
     (commands.raise_epoch("c", 7), [55, 2, None, "c", 7]),
+    (commands.remember("v", KEY), [14, 3, ["k", b"f" * 16, 7], "v"]),
     (commands.fenced(commands.claim(3, KEY), "a"), [52, 2, ["k", b"f" * 16, 7], "a", commands.claim(3, KEY)]),
     (commands.drop_database("d", attempt="a"), [67, 2, None, "d", "a"]),
     (commands.begin_epoch(9), [50, 2, None, 9]),

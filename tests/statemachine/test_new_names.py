@@ -20,3 +20,18 @@ def test_a_name_that_is_not_plain_is_found_in_any_command(name: str) -> None:
     ):
         assert has_later_names(command)
     assert not has_later_names(commands.put("a", "a", b'{"_id":"a"}'))
+
+
+@pytest.mark.parametrize(
+    ("document", "is_later"),
+    [
+        (b'{"_id":1,"a":{"$date":{"$numberLong":"5"}},"b":"$ref"}', False),
+        (b'{"_id":1,"a":[{"$schema":1}]}', True),
+        (b'{"_id":null}', True),
+        (b'{"_id":".."}', True),
+        (b'{"_id":"%b"}' % (b"x" * 513), True),
+    ],
+    ids=range(5),
+)
+def test_a_document_that_an_earlier_release_cannot_have_is_found(document: bytes, is_later: bool) -> None:
+    assert has_later_names(commands.put("a", 1, document)) == is_later

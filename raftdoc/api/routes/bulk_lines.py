@@ -16,7 +16,7 @@ from raftdoc.api.protocol.preconditions import revision_to_match
 from raftdoc.api.routes.ndjson import Identifier
 from raftdoc.database.updates.plan import Plan, UpdateSpec
 from raftdoc.database.writes.bulk_writes import BulkItem
-from raftdoc.document import DocumentId, check_id, document_of, id_key, parse_json, with_id
+from raftdoc.document import DocumentId, check_id, document_of, id_key, id_value, parse_json, with_id
 from raftdoc.errors import InvalidDocument, InvalidId, InvalidRequest, RaftdocError, shown, unknown_member
 from raftdoc.limits import BODY_DEPTH_MAX
 from raftdoc.query.filters.filter import parse_filter
@@ -128,7 +128,7 @@ class _Arguments:
         conditions = self.members.get("filter", {})
         if not isinstance(conditions, dict) or "_id" in conditions:
             raise InvalidRequest("filter must be an object of conditions on other fields than _id", pointer="/filter")
-        return {**conditions, "_id": self.id}
+        return {**conditions, "_id": id_value(self.id)}
 
 
 def _insert(document: dict[str, Any], position: int, identify: Identifier, bytes_max: int) -> BulkItem:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Mapping
 from functools import partial
 from typing import Final
 
@@ -19,8 +19,9 @@ from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.shapes import TAG, Parameter, Schema, object_of, ref
 from raftdoc.document import DocumentId, id_key, parse_document, parse_id, with_id
 from raftdoc.document.number_forms import has_longs
-from raftdoc.errors import InvalidId, NotFound
+from raftdoc.errors import InvalidId, InvalidName, NotFound
 from raftdoc.limits import PACKED_BYTES_MIN
+from raftdoc.query.updates.update import OPERATORS
 from raftdoc.statemachine.outcome import Outcome, StoredDocument
 
 ID_CHARS_SHOWN: Final = 60
@@ -51,6 +52,17 @@ def document_id(call: Call) -> DocumentId:
     if not call.query:
         return parse_id(text)
     return parse_id(text, is_json=is_json_segment(call.query, "id_type"))
+
+
+def refuse_operators(body: Mapping[str, object]) -> None:
+    """Refuse an update that was sent as a document or a merge patch: it would be stored instead of applied.
+
+    Raises:
+        InvalidName: the body begins with an update operator.
+    """
+    if (first := next(iter(body), "")) in OPERATORS:
+        detail = f"{first} is an update operator: send it by PATCH, with the media type of updates"
+        raise InvalidName(detail, pointer=f"/{first}")
 
 
 class Documents:
@@ -126,6 +138,8 @@ class Documents:
     def _read(self, name: DocumentId, body: bytes) -> bytes:
         """Return the document of a body under the id of its path."""
         parsed = parse_document(body, bytes_max=self._bytes_max)
+        if parsed.normal.startswith(b'{"$'):
+            refuse_operators(orjson.loads(parsed.normal))
         if parsed.id is not None and id_key(parsed.id) != id_key(name):
             in_body, in_path = (orjson.dumps(id).decode()[:ID_CHARS_SHOWN] for id in (parsed.id, name))
             raise InvalidId(f"_id in the body is {in_body}, but the path says {in_path}", pointer="/_id")

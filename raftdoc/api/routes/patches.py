@@ -24,10 +24,10 @@ from raftdoc.api.protocol.preconditions import revision_to_match
 from raftdoc.api.protocol.request_fields import media_type
 from raftdoc.api.protocol.responses import replay_fields
 from raftdoc.api.routes.dependencies import Dependencies
-from raftdoc.api.routes.documents import document_id, written
+from raftdoc.api.routes.documents import document_id, refuse_operators, written
 from raftdoc.api.routes.shapes import UPDATE_VALUE, Schema
 from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.document import DocumentId, JsonValue, parse_json
+from raftdoc.document import DocumentId, JsonValue, id_value, parse_json
 from raftdoc.document.patch import parse_json_patch
 from raftdoc.errors import InvalidPatch, RaftdocError, shown
 from raftdoc.limits import BODY_DEPTH_MAX
@@ -117,7 +117,9 @@ class Patches:
             call.request,
             checked_database(database),
             checked_collection(collection),
-            UpdateSpec(filter={"_id": id}, update=body, named=id, if_match=if_match, bytes_max=self._bytes_max),
+            UpdateSpec(
+                filter={"_id": id_value(id)}, update=body, named=id, if_match=if_match, bytes_max=self._bytes_max
+            ),
         )
         return Outcome("ok", changed.revision, replayed=changed.replayed, time_ms=changed.time_ms)
 
@@ -131,6 +133,7 @@ def _parse(text: bytes, *, media: str) -> tuple[ChangeKind | None, JsonValue]:
     if media == MERGE_PATCH:
         if not isinstance(body, dict):
             raise InvalidPatch(f"a merge patch must be a JSON object, not {shown(body)}", pointer="")
+        refuse_operators(body)
         return ChangeKind.MERGE_PATCH, body
     if media == JSON_PATCH:
         parse_json_patch(body)

@@ -137,8 +137,8 @@ COMMON_SCHEMAS: Final[dict[str, Schema]] = {
         "description": "Options by name. An unknown option is refused, with its JSON Pointer.",
     },
     "Id": {
-        "type": ["string", "number", "boolean", "object"],
-        "description": "A string of 1-512 bytes, a number, a boolean, or an object.",
+        "type": ["string", "number", "boolean", "object", "null"],
+        "description": "Any value but an array or a regular expression, of up to 2 KiB.",
     },
     "Document": {
         "type": "object",

@@ -17,6 +17,7 @@ from raftdoc.database.files.layout import CHUNKS, StoredFile, chunk_data, chunk_
 from raftdoc.database.files.rights import check_rights
 from raftdoc.database.store import Store, find, get
 from raftdoc.document import DocumentId, encode_json
+from raftdoc.document.value import stored_as_id
 from raftdoc.errors import AccessDenied, Unavailable
 from raftdoc.routing.requests import Consistency, Request
 
@@ -117,7 +118,7 @@ class Download:
                 "delete the file with a driver, and store it again"
             )
         data = chunk_data(self._file.id, n, encode_json(documents[0])) if documents else None
-        return _Chunk(documents[0]["_id"], data) if data else None
+        return _Chunk(stored_as_id(documents[0]["_id"]), data) if data else None
 
     def _step(self, consistency: Consistency) -> Request:
         """Return the request for a chunk.

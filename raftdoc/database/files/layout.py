@@ -25,6 +25,7 @@ from xxhash import xxh3_64_hexdigest, xxh3_128_hexdigest
 from raftdoc.database.descriptions import FILE_COLLECTIONS
 from raftdoc.document import DocumentId, encode_json, id_key
 from raftdoc.document.tagged import binary_of, date_ms_of
+from raftdoc.document.value import stored_as_id
 from raftdoc.errors import InvalidDocument, InvalidName, shown
 from raftdoc.limits import FILE_NAME_BYTES_MAX, INTEGER_MAX, KIB
 from raftdoc.query.expressions.calendar import tagged_date
@@ -120,7 +121,7 @@ def file_of(document: dict[str, Any]) -> StoredFile:
     # Older drivers have the media type beside the name.
     media_type = known.get("contentType", document.get("contentType"))
     return StoredFile(
-        document["_id"],
+        stored_as_id(document["_id"]),
         name,
         length,
         chunk_bytes,

@@ -286,7 +286,7 @@ class Merging:
             at = f"{output.pointer}/whenMatched"
             raise UpdateRefused("whenMatched cannot change the _id", pointer=at, mongo_code=IMMUTABLE_FIELD)
         # The stored id comes first, and keeps its type: 7.0 also finds the id 7.
-        new = document_of({"_id": id} | merged | {"_id": id}, bytes_max=self._bytes_max)
+        new = document_of({"_id": old["_id"]} | merged | {"_id": old["_id"]}, bytes_max=self._bytes_max)
         store = update_steps.replace if output.matched == "replace" else update_steps.updated
         text = as_stored_at(self._store.level, new.normal)
         return BulkItem(id, store(id_key(id), text, expected=stored.revision), None, len(text))

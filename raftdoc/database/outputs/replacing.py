@@ -22,6 +22,7 @@ from raftdoc.database.store import Store, ensure_collection, unless_missing
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, encode_json, id_key, id_text
+from raftdoc.document.value import stored_as_id
 from raftdoc.errors import (
     Conflict,
     DuplicateKey,
@@ -321,7 +322,7 @@ class Replacing:
         """Return the ids of all documents that are to be replaced; None: there is no collection."""
         with unless_missing():
             pages = self._pages({"projection": {"_id": 1}})
-            return [orjson.loads(document)["_id"] async for page in pages for document in page]
+            return [stored_as_id(orjson.loads(document)["_id"]) async for page in pages for document in page]
         return None
 
     async def _pages(self, options: dict[str, object]) -> AsyncIterator[list[bytes]]:

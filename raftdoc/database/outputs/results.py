@@ -21,6 +21,7 @@ from raftdoc.database.outputs.spec import Output
 from raftdoc.database.store import Store
 from raftdoc.document import DocumentId, document_of, encode_json, encode_key, id_key, id_text, with_id
 from raftdoc.document.later_types import as_stored_at
+from raftdoc.document.value import id_value, stored_as_id
 from raftdoc.errors import DuplicateKey
 from raftdoc.limits import MIB
 from raftdoc.query.context import Budget, Context
@@ -83,7 +84,7 @@ class MadeDocuments:
             stored = with_id(parsed.normal, id)
             self._count += 1
             self.byte_count += len(stored)
-            if self._by_key.add(key, (id, stored, parsed.id is not None), len(stored)):
+            if self._by_key.add(key, (id_value(id), stored, parsed.id is not None), len(stored)):
                 await self._finish(_then_true(self._by_key.settle()), self._budget)
             slice_bytes += len(text)
             if slice_bytes >= SLICE_BYTES:
@@ -119,7 +120,7 @@ class MadeDocuments:
                 continue
             key, row = entry
             last_key, number = key, number + 1 if key == last_key else 0
-            if by_sort_key.add(self._sort_key(key, number, row[0]), row, len(row[1])):
+            if by_sort_key.add(self._sort_key(key, number, stored_as_id(row[0])), row, len(row[1])):
                 yield from by_sort_key.settle()
         del self._by_key
         for entry in by_sort_key.rows():
@@ -149,7 +150,7 @@ class MadeDocuments:
                 yield None
             for row in block:
                 if row[0] > sort_key:
-                    found.append(Made(*row))
+                    found.append(Made(row[0], stored_as_id(row[1]), *row[2:]))
                     bytes_left -= len(found[-1].text)
                     if len(found) >= count or bytes_left < 0:
                         yield found

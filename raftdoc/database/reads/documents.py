@@ -185,9 +185,11 @@ class Reads:
     def _reset_filtered_bytes(self) -> None:
         self._filtered_bytes = 0
 
-    def near(self, request: Request, database: str, collection: str, id: DocumentId) -> Request:
+    def near(self, request: Request, database: str, collection: str, id: DocumentId | None) -> Request:
         """Return a copy of a request for the shard that has a document, if this node has a replica of that shard."""
-        replica = None if request.shard is not None else self._placements.replica(request, database, collection, id)
+        if request.shard is not None or id is None:
+            return request
+        replica = self._placements.replica(request, database, collection, id)
         return request if replica is None else request.in_shard(replica.group)
 
     def stored_here(self, request: Request, database: str, collection: str, id_key: bytes) -> StoredDocument | None:

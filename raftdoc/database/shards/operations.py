@@ -145,7 +145,7 @@ class ShardedOperations:
             return await self._dispatcher.do_in(placement.group, kind, request, database, collection, *arguments)
 
         if kind.is_write:
-            return await self._primary.write(request, database, collection, id, act)
+            return await self._primary.write(request, database, collection, [id], act)
         return await self._primary.follow(request, database, collection, act)
 
     async def _change_on_primary(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> Changed:

@@ -10,6 +10,7 @@ import msgpack
 from raftdoc.database.reads.queries import Queries, refused_write
 from raftdoc.document import DocumentId
 from raftdoc.document.key import decode_key
+from raftdoc.document.value import stored_as_id
 from raftdoc.errors import RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.routing.fan_out import fan_out
@@ -39,7 +40,7 @@ class PendingWrites:
         self._all = fields
         numbers: dict[GroupId, list[int]] = {}
         for number, (collection, step) in enumerate(fields.writes):
-            id: Any = decode_key(step[1])[0]
+            id = stored_as_id(decode_key(step[1])[0])
             numbers.setdefault(locators[collection](id), []).append(number)
         self._shares = {group: self._share(its_own) for group, its_own in numbers.items()}
         self._nothing = self._share([])

@@ -30,7 +30,7 @@ from raftdoc.database.updates.reservation import Reservation
 from raftdoc.database.updates.results import FORGOTTEN, Changed, change_of_one
 from raftdoc.database.updates.updates import Updates
 from raftdoc.database.writes.bulk_writes import BulkItem
-from raftdoc.document import DocumentId, JsonValue, check_id, encode_json, id_key, id_text
+from raftdoc.document import DocumentId, JsonValue, check_id, encode_json, id_key, id_text, id_value
 from raftdoc.errors import (
     Cancelled,
     DeadlineExceeded,
@@ -269,7 +269,7 @@ def _is_in_the_way(plan: Plan, stored: StoredDocument, writable: JsonValue) -> b
 
 def _answers(plan: Plan, found: Found | None, id: DocumentId, after: bytes) -> tuple[bytes, bytes]:
     """Return the answer to a change, and what its idempotency key remembers of that."""
-    kept: dict[str, JsonValue] = {"id": id} if found is None else {}
+    kept: dict[str, JsonValue] = {"id": id_value(id)} if found is None else {}
     if plan.spec.answer is not ReturnDocument.NONE:
         before = NOTHING if found is None else encode_json(found.document)
         shown = before if plan.spec.answer is ReturnDocument.BEFORE else after

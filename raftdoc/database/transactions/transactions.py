@@ -25,6 +25,7 @@ from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionChe
 from raftdoc.database.writes.bulk_writes import BulkResult, encode_items, permitted_items
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import encode_json, id_text, with_id
+from raftdoc.document.value import NULL_ID
 from raftdoc.errors import InvalidRequest, NotFound, RaftdocError, TransactionConflict
 from raftdoc.ids import CATALOG_GROUP
 from raftdoc.routing.dispatcher import RpcDispatcher
@@ -275,7 +276,7 @@ def _refusal(
 
 
 def _failure(check: TransactionCheck) -> str:
-    name = f"document {check.id} of {check.collection}"
+    name = f"document {'null' if check.id is NULL_ID else check.id} of {check.collection}"
     kind, _, argument = check.check
     if kind == CheckKind.SINCE:
         return f"documents of {check.collection} that match may have changed since they were read"

@@ -36,7 +36,7 @@ class Modification(NamedTuple):
     """A change of one document by its id, as a MODIFY has it."""
 
     collection: str
-    document: DocumentId
+    document: DocumentId | None
     step: Step
     changes: Sequence[EncodedChange]
     answer: ReturnDocument

@@ -20,11 +20,12 @@ from typing import Any, NamedTuple
 
 import orjson
 
-from raftdoc.document import DocumentId, JsonValue, can_be_id, check_id, document_of, id_key
+from raftdoc.document import DocumentId, JsonValue, can_be_id, check_id, document_of, id_key, id_value
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.later_types import as_stored_at
+from raftdoc.document.names import NAMES_SINCE
 from raftdoc.document.path import is_object
-from raftdoc.errors import InvalidQuery, RaftdocError
+from raftdoc.errors import InvalidQuery, RaftdocError, UpgradeUnfinished
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import DOCUMENT_BYTES_MAX
@@ -39,6 +40,7 @@ from raftdoc.query.plans.inline_cost import is_brief
 from raftdoc.query.projections.projection import Projection, parse_projection
 from raftdoc.query.sort import Sort, parse_sort
 from raftdoc.query.spec_size import PORTABLE, fits
+from raftdoc.query.updates.tree import DOLLAR_NAME
 from raftdoc.query.updates.update import CHECKED_LEVEL, Update, parse_encoded_update, parse_update
 from raftdoc.query.updates.upsert import document_from
 from raftdoc.query.values.collation import Collation, has_text, is_simple, parse_collation
@@ -175,11 +177,7 @@ class Plan:
         self._change_size = 0
         if not spec.is_delete:
             text = encode_json(spec.update)
-            level = max(level, CHECKED_LEVEL)
-            if collation is None:
-                self._update = parse_encoded_update(spec.update, text, spec.array_filters, level)
-            else:
-                self._update = parse_update(spec.update, spec.array_filters, "/update", level, collation=collation)
+            self._update = _parse_update(spec, text, level, collation)
             self._change_size = len(text)
             if spec.multi and self._update.is_replacement:
                 detail = (
@@ -409,7 +407,7 @@ class Plan:
         base = self._required()
         if "_id" not in base:
             made = self._applied(base, is_insert=True)
-            base = {"_id": made.get("_id", self.spec.new_id), **base}
+            base = {"_id": made.get("_id", id_value(self.spec.new_id)), **base}
         check_id(base["_id"])
         document_of(base, bytes_max=self.spec.bytes_max)
         return base
@@ -431,7 +429,7 @@ class Plan:
         assert self._update is not None
         made = self._applied(self._required(), is_insert=True)
         # The new id comes after the update, because a pipeline may recognize a new document by its missing `_id`.
-        made = {"_id": self.spec.new_id, **made}
+        made = {"_id": id_value(self.spec.new_id), **made}
         return check_id(made["_id"]), self._stored(made)
 
     def _stored(self, document: dict[str, JsonValue]) -> bytes:
@@ -447,6 +445,20 @@ class Plan:
 
 def _filter_of(spec: JsonValue, collation: Collation | None) -> Filter:
     return parse_filter(spec, "/filter", reading=None if collation is None else Reading(collation)).checked()
+
+
+def _parse_update(spec: UpdateSpec, text: bytes, level: int, collation: Collation | None) -> Update:
+    checked = max(level, CHECKED_LEVEL)
+    try:
+        if collation is None:
+            return parse_encoded_update(spec.update, text, spec.array_filters, checked)
+        return parse_update(spec.update, spec.array_filters, "/update", checked, collation=collation)
+    except InvalidQuery as error:
+        if level >= NAMES_SINCE or error.mongo_code != DOLLAR_NAME:
+            raise
+    # This raises if no cluster version takes the name.
+    parse_encoded_update(spec.update, text, spec.array_filters)
+    raise UpgradeUnfinished(NAMES_SINCE, level)
 
 
 def _conjuncts(node: Node) -> tuple[Node, ...]:

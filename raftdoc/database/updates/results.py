@@ -13,6 +13,7 @@ from raftdoc.database.updates.plan import Plan
 from raftdoc.database.updates.progress import resume_of
 from raftdoc.document import DocumentId
 from raftdoc.document.json_writer import encode_json
+from raftdoc.document.value import stored_as_id
 from raftdoc.errors import (
     AnswerForgotten,
     NotFound,
@@ -99,7 +100,7 @@ def _change_of_one(outcome: Outcome, plan: Plan) -> Changed:
                 raise AnswerForgotten(NOT_KEPT)
             changed.revision = result.revision
             if result.flags & Flag.CREATED:
-                changed.upserted_id = answer["id"]
+                changed.upserted_id = stored_as_id(answer["id"])
             else:
                 changed.matched, changed.modified = 1, int(bool(result.flags & Flag.MODIFIED))
             if "document" in answer:
@@ -109,7 +110,7 @@ def _change_of_one(outcome: Outcome, plan: Plan) -> Changed:
         raise AnswerForgotten(NOT_KEPT)
     changed.modified = int(data["modified"])
     if outcome.created:
-        changed.upserted_id = orjson.loads(data["id"])
+        changed.upserted_id = stored_as_id(orjson.loads(data["id"]))
     else:
         changed.matched = 1
     if data["document"] is not None:
@@ -128,7 +129,7 @@ def _changes_of_batch(outcome: Outcome, statements: Sequence[bytes | None]) -> I
                 return
             changed.revision = result.revision
             if upserted:
-                changed.upserted_id = orjson.loads(upserted)
+                changed.upserted_id = stored_as_id(orjson.loads(upserted))
             else:
                 changed.matched, changed.modified = 1, int(bool(result.flags))
         yield changed

@@ -9,6 +9,7 @@ from typing import Any, Final
 from raftdoc.database.updates.holds import Ticket
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import Changed, RefusedUpdate
+from raftdoc.document.value import NULL_ID, id_value, stored_as_id
 from raftdoc.routing.rpc.encoding import (
     Kind,
     Plain,
@@ -24,12 +25,14 @@ def _encode_changed(changed: Changed) -> Plain:
     # Nodes below cluster version 3 do not know this member.
     if following := members.pop("following"):
         members["following"] = [_encode_changed(each) for each in following]
-    return members | {"errors": [(refused.id, encode_fault(refused.error)) for refused in changed.errors]}
+    if changed.upserted_id is NULL_ID:
+        members |= {"upserted_id": None, "upserts_null": True}
+    return members | {"errors": [(id_value(refused.id), encode_fault(refused.error)) for refused in changed.errors]}
 
 
 def _decode_changed(value: Plain) -> Changed:
-    refused = [RefusedUpdate(with_lists(id_), decode_fault(*fault)) for id_, fault in value.pop("errors")]
-    value["upserted_id"] = with_lists(value["upserted_id"])
+    refused = [RefusedUpdate(stored_as_id(with_lists(id_)), decode_fault(*fault)) for id_, fault in value.pop("errors")]
+    value["upserted_id"] = NULL_ID if value.pop("upserts_null", False) else with_lists(value["upserted_id"])
     following = [_decode_changed(each) for each in value.pop("following", ())]
     return Changed(**value, errors=refused, following=following)
 
@@ -45,6 +48,8 @@ def _members_of(spec: UpdateSpec) -> Plain:
     following, is_ordered = members.pop("following"), members.pop("is_ordered")
     if spec.collation is None:
         del members["collation"]
+    if spec.named is NULL_ID:
+        members |= {"named": None, "names_null": True}
     if following:
         members |= {"following": [_members_of(each) for each in following], "is_ordered": is_ordered}
     return members
@@ -57,6 +62,8 @@ def _decode_spec(arguments: Sequence[Any]) -> Sequence[Any]:
 
 def _spec_of(members: Plain) -> UpdateSpec:
     following = tuple([_spec_of(each) for each in members.get("following", ())])
+    if members.pop("names_null", False):
+        members["named"] = NULL_ID
     return UpdateSpec(**(members | {"answer": ReturnDocument(members["answer"]), "following": following}))
 
 

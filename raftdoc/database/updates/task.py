@@ -34,6 +34,7 @@ from raftdoc.database.writes.earlier_chunks import RECORDS_AT_ONCE
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId, check_id, decode_key, id_key, id_text
 from raftdoc.document.json_writer import encode_json
+from raftdoc.document.value import stored_as_id
 from raftdoc.errors import (
     Cancelled,
     DeadlineExceeded,
@@ -229,7 +230,7 @@ class UpdateTask:
 
     async def _modify(self, step: Step, *, aim: Aim) -> Changed:
         spec = self._plan.spec
-        document: DocumentId = "" if spec.named is None else spec.named
+        document = spec.named
         if spec.upsert:
             document = check_id(decode_key(step[1])[0])
         modification = Modification(
@@ -478,7 +479,7 @@ class UpdateTask:
             if result.code != "ok":
                 self._refuse([RefusedUpdate(self._id_of(key), self._error_of(result.code, result.reason))])
             elif result.flags & Flag.CREATED:
-                changed.upserted_id = None if resume.upserted is None else orjson.loads(resume.upserted)
+                changed.upserted_id = None if resume.upserted is None else stored_as_id(orjson.loads(resume.upserted))
             else:
                 changed.matched += 1
                 changed.modified += bool(result.flags & Flag.MODIFIED)
@@ -631,7 +632,7 @@ class UpdateTask:
         for result in decode_results(outcome.data["results"]):
             if result.flags & Flag.CREATED:
                 assert resume.upserted is not None
-                changed.upserted_id = orjson.loads(resume.upserted)
+                changed.upserted_id = stored_as_id(orjson.loads(resume.upserted))
             else:
                 changed.matched += 1
                 changed.modified += bool(result.flags & Flag.MODIFIED)
@@ -701,7 +702,7 @@ class UpdateTask:
             self._database,
             command,
             collection=self._collection,
-            document="" if named is None else named,
+            document=named,
         )
 
 

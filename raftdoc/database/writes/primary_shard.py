@@ -94,7 +94,7 @@ class PrimaryShard:
         request: Request,
         database: str,
         collection: str,
-        id: DocumentId,
+        ids: Sequence[DocumentId],
         act: Callable[[], Awaitable[T]],
         refusal: Moved | NotFound | None = None,
     ) -> T:
@@ -107,15 +107,15 @@ class PrimaryShard:
             await self.claim(request, database, collection)
         if not isinstance(refusal, NotFound):
             try:
-                return await self.follow(request, database, collection, act, refusal, ids=[id])
+                return await self.follow(request, database, collection, act, refusal, ids=ids)
             except NotFound as error:
                 if error.what != "collection":
                     raise
                 refusal = error
-        if not await self._is_done_on_primary(request, database, collection, [id]):
+        if not await self._is_done_on_primary(request, database, collection, ids):
             raise refusal
         try:
-            return await self.follow(request, database, collection, act, ids=[id])
+            return await self.follow(request, database, collection, act, ids=ids)
         except NotFound as error:
             if error.what != "collection":
                 raise

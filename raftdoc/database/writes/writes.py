@@ -22,7 +22,7 @@ from raftdoc.statemachine.outcome import Outcome
 
 Refusal: TypeAlias = Callable[[Outcome], RaftdocError]
 """Makes the error for an outcome that is not ok."""
-Names: TypeAlias = tuple[str, str, DocumentId, Sequence[DocumentId], Refusal | None, bool]
+Names: TypeAlias = tuple[str, str, "DocumentId | None", Sequence[DocumentId], Refusal | None, bool]
 """The names of the database, the collection and the document that a write is about, as far as it has them; and of the
 documents of an atomic bulk. Where names do not say enough: what makes the error."""
 
@@ -81,7 +81,7 @@ class Writes:
         command: bytes,
         *,
         collection: str = "",
-        document: DocumentId = "",
+        document: DocumentId | None = None,
         items: Sequence[DocumentId] = (),
         refusal: Refusal | None = None,
         is_sent_whole: bool = False,
@@ -98,7 +98,7 @@ class Writes:
         replica = self._directory.replica(database)
         if replica is not None:
             return self._send(request, replica.group, command, names, gone=gone)
-        if document != "" and (request.idempotency is None or request.is_key_fresh):
+        if document is not None and (request.idempotency is None or request.is_key_fresh):
             replica = self._placements.replica(request, database, collection, document)
             if replica is not None:
                 again = partial(self._write_in_shards, request, command, names)
@@ -153,7 +153,8 @@ class Writes:
             placement = await self._placements.find(*names[:3], deadline_ns=request.deadline_ns)
             return await self._send(request, placement.group, command, names)
 
-        return await self._primary.write(request, database, collection, document, send, moved)
+        ids = () if document is None else (document,)
+        return await self._primary.write(request, database, collection, ids, send, moved)
 
     def _send(
         self,
@@ -200,5 +201,6 @@ class Writes:
             self._router.note_violations(request, outcome)
             return outcome
         if not items:
-            return result_of(outcome, {"database": database, "collection": collection, "document": id_text(document)})
+            named = "" if document is None else id_text(document)
+            return result_of(outcome, {"database": database, "collection": collection, "document": named})
         return result_of_items(outcome, {"database": database, "collection": collection}, items)

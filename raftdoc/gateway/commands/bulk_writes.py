@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.database.updates.results import Changed
+from raftdoc.document import id_value
 from raftdoc.errors import OverBudget, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import bson_of
@@ -160,7 +161,7 @@ def _line(operation: Operation, result: Result) -> Body:
     if operation.kind == "update":
         line |= {"n": result.matched + (result.upserted_id is not None), "nModified": result.modified}
     if result.upserted_id is not None:
-        line["upserted"] = {"_id": bson_of(result.upserted_id)}
+        line["upserted"] = {"_id": bson_of(id_value(result.upserted_id))}
     return line
 
 

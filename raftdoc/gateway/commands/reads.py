@@ -12,7 +12,7 @@ from bson.int64 import Int64
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
-from raftdoc.document import DocumentId, JsonValue, encode_json
+from raftdoc.document import DocumentId, JsonValue, encode_json, id_value
 from raftdoc.errors import Compacted, IsView, NotFound
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.change_streams.streams import STAGE, ChangeStream
@@ -137,7 +137,7 @@ class Reads:
         except IsView:
             got = None
         if got is None:
-            return await self._find(command, collection, {"_id": id}, None, 1)
+            return await self._find(command, collection, {"_id": id_value(id)}, None, 1)
         documents = await self.converted(command, [] if got.text is None else [got.text])
         return _one_batch(command.namespace(collection), documents)
 

@@ -15,6 +15,7 @@ from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import Changed
+from raftdoc.document import id_value
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
 from raftdoc.gateway.codec.documents import CONVERTED_AT_ONCE_BYTES_MAX, changed_document
 from raftdoc.gateway.codec.values import bson_of
@@ -25,7 +26,8 @@ from raftdoc.gateway.protocol.failures import MISSING_FIELD, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import NO_VARIABLES, Command, Row, flag_of, integer_of
 from raftdoc.gateway.request.hints import in_order
-from raftdoc.gateway.request.retries import keyed_request, object_id, timed_id
+from raftdoc.gateway.request.new_ids import object_id, timed_id
+from raftdoc.gateway.request.retries import keyed_request
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import Transactions
 from raftdoc.gateway.writes.empty_timestamps import BYPASS, filled
@@ -85,7 +87,7 @@ class Writes:
         results = await self._run(command, "updates", want)
         done = {position: result for position, result in enumerate(results) if isinstance(result, Changed)}
         upserted = [
-            {"index": position, "_id": bson_of(changed.upserted_id)}
+            {"index": position, "_id": bson_of(id_value(changed.upserted_id))}
             for position, changed in done.items()
             if changed.upserted_id is not None
         ]
@@ -119,7 +121,7 @@ class Writes:
         if not wanted.is_delete:
             state["updatedExisting"] = bool(changed.matched)
         if changed.upserted_id is not None:
-            state["upserted"] = bson_of(changed.upserted_id)
+            state["upserted"] = bson_of(id_value(changed.upserted_id))
         text = changed.document or b"null"
         convert = partial(changed_document, text, is_held=command.is_in_transaction)
         value = convert() if len(text) <= CONVERTED_AT_ONCE_BYTES_MAX else await self._parser.run_in_turn(convert)

@@ -235,6 +235,8 @@ class CommandRefused(RaftdocError):
 
 def number_of(error: RaftdocError) -> int:
     """Return the number of an error."""
+    if isinstance(error, InvalidId) and isinstance(error.__cause__, InvalidName):
+        error = error.__cause__
     number = getattr(error, "mongo_code", 0)
     if number:
         return int(number)

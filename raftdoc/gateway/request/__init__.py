@@ -4,6 +4,7 @@
     hints      resolves an index hint
     listed_indexes  the indexes that drivers see, and the one that a name or a key means
     retries    derives the idempotency key of a retryable write
+    new_ids    makes ObjectIds for documents without an id
     databases  creates a database on its first write
     operation_times  the `operationTime` of responses
 

@@ -6,12 +6,9 @@ for each.
 
 from __future__ import annotations
 
-from hashlib import blake2b
 from typing import Final
 
-from bson.objectid import ObjectId
-
-from raftdoc.document import DocumentId, encode_json
+from raftdoc.document import encode_json
 from raftdoc.document.number_forms import with_plain_longs
 from raftdoc.errors import Cancelled, RaftdocError
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
@@ -21,11 +18,9 @@ from raftdoc.routing.fingerprints import Fingerprint
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.idempotency.records import SESSION_PREFIX
 from raftdoc.statemachine.outcome import Idempotency
-from raftdoc.tags import OBJECT_ID_TAG
 
 RETENTION_MS: Final = 30 * 60 * 1000
 """Drivers forget a session that was idle for so long, and send a command again at once or never."""
-OBJECT_ID_BYTES: Final = 12
 UUID_BYTES: Final = 16
 
 
@@ -78,22 +73,3 @@ def keyed_request(command: Command, content: object, position: int = 0) -> Reque
         request.idempotency = Idempotency(key, fingerprint.digest(), RETENTION_MS)
         request.is_key_fresh = True
     return request
-
-
-def timed_id() -> DocumentId:
-    """Return a new id that begins with the time: programs sort and expire documents by that.
-
-    An upsert of one document can take another one in each attempt, because its remembered outcome names the first.
-    """
-    return {OBJECT_ID_TAG: str(ObjectId())}
-
-
-def object_id(command: Command, position: int) -> DocumentId:
-    """Return the id of a document that has none: a retry names the same.
-
-    The commands of a transaction have one number, and are not sent again.
-    """
-    key = None if command.is_in_transaction else key_of(command, position)
-    if key is None:
-        return timed_id()
-    return {OBJECT_ID_TAG: blake2b(key.encode(), digest_size=OBJECT_ID_BYTES).hexdigest()}

@@ -23,6 +23,7 @@ from raftdoc.database.updates.results import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key, with_id
 from raftdoc.document.tagged import timestamp_at
+from raftdoc.document.value import stored_as_id
 from raftdoc.errors import Compacted, Conflict, DuplicateKey, InvalidCursor, NotFound, RaftdocError, TooLarge
 from raftdoc.gateway.protocol.failures import snapshot_too_old
 from raftdoc.gateway.request.command import Command
@@ -397,7 +398,7 @@ def _changed(
     shown, document, byte_count = b"null", None, 0
     for before in found:
         document = orjson.loads(before)
-        id, after = document["_id"], b"null"
+        id, after = stored_as_id(document["_id"]), b"null"
         if wanted.is_delete:
             writes.append(HeldWrite(BulkItem(id, update_steps.delete(id_key(id)), None, 0), before, None))
         elif (after := with_id(plan.changed(document), id)) != before:

@@ -16,7 +16,8 @@ from raftdoc.gateway.codec.documents import stored_document
 from raftdoc.gateway.protocol.failures import CommandRefused, is_for_all
 from raftdoc.gateway.request.command import Command, shown_bson
 from raftdoc.gateway.request.databases import in_database
-from raftdoc.gateway.request.retries import ends_command, keyed_request, object_id
+from raftdoc.gateway.request.new_ids import NewIds, object_id, rising_ids
+from raftdoc.gateway.request.retries import ends_command, keyed_request
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.held_writes import HeldWrites
 from raftdoc.gateway.transactions.open_transactions import Transactions
@@ -50,7 +51,10 @@ class Inserts:
         Raises:
             RaftdocError: it is about none of them, and the command may be sent again.
         """
-        convert = partial(_items, command, documents, self._bytes_max, first, is_ordered=is_ordered)
+        new_ids: NewIds = partial(object_id, command)
+        if any(type(document) is dict and "_id" not in document for document in documents):
+            new_ids = await rising_ids(self._database, command)
+        convert = partial(_items, new_ids, documents, self._bytes_max, first, is_ordered=is_ordered)
         items, failed = await self._parser.run(convert, command.size, command.request.deadline_ns)
         # A transaction may have deleted the chunks that the check would find.
         if collection == CHUNKS and not command.is_in_transaction:
@@ -137,14 +141,14 @@ def _item(id: DocumentId, text: bytes) -> BulkItem:
     return BulkItem(id, update_steps.insert(id, text), None, len(text))
 
 
-def _items(command: Command, documents: Sequence[Any], bytes_max: int, first: int, *, is_ordered: bool) -> _Items:
+def _items(new_ids: NewIds, documents: Sequence[Any], bytes_max: int, first: int, *, is_ordered: bool) -> _Items:
     """Return what to insert, and what cannot be inserted, by their positions; if ordered, nothing behind an error."""
     found = _Items({}, {})
     for position, document in enumerate(documents):
         try:
             if not isinstance(document, dict):
                 raise CommandRefused(f"a document must be an object, not {shown_bson(document)}", TYPE_MISMATCH)
-            id, text = stored_document(document, partial(object_id, command, first + position), bytes_max)
+            id, text = stored_document(document, partial(new_ids, first + position), bytes_max)
         except RaftdocError as error:
             found.failed[position] = error
             if is_ordered:

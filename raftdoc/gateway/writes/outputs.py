@@ -12,7 +12,7 @@ from raftdoc.errors.mongo_codes import INVALID_OPTIONS
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.request.command import Command
 from raftdoc.gateway.request.databases import in_database
-from raftdoc.gateway.request.retries import object_id
+from raftdoc.gateway.request.new_ids import object_id
 from raftdoc.gateway.settings import GatewaySettings
 
 

@@ -10,6 +10,7 @@ from raftdoc.errors.mongo_codes import EXCEEDED_MEMORY_LIMIT
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.charges import charge_elements, charge_parts
 from raftdoc.query.expressions.collated import compared
+from raftdoc.query.expressions.compile import check_not_type_name
 from raftdoc.query.expressions.operands import binary, check_count, compile_operands, is_nullish, nary, ranged, unary
 from raftdoc.query.expressions.scope import (
     CONTEXT_SLOT,
@@ -79,6 +80,7 @@ def _array_to_object(array: Value, pointer: str) -> Value:
     for name, value in pairs:
         if "\0" in name:
             raise fault("a field name cannot contain a NUL character", pointer, 4940401)
+        check_not_type_name(name, pointer)
         made[name] = value
     return made
 

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
+from raftdoc.document.field_names import TYPE_NAMES, is_operator_name
 from raftdoc.document.path import MISSING, mapped_value, parse_path
 from raftdoc.document.types import check_tagged
 from raftdoc.errors import InvalidDocument, escaped, shown
@@ -233,7 +234,7 @@ def _compile_array(spec: list[Value], scope: Scope, pointer: str) -> Code:
 
 def _compile_object(spec: dict[str, Value], scope: Scope, pointer: str) -> Code:
     name = next(iter(spec))
-    if name[:1] != "$":
+    if not is_operator_name(name):
         return _compile_fields(spec, scope, pointer)
     if len(spec) > 1:
         raise fault(
@@ -264,12 +265,22 @@ def check_field_name(name: str, pointer: str) -> None:
     """
     if not name:
         raise fault("a field name cannot be empty", pointer, 15998)
-    if name[0] == "$":
+    if is_operator_name(name):
         raise fault(f"the field name {shown(name)} cannot begin with '$'", pointer, 16410)
     if "\0" in name:
         raise fault("a field name cannot contain a NUL character", pointer, 16411)
     if "." in name:
         raise fault(f"the field name {shown(name)} cannot contain a '.'", pointer, 16412)
+
+
+def check_not_type_name(name: str, pointer: str) -> None:
+    """Check a name that an operator gives to a member.
+
+    Raises:
+        InvalidQuery: the object would become a date, a number or their like.
+    """
+    if name in TYPE_NAMES:
+        raise fault(f"the field name {shown(name)} is reserved for a type of value", pointer, 52)
 
 
 def _compile_fields(spec: dict[str, Value], scope: Scope, pointer: str) -> Code:

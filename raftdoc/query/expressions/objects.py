@@ -8,7 +8,7 @@ from typing import Final
 from raftdoc.document.path import MISSING, is_object
 from raftdoc.errors import shown
 from raftdoc.query.accumulators.ends import merge_objects
-from raftdoc.query.expressions.compile import compile_operand
+from raftdoc.query.expressions.compile import check_not_type_name, compile_operand
 from raftdoc.query.expressions.operands import check_count, check_members, compile_operands, is_nullish, nary
 from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value
 from raftdoc.query.values.bson_size import bson_size
@@ -86,6 +86,8 @@ def _field_setter(spec: dict[str, Value], value: Value, scope: Scope, pointer: s
     source = compile_operand(spec["input"], scope, f"{pointer}/input")
     run_value = compile_operand(value, scope, f"{pointer}/value").run
     name = _fixed_name(spec["field"], scope, f"{pointer}/field")
+    if value != "$$REMOVE":
+        check_not_type_name(name, f"{pointer}/field")
     if source.is_constant:
         _check_input(source.constant, pointer)
 

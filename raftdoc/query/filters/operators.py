@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable
 from typing import Final, NoReturn, cast
 
+from raftdoc.document.field_names import REFERENCE_NAMES, is_reference
 from raftdoc.document.path import Path
 from raftdoc.document.tagged import binary_of, tag_of
 from raftdoc.document.types import check_tagged
@@ -53,12 +54,14 @@ def is_operators(value: JsonValue) -> bool:
     """Return whether an object is a condition: its first name begins with `$`, and is no tag but that of a pattern."""
     if not isinstance(value, dict) or not value or not next(iter(value)).startswith("$"):
         return False
-    return tag_of(value) in (None, PATTERN)
+    return tag_of(value) in (None, PATTERN) and not is_reference(value)
 
 
 def is_about_element(spec: dict[str, JsonValue]) -> bool:
     """Return whether an `$elemMatch` has operators for the element itself. If not, it is a filter of its fields."""
     first = next(iter(spec), "")
+    if first in REFERENCE_NAMES:
+        return False
     return is_operators(spec) and first not in ("$and", "$or", "$nor", "$expr", "$jsonSchema", "$comment", "$where")
 
 
@@ -252,7 +255,7 @@ def _why_incomparable(name: str, value: JsonValue) -> str | None:
     # An expression has one name. Several unknown ones, as in a DBRef, are meant as a value.
     if is_operators(value) and (len(value) == 1 or not READERS.keys().isdisjoint(value)):
         return (
-            f"{name} needs a value, and no document has {shown(next(iter(value)))}: "
+            f"{name} needs a value, not the operator {shown(next(iter(value)))}: "
             "use $not to negate an operator, and $expr to compute a value"
         )
     return None

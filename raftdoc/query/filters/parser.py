@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from raftdoc.document.field_names import is_operator_name
 from raftdoc.document.path import split_path
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
@@ -61,7 +62,7 @@ class FilterParser:
         return children[0] if len(children) == 1 else And(tuple(children))
 
     def _member(self, name: str, value: JsonValue, pointer: str, depth: int, *, is_root: bool) -> Node | None:
-        if name.startswith("$"):
+        if is_operator_name(name):
             return self._top_level(name, value, pointer, depth, is_root=is_root)
         path = split_path(name, pointer)
         if is_operators(value):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import Final, NoReturn
 
+from raftdoc.document.field_names import is_operator_name
 from raftdoc.document.path import Path, parse_path
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
@@ -125,7 +126,7 @@ class ProjectionParser:
         name = next(iter(value), "")
         if not value:
             _fail("an empty object cannot be a projection of a field", pointer, 51270)
-        if len(value) > 1 or not name.startswith("$"):
+        if len(value) > 1 or not is_operator_name(name):
             self._members(value, path, pointer)
             return
         inner, at = value[name], child_pointer(pointer, name)

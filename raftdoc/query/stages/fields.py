@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from raftdoc.document.field_names import is_operator_name
 from raftdoc.document.path import MISSING, is_object, parse_path
 from raftdoc.errors import escaped, shown
 from raftdoc.query.context import Context
@@ -96,7 +97,7 @@ def build_set(spec: Value, pointer: str, setting: Setting) -> Set:
 
 def _put(root: Fields, path: tuple[str, ...], value: Value, pointer: str, setting: Setting) -> None:
     """Add an expression. If an object is not an expression, add its fields: `{"a": {"b": 1}}` is `{"a.b": 1}`."""
-    if not is_object(value) or not value or next(iter(value))[:1] == "$":
+    if not is_object(value) or not value or is_operator_name(next(iter(value))):
         root.put(path, setting.expression(value, pointer), pointer)
         return
     for name, member in value.items():

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from operator import is_
 from typing import Any, Final
 
+from raftdoc.document.field_names import is_operator_name
 from raftdoc.document.order import sort_key
 from raftdoc.document.path import MISSING, Reached, get_path, is_object
 from raftdoc.document.tagged import tag_of
@@ -140,7 +141,7 @@ def _parse_sort(argument: JsonValue, pointer: str, key_of: Callable[[JsonValue],
     steps: list[tuple[tuple[str, ...], bool]] = []
     for text, value in argument.items():
         path = tuple(text.split("."))
-        if "" in path or text.startswith("$"):
+        if "" in path or is_operator_name(text):
             raise _fault(f"{shown(text)} is not a path to sort by", f"{pointer}/{text}")
         steps.append((path, _direction(value, f"{pointer}/{text}") < 0))
     steps.reverse()
@@ -257,7 +258,7 @@ def parse_pull(
         key_of = under(collation, sort_key)
         key = key_of(argument)
         return _cull("$pull", pointer, lambda element, _: key_of(element) == key), None
-    if next(iter(argument), "").startswith("$") and not _is_logic(argument):
+    if is_operator_name(next(iter(argument), "")) and not _is_logic(argument):
         condition = parse_filter({"element": argument}, pointer, reading=Reading(collation), limits=limits)
         return _cull("$pull", pointer, _meets_as_value(condition, pointer), condition), condition
     condition = parse_filter(argument, pointer, reading=Reading(collation), limits=limits)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from raftdoc.document.field_names import TYPE_NAMES
 from raftdoc.document.path import Path, split_path
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, shown
@@ -29,11 +30,11 @@ _IDENTIFIER: Final = re.compile(r"[a-z][a-zA-Z0-9]*", re.ASCII)
 _LOGIC: Final = frozenset({"$and", "$or", "$nor"})
 
 
-def parse_update_path(text: str, pointer: str, filters: dict[str, Filter]) -> Path:
-    """Return the components of a path of an update.
+def parse_update_path(text: str, pointer: str, filters: dict[str, Filter], *, only_removes: bool) -> Path:
+    """Return the components of a path of an update. `only_removes`: the update stores nothing there.
 
     Raises:
-        InvalidQuery: a name is empty or begins with `$`, an identifier has no array filter, or `$` occurs twice.
+        InvalidQuery: a name is empty or cannot be stored, an identifier has no array filter, or `$` occurs twice.
     """
     path = split_path(text, pointer)
     if len(path) > DOCUMENT_DEPTH_MAX:
@@ -45,6 +46,8 @@ def parse_update_path(text: str, pointer: str, filters: dict[str, Filter]) -> Pa
         if not name.startswith("$"):
             continue
         if name not in (POSITIONAL, EVERY) and not (is_array_step(name) and name.endswith("]")):
+            if (depth or only_removes) and name not in TYPE_NAMES and not is_array_step(name):
+                continue
             detail = f"the name {shown(name)} in the path {shown(text)} cannot begin with '$'"
             raise InvalidQuery(detail, pointer=pointer, mongo_code=DOLLAR_NAME)
         if depth == 0:
@@ -55,6 +58,11 @@ def parse_update_path(text: str, pointer: str, filters: dict[str, Filter]) -> Pa
     if path.count(POSITIONAL) > 1:
         raise InvalidQuery(f"the path {shown(text)} can have only one '$'", pointer=pointer, mongo_code=BAD_VALUE)
     return path
+
+
+def has_dollar_name(path: Path) -> bool:
+    """Return whether a path has the name of a member that begins with `$`."""
+    return any(name[0] == "$" and name != POSITIONAL and not is_array_step(name) for name in path)
 
 
 def is_dynamic(path: Path) -> bool:

@@ -17,6 +17,8 @@ from typing import Any, Final
 import orjson
 
 from raftdoc.document.document import encode_value
+from raftdoc.document.field_names import TYPE_NAMES
+from raftdoc.document.names import NAMES_SINCE
 from raftdoc.document.order import compare
 from raftdoc.document.path import MISSING, Path, Reached
 from raftdoc.document.tagged import tag_of
@@ -49,7 +51,13 @@ from raftdoc.query.updates.numbers import (
     parse_current_date,
     parse_extreme,
 )
-from raftdoc.query.updates.paths import check_all_used, is_dynamic, parse_array_filters, parse_update_path
+from raftdoc.query.updates.paths import (
+    check_all_used,
+    has_dollar_name,
+    is_dynamic,
+    parse_array_filters,
+    parse_update_path,
+)
 from raftdoc.query.updates.pipeline import parse_update_pipeline, run_update_pipeline
 from raftdoc.query.updates.tree import DOLLAR_NAME, Act, Effect, Leaf, ObjectNode, add_leaf, apply_node, value_at_source
 from raftdoc.query.values.collation import Collation, has_text
@@ -154,8 +162,11 @@ def parse_update(
         raise InvalidQuery(detail, pointer=pointer, mongo_code=FAILED_TO_PARSE)
     if not next(iter(spec), "").startswith("$"):
         _check_no_array_filters(array_filters, beside, "a replacement")
-        check_storable(spec, pointer)
-        return Update(spec, portable=True)
+        has_dollar = check_storable(spec, pointer, level)
+        if name := next((name for name in spec if name[:1] == "$"), None):
+            detail = f"a replacement cannot have a name that begins with '$' at its top level, as {shown(name)}"
+            raise InvalidQuery(detail, pointer=pointer, mongo_code=DOLLAR_NAME)
+        return Update(spec, portable=not has_dollar)
     if _fits_apply(spec, array_filters):
         limits = PORTABLE
     else:
@@ -225,7 +236,7 @@ def _parse_operators(
     limits: SizeLimits,
     collation: Collation | None,
 ) -> Update:
-    parser = _Parser(filters, limits, collation)
+    parser = _Parser(filters, limits, level, collation)
     for operator, arguments in spec.items():
         operator_pointer = f"{pointer}/{escaped(operator)}"
         if operator not in OPERATORS:
@@ -240,7 +251,7 @@ def _parse_operators(
             parser.add(operator, text, argument, at)
             if level >= CHECKED_LEVEL and (operator in _EXTREMES or (operator in _READ and isinstance(argument, list))):
                 # A value such as `{"$numberInt": "5"}` would be compared as an object, and silently change nothing.
-                check_storable(argument, at)
+                parser.check_value(argument, at)
     check_all_used(filters, parser.used, filters_pointer)
     conditions = [*filters.values(), *parser.conditions]
     if level >= CHECKED_LEVEL:
@@ -260,9 +271,10 @@ def _compares_text(spec: dict[str, Any]) -> bool:
 class _Parser:
     """Builds the tree of one update."""
 
-    def __init__(self, filters: dict[str, Filter], limits: SizeLimits, collation: Collation | None) -> None:
+    def __init__(self, filters: dict[str, Filter], limits: SizeLimits, level: int, collation: Collation | None) -> None:
         self._collation = collation
         self._limits = limits
+        self._level = level
         self.root = ObjectNode()
         self.used: set[str] = set()
         """The identifiers of array filters."""
@@ -272,7 +284,7 @@ class _Parser:
         self._filters = filters
 
     def add(self, operator: str, text: str, argument: JsonValue, pointer: str) -> None:
-        path = self._path(text, pointer)
+        path = self._path(text, pointer, only_removes=operator in ("$unset", "$rename"))
         if operator == "$rename":
             self._add_rename(path, argument, pointer)
             return
@@ -282,26 +294,32 @@ class _Parser:
         weight = value_count(argument) if operator in _COMPARED else 1
         add_leaf(self.root, path, Leaf(operator, pointer, act, effect, weight=weight), self._filters)
 
-    def _path(self, text: str, pointer: str) -> Path:
-        path = parse_update_path(text, pointer, self._filters)
+    def _path(self, text: str, pointer: str, *, only_removes: bool = False) -> Path:
+        path = parse_update_path(text, pointer, self._filters, only_removes=only_removes)
+        self.has_later_form |= "$" in text and has_dollar_name(path)
         self.used |= {name[2:-1] for name in path if name.startswith("$[")}
         return path
 
+    def check_value(self, value: JsonValue, pointer: str) -> None:
+        """Check a value that is stored, or compared with stored ones."""
+        if type(value) is dict or type(value) is list:
+            self.has_later_form |= check_storable(value, pointer, self._level)
+
     def _act(self, operator: str, argument: JsonValue, pointer: str) -> Act:
         if operator in _WRITES:
-            check_storable(argument, pointer)
+            self.check_value(argument, pointer)
             return lambda value, application: kept(value, argument)
         if operator in _ARITHMETIC:
             return parse_arithmetic(operator, argument, pointer)
         if operator in _EXTREMES:
-            return parse_extreme(operator, argument, pointer, check_storable, self._collation)
+            return parse_extreme(operator, argument, pointer, self.check_value, self._collation)
         match operator:
             case "$unset":
                 return _removed
             case "$push":
-                return parse_push(argument, pointer, check_storable, self._collation)
+                return parse_push(argument, pointer, self.check_value, self._collation)
             case "$addToSet":
-                return parse_add_to_set(argument, pointer, check_storable, self._collation)
+                return parse_add_to_set(argument, pointer, self.check_value, self._collation)
             case "$pop":
                 return parse_pop(argument, pointer)
             case "$pullAll":
@@ -393,18 +411,25 @@ def _with_same_id(before: dict[str, JsonValue], after: dict[str, JsonValue]) -> 
     return {"_id": id_, **{name: value for name, value in after.items() if name != "_id"}}
 
 
-def check_storable(value: JsonValue, pointer: str) -> None:
-    """Refuse names that begin with `$`, except those of tagged scalars. Their content is checked with the document.
+def check_storable(value: JsonValue, pointer: str, level: int) -> bool:
+    """Refuse the names of types, except in tagged scalars. Return whether another name begins with `$`.
+
+    The content of a tagged scalar is checked with the document. Below cluster version 3, all such names are refused.
 
     Raises:
         InvalidQuery: with the number 52.
     """
+    has_dollar = False
     if isinstance(value, list):
         for element in value:
-            check_storable(element, pointer)
+            has_dollar |= check_storable(element, pointer, level)
     elif isinstance(value, dict) and tag_of(value) is None:
         for name, member in value.items():
-            if name.startswith("$"):
+            if level < NAMES_SINCE and name.startswith("$"):
                 detail = f"the name {name!r} begins with '$' and cannot be stored"
                 raise InvalidQuery(detail, pointer=pointer, mongo_code=DOLLAR_NAME)
-            check_storable(member, pointer)
+            if name in TYPE_NAMES:
+                detail = f"the name {name!r} is reserved for a type of value, and cannot be stored"
+                raise InvalidQuery(detail, pointer=pointer, mongo_code=DOLLAR_NAME)
+            has_dollar |= check_storable(member, pointer, level) or name.startswith("$")
+    return has_dollar

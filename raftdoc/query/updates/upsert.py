@@ -7,11 +7,13 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftdoc.document.field_names import TYPE_NAMES
 from raftdoc.document.order import sort_key
 from raftdoc.document.path import Path
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
 from raftdoc.query.filters.ast import All, And, Collated, Compare, In, Node, Or
+from raftdoc.query.updates.tree import DOLLAR_NAME
 
 NOT_SINGLE_VALUE: Final = 54
 NOT_WHOLE_ID: Final = 111
@@ -69,6 +71,9 @@ def document_from(node: Node, *, id_only: bool, granted: Node | None = None) -> 
         if id_only and len(path) > 1:
             detail = f"the filter has {'.'.join(path)!r}, but a document that is to be inserted needs its whole _id"
             raise InvalidQuery(detail, pointer="/filter", mongo_code=NOT_WHOLE_ID)
+        if not TYPE_NAMES.isdisjoint(path):
+            detail = f"the filter has {'.'.join(path)!r}, and a document cannot have the name of a type of value"
+            raise InvalidQuery(detail, pointer="/filter", mongo_code=DOLLAR_NAME)
         target = document
         for name in path[:-1]:
             inner = target.setdefault(name, {})

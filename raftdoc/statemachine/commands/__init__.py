@@ -17,7 +17,7 @@ stops at an unknown one. So a node proposes nothing that needs a higher version 
     ops            the table: the number, cluster version, fields and traits of each op
     envelope       what all commands share, and the payload of an entry
     inspection     questions about an encoded command
-    names          whether the names in a command need cluster version 3
+    names          whether the names and ids in a command need cluster version 3
     documents      puts, deletes, updates and bulks
     transactions   transactions, and the steps of a two-phase commit
     collections    collections and indexes
@@ -82,6 +82,7 @@ from raftdoc.statemachine.commands.databases import (
     begin_epoch,
     begin_restore,
     close_database,
+    remember,
     set_changes,
 )
 from raftdoc.statemachine.commands.documents import (
@@ -193,6 +194,7 @@ __all__ = [
     "refuse",
     "refuse_early",
     "register_node",
+    "remember",
     "rename_collection",
     "rename_database",
     "renew_lease",

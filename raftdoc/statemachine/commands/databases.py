@@ -25,6 +25,14 @@ class ChangesAction(IntEnum):
     STOP = 2
 
 
+def remember(value: str, idempotency: Idempotency) -> bytes:
+    """Settle a choice for all attempts of a request.
+
+    Outcomes: ok, with the `value` of the first command under this key.
+    """
+    return encode(Op.REMEMBER, idempotency, value)
+
+
 def set_changes(
     action: ChangesAction,
     *,

@@ -1,32 +1,80 @@
-"""Finds the names in a command that a node of an earlier release cannot ask for, or cannot apply."""
+"""Finds the names and ids in a command that came with cluster version 3.
+
+A node of an earlier release could not ask for them, or would stop at them in apply. Only a cluster below that version
+pays for the search.
+"""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
+from typing import Final
 
 import msgpack
 import orjson
 
+from raftdoc.document.document import is_early_id, may_have_dollar_names, stored_id
+from raftdoc.document.field_names import dollar_name_in
 from raftdoc.document.names import is_plain_name
 from raftdoc.statemachine.commands.ops import DEFINING_OPS, TRANSACTION_OPS, WRITING_OPS, Command, Op
+from raftdoc.statemachine.documents.update_steps import Step, StepKind
+
+_REFERENCE: Final = re.compile(rb'[{,]"\$(?:ref|id|db)":')
+"""A member of a DBRef. Earlier releases take it for an operator of a filter."""
+_PATH_INTO_REFERENCE: Final = re.compile(rb'[".]\$(?:ref|id|db)[".]')
+_WITH_FILTERS: Final = WRITING_OPS | {Op.FENCED, Op.SET_USER, Op.SET_ROLE}
+_DOCUMENT_POSITIONS: Final = {StepKind.INSERT: 2, StepKind.REPLACE: 3, StepKind.UPDATE: 4, StepKind.UPDATED: 3}
 
 
 def has_later_names(command: bytes) -> bool:
-    """Return whether a command may create a database, a collection or an index whose name is not plain."""
-    return not all(map(is_plain_name, _names(msgpack.unpackb(command, strict_map_key=False))))
+    """Return whether a command has a name or an id that the cluster versions 1 and 2 lack."""
+    if command[1] in _WITH_FILTERS and _REFERENCE.search(command):
+        return True
+    if command[1] == Op.CREATE_INDEX and _PATH_INTO_REFERENCE.search(command):
+        return True
+    fields = _innermost(msgpack.unpackb(command, strict_map_key=False))
+    return not all(map(is_plain_name, _names(fields))) or any(map(_is_later_document, _documents(fields)))
+
+
+def _innermost(command: Command) -> Command:
+    if command[0] == Op.FENCED:
+        return _innermost(msgpack.unpackb(command[4], strict_map_key=False))
+    return _innermost(command[4]) if command[0] == Op.GUARDED else command
 
 
 def _names(command: Command) -> Iterator[str]:
+    """Yield the names of the databases, collections and indexes that a command may create."""
     op = command[0]
-    if op == Op.FENCED:
-        yield from _names(msgpack.unpackb(command[4], strict_map_key=False))
-    elif op == Op.GUARDED:
-        yield from _names(command[4])
-    elif op in TRANSACTION_OPS:
+    if op in TRANSACTION_OPS:
         yield from command[3]
     elif op in (Op.RENAME_COLLECTION, Op.RENAME_DATABASE):
         yield command[4]
     elif op in WRITING_OPS or op in DEFINING_OPS or op in (Op.CREATE_DATABASE, Op.TAKE_LEASE):
         yield command[3]
-    if op == Op.CREATE_INDEX and (name := orjson.loads(command[4]).get("name")) is not None:
-        yield name
+    if op == Op.CREATE_INDEX:
+        yield orjson.loads(command[4])["name"]
+
+
+def _documents(command: Command) -> Iterator[bytes]:
+    """Yield the documents that a command stores, or from which its upserts start."""
+    op = command[0]
+    if op in (Op.PUT, Op.PUT_IF, Op.CREATE):
+        yield command[5]
+    elif op == Op.CREATE_MANY:
+        yield from command[4][1::2]
+    elif op in (Op.MODIFY, Op.WRITE_MANY):
+        yield from filter(None, map(_document_of, [command[5]] if op == Op.MODIFY else command[5]))
+    elif op in TRANSACTION_OPS:
+        yield from filter(None, [_document_of(step) for _, step in command[6]])
+
+
+def _document_of(step: Step) -> bytes | None:
+    position = _DOCUMENT_POSITIONS.get(step[0])
+    return None if position is None else step[position]
+
+
+def _is_later_document(document: bytes) -> bool:
+    id = stored_id(document)
+    if id is not None and not is_early_id(orjson.loads(id)):
+        return True
+    return may_have_dollar_names(document) and dollar_name_in(orjson.loads(document)) is not None

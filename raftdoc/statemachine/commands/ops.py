@@ -203,6 +203,8 @@ class Op(IntEnum):
     """collection, owner, attempt or nil, time in ms, epoch"""
     RAISE_EPOCH = Row(55, level=2)
     """collection, epoch"""
+    REMEMBER = Row(14, level=3)
+    """value. It changes nothing: the record of its idempotency key answers every retry with the first value"""
 
     INITIALISE = Row(64, level=1, traits=Trait.CATALOG, secret=1)
     """cluster id, cursor key"""

@@ -9,7 +9,7 @@ from typing import Final, TypeAlias, assert_never
 
 import orjson
 
-from raftdoc.document import JsonValue, compare, document_of, encode_value, parse_document
+from raftdoc.document import JsonValue, compare, document_of, encode_value, id_value, parse_document
 from raftdoc.document.document import RESERVED
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.later_types import TYPES_LEVEL, UNTAGGED, as_read_at
@@ -110,7 +110,7 @@ class Change:
                 error.detail = error.detail[: error.detail.rindex(RESERVED) + len(RESERVED)]
             raise
         assert parsed.id is not None
-        assert parsed.id is document["_id"] or not compare(parsed.id, document["_id"]), parsed.id
+        assert parsed.id is document["_id"] or not compare(id_value(parsed.id), document["_id"]), parsed.id
         return parsed.normal
 
     def _apply(self, document: Document, *, is_insert: bool) -> JsonValue:

@@ -40,7 +40,7 @@ from raftdoc.errors import (
     StateCorrupt,
     TooLarge,
 )
-from raftdoc.query.filters.named import only_names_id
+from raftdoc.query.filters.named import named_early_id
 from raftdoc.statemachine.documents.depth import encode_for_apply
 
 STEPS_MAX: Final = 128
@@ -182,7 +182,7 @@ def has_conditions(change: EncodedChange) -> bool:
     if kind == ChangeKind.JSON_PATCH and any(operation["op"] == "test" for operation in orjson.loads(body)):
         return True
     filter_ = {} if guard is None else orjson.loads(guard)
-    return bool(filter_) and not only_names_id(filter_)
+    return bool(filter_) and (len(filter_) > 1 or named_early_id(filter_) is None)
 
 
 def insert(id: DocumentId, document: bytes) -> Step:

@@ -6,6 +6,7 @@ them in parallel; when the types of all are known, the same processes make the f
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import threading
@@ -28,7 +29,10 @@ from raftdoc.tools.transfer.files.columnar import check_installed, store, write_
 RANGE_DOCUMENTS: Final = 100_000
 PROCESSES_MAX: Final = 8
 """More would be quicker than a cluster that has other work as well."""
-TYPES_OF_IDS: Final = ("number", "string", "object", "binData", "objectId", "bool", "date")
+TYPES_OF_IDS: Final = (
+    *("minKey", "null", "number", "string", "object", "binData"),
+    *("objectId", "bool", "date", "timestamp", "javascript", "maxKey"),
+)
 """The types of ids, in their sort order. A condition holds for values of one type only, so each has its own ranges."""
 
 
@@ -108,6 +112,9 @@ def _ranges(selection: Selection, client: Client, range_documents: int) -> Itera
             yield rest | {"$lte": last["_id"]}
             rest = {"$gt": last["_id"]}
         yield rest
+        if kind == "number" and "$gt" in rest:
+            # NaN is in no range of numbers.
+            yield {"$eq": math.nan}
 
 
 def _write_all(pool: ProcessPoolExecutor, stored: dict[Path, Future[_Range]], folder: Path, progress: Progress) -> int:

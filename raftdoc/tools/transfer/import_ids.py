@@ -22,6 +22,7 @@ from raftdoc.client.errors import AccessDenied, NotFound, Refused
 from raftdoc.client.typed import read_typed, with_tagged_uuids
 from raftdoc.document import DocumentId, can_be_id, id_key, id_text, parse_json
 from raftdoc.document.tagged import tag_of
+from raftdoc.document.value import NULL_ID
 from raftdoc.errors import InvalidRequest
 from raftdoc.tools.transfer.files.bad_file import Record
 from raftdoc.tools.transfer.files.extended_json import plain
@@ -47,7 +48,7 @@ def lookalikes(record: Record, doubt: IdDoubt = IdDoubt.TYPE) -> dict[bytes, Doc
     values = _values_like(record.id) if doubt == IdDoubt.TYPE else _forms_of(record.id)
     if record.id_cell not in (None, record.id):
         values += _values_like(record.id_cell)
-    found = {id_key(value): value for value in values if value is not ABSENT and can_be_id(value)}
+    found = {id_key(value): value for value in values if value is not ABSENT and value is not None and can_be_id(value)}
     found.pop(id_key(record.id), None)
     return found
 
@@ -170,7 +171,7 @@ async def stored_documents(collection: AsyncCollection[Any], ids: Sequence[Docum
     start, count = 0, IDS_OF_REQUEST
     while some := ids[start : start + count]:
         try:
-            documents = await collection.get_many(some)
+            documents = await collection.get_many([None if id is NULL_ID else id for id in some])
         except Refused as error:
             if error.code not in TOO_MUCH or len(some) == 1:
                 raise

@@ -235,7 +235,7 @@ def test_push_of_an_equal_element_of_another_type_is_a_change(runner: Runner, el
         (ChangeKind.UPDATE, {"$set": {"_id": 2}}, "update_refused", {"pointer": "/update", "mongo_code": 66}),
         (ChangeKind.JSON_PATCH, [{"op": "test", "path": "/n", "value": 2}], "patch_conflict", {"pointer": "/0"}),
         (ChangeKind.JSON_PATCH, [{"op": "remove", "path": "/_id"}], "patch_conflict", {"pointer": "/_id"}),
-        (ChangeKind.MERGE_PATCH, {"$x": 1}, "invalid_name", {"pointer": "/$x"}),
+        (ChangeKind.MERGE_PATCH, {"$uuid": 1}, "invalid_name", {"pointer": "/$uuid"}),
         (ChangeKind.MERGE_PATCH, [1], "patch_conflict", {"pointer": "/_id"}),
     ],
 )

@@ -1,4 +1,4 @@
-"""Names with any characters pass through the client, backups and restores."""
+"""Names with any characters and unusual ids pass through the client, backups and restores."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ pytestmark = [pytest.mark.one_node, pytest.mark.extended]
 
 DATABASE = "é#%41?"
 COLLECTIONS = ["_Join:users:_Role", "a/../b c", "App\\Users\r\n", "%2F#?", "名" * 85]
+IDS = [None, "", "..", "é" * 1024, {"$ref": "a", "$id": 1}]
 INDEXES = [".", "..", "by name/é", "$a#"]
 
 
@@ -24,6 +25,9 @@ def test_odd_names_come_back_from_a_backup(raftdoc_cluster: LocalCluster, tmp_pa
         database = client.create_database(DATABASE, options)
         for name in COLLECTIONS:
             database[name].put(1, {"of": name})
+        for id in IDS:
+            database[COLLECTIONS[0]].put(id, {"tool": {"$schema": "a"}})
+            database[COLLECTIONS[0]].patch(id, {"tool": {"$id": "b"}})
         for number, name in enumerate(INDEXES):
             database[COLLECTIONS[1]].create_index({f"f{number}": 1}, name=name)
         assert main(["backup", "create", *url, DATABASE, str(tmp_path)]) == 0
@@ -32,6 +36,10 @@ def test_odd_names_come_back_from_a_backup(raftdoc_cluster: LocalCluster, tmp_pa
 
         assert sorted(database.list_collection_names()) == sorted(COLLECTIONS)
         assert [database[name].get(1)["of"] for name in COLLECTIONS] == COLLECTIONS
+        for id in IDS:
+            assert database[COLLECTIONS[0]].get(id) == {"_id": id, "tool": {"$schema": "a", "$id": "b"}}
+        assert len(database[COLLECTIONS[0]].get_many(IDS)) == len(IDS)
+        assert all(database[COLLECTIONS[0]].delete(id) for id in IDS)
         assert all(database[COLLECTIONS[1]].drop_index(name) for name in INDEXES)
         client.drop_database(DATABASE)
     assert DATABASE in [path.name for path in tmp_path.iterdir()]

@@ -19,7 +19,7 @@ from raftdoc.limits import DOCUMENT_BYTES_CEILING
 from raftdoc.tools.transfer.files.bad_file import BadFile, Question, Record, Unclear
 from raftdoc.tools.transfer.files.extended_json import plain
 from raftdoc.tools.transfer.files.notes import Notes
-from raftdoc.tools.transfer.files.substitutes import RENAMED, with_tagged_doubles, without_dollars
+from raftdoc.tools.transfer.files.substitutes import RENAMED, with_tagged_doubles, without_scoped_code
 
 READ_BYTES: Final = 1024 * 1024
 TEXT_BYTES_MAX: Final = DOCUMENT_BYTES_CEILING + text_room(DOCUMENT_BYTES_CEILING)
@@ -73,7 +73,7 @@ def _parse(text: bytes, line: int, notes: Notes) -> ParsedDocument:
     try:
         return parse_document(text, bytes_max=DOCUMENT_BYTES_CEILING)
     except InvalidName:
-        parsed = parse_document(without_dollars(text), bytes_max=DOCUMENT_BYTES_CEILING)
+        parsed = parse_document(without_scoped_code(text), bytes_max=DOCUMENT_BYTES_CEILING)
     notes.substitute(RENAMED, line)
     return parsed
 

@@ -7,7 +7,7 @@
  */
 
 import * as store from "./store.js";
-import { idText, parse, plain, write } from "./json.js";
+import { parse, plain, write } from "./json.js";
 
 const RETRY_MS = 60_000;
 const PAUSE_MS = 300;
@@ -390,11 +390,11 @@ export function revisionOf(answer) {
 /**
  * @param {string} database
  * @param {string} collection
- * @param {any} id any `_id`: a string is its own segment, all else the text of its JSON
+ * @param {any} id any `_id`: most strings are their own segment, all else the text of its JSON
  */
 export function documentPath(database, collection, id) {
-  const isText = typeof id === "string";
-  return collectionPath(database, collection, "docs", idText(id)) + (isText ? "" : "?id_type=json");
+  if (isSegment(id)) return collectionPath(database, collection, "docs", id);
+  return `${collectionPath(database, collection, "docs", write(id))}?id_type=json`;
 }
 
 /**

@@ -273,9 +273,9 @@ export function plain(value, exact) {
   return Object.fromEntries([...value].map(([name, each]) => [name, exact.includes(name) ? each : plain(each, exact)]));
 }
 
-/** An `_id` as people read it: a string is itself, all else the text of its JSON. @param {any} id @returns {string} */
+/** An `_id` as people read it: a string with characters is itself, all else its JSON. @param {any} id @returns {string} */
 export function idText(id) {
-  return typeof id === "string" ? id : write(id);
+  return typeof id === "string" && id !== "" ? id : write(id);
 }
 
 /**

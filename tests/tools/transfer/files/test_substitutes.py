@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from raftdoc.tools.transfer.files.bad_file import BadFile
 from tests.tools.transfer.files.reading_files import noted, read, written
 
 
@@ -21,43 +20,27 @@ def test_a_double_that_is_not_finite_needs_no_substitute(tmp_path: Path, word: s
     assert noted(path).substituted() == []
 
 
-@pytest.mark.parametrize(
-    ("exported", "stored"),
-    [
-        ({"$code": "f()", "$scope": {"n": {"$numberInt": "1"}}}, {"_$code": "f()", "_$scope": {"n": 1}}),
-        ({"$dbPointer": {"$ref": "c", "$id": 1}}, {"_$dbPointer": {"_$ref": "c", "_$id": 1}}),
-    ],
-)
-@pytest.mark.parametrize("field", ["v", "_id"])
-def test_a_type_that_raftdoc_lacks_is_kept_as_an_object(
-    tmp_path: Path, exported: object, stored: object, field: str
-) -> None:
-    path = written(tmp_path, "a.ndjson", json.dumps({field: exported}))
-    assert read(path) == [{field: stored}]
+def test_code_with_a_scope_is_kept_as_an_object(tmp_path: Path) -> None:
+    path = written(tmp_path, "a.ndjson", json.dumps({"v": {"$code": "f()", "$scope": {"n": {"$numberInt": "1"}}}}))
+    assert read(path) == [{"v": {"_$code": "f()", "$scope": {"n": 1}}}]
     (told,) = noted(path).substituted()
-    assert told.endswith("with _ in front ($ref as _$ref): in line 1")
+    assert told.endswith("with _$code and $scope: in line 1")
 
 
 @pytest.mark.parametrize(
     ("name", "text", "document"),
     [
-        ("a.ndjson", '\n{"q":{"a":{"$exists":true}}}', {"q": {"a": {"_$exists": True}}}),
+        ("a.ndjson", '\n{"q":{"a":{"$exists":true}}}', {"q": {"a": {"$exists": True}}}),
         (
             "a.json",
             '[\n{"$schema":"s","r":[{"$ref":"c","$id":1}]}]',
-            {"_$schema": "s", "r": [{"_$ref": "c", "_$id": 1}]},
+            {"$schema": "s", "r": [{"$ref": "c", "$id": 1}]},
         ),
-        ("a.ndjson", '\n{"$a":{"$numberDecimal":"1.0"}}', {"_$a": {"$numberDecimal": "1.0"}}),
-        ("a.csv", "$ paid,b\nx,y\n", {"_$ paid": "x", "b": "y"}),
+        ("a.ndjson", '\n{"$a":{"$numberDecimal":"1.0"}}', {"$a": {"$numberDecimal": "1.0"}}),
+        ("a.csv", "$ paid,b\nx,y\n", {"$ paid": "x", "b": "y"}),
     ],
 )
-def test_a_name_with_a_dollar_gets_an_underscore(tmp_path: Path, name: str, text: str, document: object) -> None:
+def test_a_name_with_a_dollar_is_kept(tmp_path: Path, name: str, text: str, document: object) -> None:
     path = written(tmp_path, name, text)
     assert read(path) == [document]
-    (told,) = noted(path).substituted()
-    assert told.endswith("with _ in front ($ref as _$ref): in line 2")
-
-
-def test_a_new_name_replaces_no_member(tmp_path: Path) -> None:
-    with pytest.raises(BadFile, match=r"line 1: .* is taken"):
-        read(written(tmp_path, "a.ndjson", '{"$a":1,"_$a":2}'))
+    assert noted(path).substituted() == []

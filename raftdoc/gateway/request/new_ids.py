@@ -1,0 +1,83 @@
+"""ObjectIds for documents that come without an `_id`. They rise in the order of the inserts.
+
+    seconds (32 bits) | microseconds (20) | random (27) | position in the command (17)
+
+Programs sort and expire documents by the seconds. MongoDB has no fraction behind them, but only one node that writes.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+from hashlib import blake2b
+from os import urandom
+from typing import Final, TypeAlias
+
+from raftdoc.database.database import Database
+from raftdoc.document import DocumentId
+from raftdoc.gateway.request.command import Command
+from raftdoc.gateway.request.databases import in_database
+from raftdoc.gateway.request.retries import key_of, keyed_request
+from raftdoc.statemachine.commands.ops import Op
+from raftdoc.tags import OBJECT_ID_TAG
+
+NewIds: TypeAlias = Callable[[int], DocumentId]
+"""Returns the id for a position in a command."""
+
+OBJECT_ID_BYTES: Final = 12
+_RANDOM_BITS: Final = 27
+_POSITION_BITS: Final = 17
+
+
+def timed_id() -> DocumentId:
+    """Return a new id.
+
+    An upsert of one document can take another one in each attempt, because its remembered outcome names the first.
+    """
+    return _id_at(_first_id(), 0)
+
+
+def object_id(command: Command, position: int) -> DocumentId:
+    """Return an id that a retry derives from the session again, without asking the cluster. Such ids have no order.
+
+    The commands of a transaction have one number, and are not sent again.
+    """
+    key = _retry_key(command, position)
+    if key is None:
+        return timed_id()
+    return {OBJECT_ID_TAG: blake2b(key.encode(), digest_size=OBJECT_ID_BYTES).hexdigest()}
+
+
+async def rising_ids(database: Database, command: Command) -> NewIds:
+    """Return the ids for the documents of a command.
+
+    Safety: a retry has to name the same documents, because an id decides which shard remembers the write. So the
+    database first remembers where the ids of a retryable command begin.
+    """
+    if _retry_key(command, 0) is None:
+        return partial(_id_at, _first_id())
+    if database.level < Op.REMEMBER.level:
+        return partial(object_id, command)
+
+    async def remember() -> str:
+        request = keyed_request(command, b"")
+        assert request.idempotency is not None
+        request.idempotency = request.idempotency._replace(key=f"{request.idempotency.key}:ids")
+        return await database.remember(request, command.database, f"{_first_id():x}")
+
+    return partial(_id_at, int(await in_database(database, command, remember), 16))
+
+
+def _retry_key(command: Command, position: int) -> str | None:
+    return None if command.is_in_transaction else key_of(command, position)
+
+
+def _first_id() -> int:
+    seconds, microseconds = divmod(time.time_ns() // 1000, 1_000_000)
+    chance = int.from_bytes(urandom(4)) >> 32 - _RANDOM_BITS
+    return ((seconds << 20 | microseconds) << _RANDOM_BITS | chance) << _POSITION_BITS
+
+
+def _id_at(first: int, position: int) -> DocumentId:
+    return {OBJECT_ID_TAG: f"{first + position:024x}"}
