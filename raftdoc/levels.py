@@ -142,6 +142,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "transactions: they may have 100,000 writes and 200,000 checks, more bytes and more entries of indexes",
                 "transactions: short ones share an entry, which leaves them to later ones when it has changed much",
                 "transactions: many checks of queries are looked up by the values that they ask for",
+                "queries: results, and the rows and sums of shards, have the longs and the NaN that were computed",
                 "documents: longs that fit 32 bits, NaN, infinite doubles, timestamps, patterns, code, MinKey, MaxKey",
                 "updates: `$inc`, `$mul` and `$bit` keep longs, may give NaN, and give a double 15 digits in a decimal",
                 "indexes: a document may have long keys, and as many entries as a long array has elements",

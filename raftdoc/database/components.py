@@ -128,7 +128,7 @@ class Components:
         breaker = MemoryBreaker(platform.resident_bytes, platform.object_count, settings.memory_bytes_max)
         self.intents = Intents(node, dispatcher, leaders)
         self.reads = reads = Reads(node, directory, router, placements, dispatcher, janitor.see_committed)
-        self.queries = queries = Queries(node, reads, self.diagnostics.indexes.uses, breaker, platform.spill)
+        self.queries = queries = Queries(node, directory, reads, self.diagnostics.indexes.uses, breaker, platform.spill)
         self.results = Results(node, dispatcher, queries, self.random)
         self.writes = writes = Writes(directory, router, placements, self.primary)
         self.shared_puts = SharedPuts(directory, router, placements, writes)

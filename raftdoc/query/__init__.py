@@ -5,6 +5,7 @@
 
 From the top down; each module imports only those below it:
 
+    early_results   what queries compute before the cluster has the later types
     sharded         a read over many shards: scatter and merge
     reads           find, count, distinct and aggregate: from a request body to a result
     updates         from one version of a document to the next

@@ -6,6 +6,7 @@ from typing import Any
 
 import orjson
 
+from raftdoc.document.number_forms import with_plain_longs
 from raftdoc.errors import InvalidQuery
 from raftdoc.limits import LIST_LIMIT_MAX
 from raftdoc.query.aggregate import parse_pipeline
@@ -34,7 +35,7 @@ def find(database: Database, command: Answer) -> Answer:
     found: list[Any] = []
     while True:
         page = _read(database, "find", query, body, command["find"], _context())
-        found += map(orjson.loads, page.documents)
+        found += map(orjson.loads, map(with_plain_longs, page.documents))
         if page.after is None or command.get("limit"):
             return {"cursor": {"firstBatch": found}}
         query = go_on(query, page.after)
@@ -56,7 +57,7 @@ def aggregate(database: Database, command: Answer) -> Answer:
             )
         collection = NOTHING
     answer = _read(database, "aggregate", query, {"pipeline": command["pipeline"]}, collection, _context(values))
-    return {"cursor": {"firstBatch": [orjson.loads(document) for document in answer.documents]}}
+    return {"cursor": {"firstBatch": [orjson.loads(with_plain_longs(document)) for document in answer.documents]}}
 
 
 def count(database: Database, command: Answer) -> Answer:

@@ -67,3 +67,22 @@ async def test_below_cluster_version_3_a_long_is_an_int_and_other_values_are_ref
                     await orders.update_one({}, update)
             assert type((await orders.find_one())["v"]) is int
         await server.close(drain_s=5)
+
+
+@pytest.mark.parametrize("part_count", [1, 2])
+async def test_below_cluster_version_3_nodes_send_each_other_no_computed_long_or_nan(part_count: int) -> None:
+    async with World(1, old=["n1"], old_level=2) as world:
+        await world.database("n1").create_database(world.request(), "counts", {"parts": part_count})
+        server = GatewayServer(world.database("n1"), GatewaySettings(), Registry(), Random(1), pytest.fail)
+        await server.start("127.0.0.1", 0)
+        async with AsyncMongoClient[Any]("127.0.0.1", server.port) as client:
+            counts, long = client.counts.counts, {"$toLong": "$_id"}
+            await counts.insert_many([{"_id": number} for number in range(4)])
+            assert type((await counts.find_one({}, {"n": long}))["n"]) is int
+            for turn in {"$group": {"_id": None, "n": {"$sum": long}}}, {"$sort": {"n": 1}}:
+                stages = [{"$set": {"n": long}}, turn, {"$set": {"merged": {"$type": "$n"}, "n": {"$toLong": "$n"}}}]
+                first = await (await counts.aggregate(stages)).next()
+                assert (type(first["n"]), first["merged"]) == (int, "long" if part_count == 1 else "int")
+            with pytest.raises(OperationFailure, match="finish-upgrade"):
+                await counts.aggregate([{"$group": {"_id": {"$pow": [-1, 0.5]}}}])
+        await server.close(drain_s=5)

@@ -8,6 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftdoc.document.tagged import long_value
+from raftdoc.errors import InvalidQuery
 from raftdoc.query.context import Context
 from raftdoc.query.expressions import calendar as dates
 from raftdoc.query.expressions.date_text import format_date, parse_by_format, parse_date
@@ -72,7 +74,9 @@ def test_a_month_added_ends_at_the_end_of_a_shorter_one() -> None:
 )
 def test_a_difference_counts_the_boundaries_between(unit: str, difference: int) -> None:
     spec = {"$dateDiff": {"startDate": "$a", "endDate": "$b", "unit": unit}}
-    assert value_of(spec, a={"$date": "2024-12-31T23:59:59Z"}, b={"$date": "2025-01-01T00:00:00Z"}) == difference
+    assert value_of(spec, a={"$date": "2024-12-31T23:59:59Z"}, b={"$date": "2025-01-01T00:00:00Z"}) == long_value(
+        difference
+    )
 
 
 @pytest.mark.parametrize(
@@ -109,7 +113,7 @@ def test_a_date_beyond_four_digits_is_written_as_its_milliseconds() -> None:
 @pytest.mark.parametrize(("ms", "whole"), [(0.5, 1), (2.5, 3), (-2.5, -3), (2.4, 2), ({"$numberDecimal": "2.5"}, 2)])
 def test_half_a_millisecond_of_a_double_moves_a_date_by_a_whole_one(ms, whole: int) -> None:
     date = {"$date": "2024-01-01T00:00:00Z"}
-    assert value_of({"$subtract": [{"$add": ["$d", "$ms"]}, "$d"]}, d=date, ms=ms) == whole
+    assert value_of({"$subtract": [{"$add": ["$d", "$ms"]}, "$d"]}, d=date, ms=ms) == long_value(whole)
 
 
 @pytest.mark.parametrize(
@@ -141,7 +145,7 @@ def test_numbers_of_a_date_need_either_zeros_or_separators(text: str, pattern: s
 def test_start_of_the_week_counts_only_for_weeks() -> None:
     day = {"$date": "2024-02-03T00:00:00Z"}
     span = {"startDate": day, "endDate": day, "startOfWeek": "$gone"}
-    assert value_of({"$dateDiff": {**span, "unit": "day"}}) == 0
+    assert value_of({"$dateDiff": {**span, "unit": "day"}}) == long_value(0)
     assert value_of({"$dateDiff": {**span, "unit": "week"}}) is None
     assert value_of({"$dateTrunc": {"date": day, "unit": "day", "startOfWeek": "$gone"}}) == day
     assert value_of({"$dateTrunc": {"date": day, "unit": "week", "startOfWeek": "$gone"}}) is None
@@ -159,7 +163,8 @@ def test_minutes_behind_a_hyphen_are_not_taken_for_a_zone() -> None:
 
 
 @pytest.mark.parametrize(("start_ms", "end_ms"), [(-5, 2**63 - 1), (5, -(2**63))])
-def test_a_difference_beyond_64_bits_is_a_double(start_ms: int, end_ms: int) -> None:
+def test_a_difference_beyond_64_bits_is_refused(start_ms: int, end_ms: int) -> None:
     spec = {"$dateDiff": {"startDate": "$a", "endDate": "$b", "unit": "millisecond"}}
-    difference = value_of(spec, a=dates.tagged_date(start_ms, ""), b=dates.tagged_date(end_ms, ""))
-    assert (type(difference), difference) == (float, float(end_ms - start_ms))
+    with pytest.raises(InvalidQuery) as caught:
+        value_of(spec, a=dates.tagged_date(start_ms, ""), b=dates.tagged_date(end_ms, ""))
+    assert caught.value.mongo_code == 5166308

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from raftdoc.document.tagged import long_value
 from raftdoc.errors import InvalidQuery
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.expression import MISSING, evaluate, parse_expression
@@ -195,7 +196,7 @@ VALUES: list[tuple[Any, Any]] = [
     ({"$isoDayOfWeek": "$d"}, 4),
     ({"$isoWeek": "$d"}, 9),
     ({"$week": date("2024-01-01T00:00:00Z")}, 0),
-    ({"$isoWeekYear": date("2023-01-01T00:00:00Z")}, 2022),
+    ({"$isoWeekYear": date("2023-01-01T00:00:00Z")}, long_value(2022)),
     ({"$millisecond": "$d"}, 250),
     ({"$dateToString": {"date": "$d", "format": "%Y-%m-%d %H:%M:%S.%L %j %u %%"}}, "2024-02-29 23:30:15.250 060 4 %"),
     ({"$dateToString": {"date": "$d", "format": "%H:%M%z", "timezone": "+02:00"}}, "01:30+0200"),
@@ -213,16 +214,16 @@ VALUES: list[tuple[Any, Any]] = [
                 "unit": "year",
             }
         },
-        1,
+        long_value(1),
     ),
-    ({"$dateDiff": {"startDate": "$d", "endDate": date("2024-03-01T00:00:00Z"), "unit": "hour"}}, 1),
+    ({"$dateDiff": {"startDate": "$d", "endDate": date("2024-03-01T00:00:00Z"), "unit": "hour"}}, long_value(1)),
     ({"$toString": {"$dateTrunc": {"date": "$d", "unit": "month"}}}, "2024-02-01T00:00:00.000Z"),
     ({"$toString": {"$dateTrunc": {"date": "$d", "unit": "minute", "binSize": 15}}}, "2024-02-29T23:30:00.000Z"),
     ({"$toString": {"$dateFromParts": {"year": 2024, "month": 14, "day": 0}}}, "2025-01-31T00:00:00.000Z"),
     ({"$toString": {"$dateFromString": {"dateString": "2024-02-29T12:00:00+02:00"}}}, "2024-02-29T10:00:00.000Z"),
     ({"$dateFromString": {"dateString": "nonsense", "onError": "bad"}}, "bad"),
     ({"$toString": {"$add": ["$d", 1000]}}, "2024-02-29T23:30:16.250Z"),
-    ({"$subtract": ["$d", date("2024-02-29T23:30:15Z")]}, 250),
+    ({"$subtract": ["$d", date("2024-02-29T23:30:15Z")]}, long_value(250)),
     # over several
     ({"$sum": "$a"}, 6),
     ({"$sum": ["$i", "$f", "$s"]}, 9.5),

@@ -35,7 +35,7 @@ PIPES: list[tuple[list[Any], list[Any]]] = [
     ([{"$unwind": "$t"}, {"$project": {"t": 1}}], [{"_id": 1, "t": "p"}, {"_id": 1, "t": "q"}, {"_id": 4, "t": "one"}]),
     (
         [{"$unwind": {"path": "$t", "includeArrayIndex": "i"}}, {"$project": {"i": 1}}],
-        [{"_id": 1, "i": 0}, {"_id": 1, "i": 1}, {"_id": 4, "i": None}],
+        [{"_id": 1, "i": {"$numberLong": "0"}}, {"_id": 1, "i": {"$numberLong": "1"}}, {"_id": 4, "i": None}],
     ),
     ([{"$unwind": {"path": "$t", "preserveNullAndEmptyArrays": True}}, {"$count": "c"}], [{"c": 6}]),
     (

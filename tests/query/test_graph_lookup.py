@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftdoc.document.tagged import long_of
 from raftdoc.errors import InvalidQuery, QueryOverBudget
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.stages import graph_lookup, stage
@@ -56,7 +57,7 @@ def test_a_search_finds_each_reachable_document_once_at_its_least_depth(
             level = [each for each in allowed if each["_id"] not in depths and values & set(listed(each, "k"))]
             depths |= {each["_id"]: depth for each in level}
             values = {value for each in level for value in listed(each, "next")}
-        assert sorted([(each["_id"], each["depth"]) for each in made["found"]]) == sorted(depths.items())
+        assert sorted([(each["_id"], long_of(each["depth"])) for each in made["found"]]) == sorted(depths.items())
 
 
 @pytest.fixture(scope="module")

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftdoc.document.tagged import long_value
 from raftdoc.errors import InvalidQuery
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.context import Context
@@ -84,7 +85,7 @@ def test_days_are_added_on_the_clock_and_hours_in_elapsed_time(start: str, amoun
 @pytest.mark.parametrize(("unit", "count"), [("day", 1), ("month", 1), ("hour", 23), ("minute", 23 * 60)])
 def test_the_day_on_which_summer_time_begins_has_23_hours(unit: str, count: int) -> None:
     start, end = date("2024-03-30T23:00"), date("2024-03-31T22:00")
-    assert value_of("$dateDiff", startDate=start, endDate=end, unit=unit) == count
+    assert value_of("$dateDiff", startDate=start, endDate=end, unit=unit) == long_value(count)
 
 
 @pytest.mark.parametrize(

@@ -28,6 +28,7 @@ from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, SCAN_SLICE_MS
 from raftdoc.node.node import Node
 from raftdoc.query.context import Budget, Context
+from raftdoc.query.early_results import computed_at
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, is_brief
 from raftdoc.query.reads.answers import FindAnswer, Work
 from raftdoc.query.reads.paging import Rest
@@ -36,7 +37,7 @@ from raftdoc.query.reads.requests import GetManyQuery
 from raftdoc.query.spill import Spill, SpillFile, SpillStore
 from raftdoc.read_sets.dependencies import joined_by
 from raftdoc.routing.cancellation import Cancellation
-from raftdoc.routing.directory import database_machine
+from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.outcomes import error_of, refusal_at
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.changes.rewind import Wanted
@@ -61,10 +62,17 @@ TRIAL: Final = b'"trial"'
 
 class Queries:
     def __init__(
-        self, node: Node, reads: Reads, index_uses: IndexUses, breaker: MemoryBreaker, spill: SpillStore
+        self,
+        node: Node,
+        directory: Directory,
+        reads: Reads,
+        index_uses: IndexUses,
+        breaker: MemoryBreaker,
+        spill: SpillStore,
     ) -> None:
         self.spill = spill
         self._breaker = breaker
+        self._directory = directory
         self._reads = reads
         self.index_uses = index_uses
         self._now_ns = node.clock.now_ns
@@ -116,6 +124,8 @@ class Queries:
             documents = reader.collection(collection, row_filter)
             request.note_order(documents)
             steps = work(documents, context)
+            if isinstance(work, PreparedRead):
+                steps = computed_at(self._directory.level, work.value.body, steps)
             try:
                 answer = await self.finish(steps, context.budget, deadline_ns, request.group, request.cancellation)
             finally:

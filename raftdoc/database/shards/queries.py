@@ -41,8 +41,9 @@ from raftdoc.errors import (
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.limits import KIB, NS_PER_MS
 from raftdoc.query.context import Budget, Context, Gathered
+from raftdoc.query.early_results import computed_at
 from raftdoc.query.plans.inline_cost import is_brief
-from raftdoc.query.reads.answers import FindAnswer
+from raftdoc.query.reads.answers import FindAnswer, Steps
 from raftdoc.query.reads.paging import KEPT_SINCE, Bookmark, Pager, Paging, Rest
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.sharded.rows import chunk_pager
@@ -236,7 +237,7 @@ class ShardedQueries:
                 )
                 budget.joined_reads = request.joined_reads
                 context = Context(now=share_context.now, seed=share_context.seed, budget=budget)
-                with closing(plan.merge(answers, context)) as steps:
+                with closing(self._at_level(reading.shared, plan.merge(answers, context))) as steps:
                     go_on = partial(self._queries.finish, steps, budget, request.deadline_ns)
                     while isinstance(merged := await go_on(None, request.cancellation), Needed):
                         await self._supply(request, reading, merged)
@@ -507,7 +508,7 @@ class ShardedQueries:
                 request.note_order(documents)
                 # One shard at a time: together they are no faster, and other requests would wait for a slice of each.
                 async with turn:
-                    with closing(shared.work(shard, terms)(documents, context)) as steps:
+                    with closing(self._at_level(shared, shared.work(shard, terms)(documents, context))) as steps:
                         share = await self._queries.finish(
                             steps, context.budget, request.deadline_ns, group, request.cancellation
                         )
@@ -535,6 +536,9 @@ class ShardedQueries:
             raise
         finally:
             request.take_in_all(states)
+
+    def _at_level(self, shared: Shared, steps: Steps[T]) -> Steps[T]:
+        return computed_at(self._directory.level, shared.value.body, steps)
 
     def _is_led_here(self, shares: ShareOfShard) -> bool:
         replica = self._directory.replica_of(shares[0])

@@ -263,7 +263,7 @@ class Plan:
         decoded = orjson.loads(document)
         if before is not None and self.spec.answer is ReturnDocument.AFTER:
             self._projection.check_same_element(before, decoded, self._placing, self.context)
-        return encode_json(self._projection.apply(decoded, self._placing, self.context))
+        return as_stored_at(self._level, encode_json(self._projection.apply(decoded, self._placing, self.context)))
 
     @property
     def has_to_be_shown_first(self) -> bool:

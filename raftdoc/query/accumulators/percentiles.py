@@ -6,11 +6,12 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import Final, Protocol
 
+from raftdoc.document.tagged import double_value
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.query.accumulators.accumulator import Value
 from raftdoc.query.accumulators.in_steps import RUN_VALUES, sorted_in_steps
 from raftdoc.query.values.literals import fault
-from raftdoc.query.values.numbers import as_float, finite, is_number
+from raftdoc.query.values.numbers import as_float, is_nan, is_number
 from raftdoc.query.values.type_names import type_name
 
 METHODS: Final = frozenset({"approximate", "discrete", "continuous"})
@@ -43,6 +44,11 @@ def check_shares(shares: Value, pointer: str) -> list[float]:
     return [as_float(share) for share in shares]
 
 
+def is_ranked(value: Value) -> bool:
+    """Return whether a value counts for percentiles: a number other than NaN."""
+    return is_number(value) and (type(value) is not dict or not is_nan(value))
+
+
 def percentiles(values: Sequence[float], shares: Sequence[float], method: str) -> list[Value]:
     """Return, for each share, the lowest value that this share of the values does not exceed. No values: null."""
     if not values:
@@ -59,30 +65,29 @@ class Ordered(Protocol):
     def __getitem__(self, offset: int, /) -> float: ...
 
 
-def percentile_at(ordered: Ordered, share: float, *, is_continuous: bool) -> float:
+def percentile_at(ordered: Ordered, share: float, *, is_continuous: bool) -> Value:
     """Return one percentile of at least one number."""
     if not is_continuous:
-        return ordered[max(0, math.ceil(share * len(ordered)) - 1)]
+        return double_value(ordered[max(0, math.ceil(share * len(ordered)) - 1)])
     rank = share * (len(ordered) - 1)
-    low = math.floor(rank)
-    if low + 1 >= len(ordered):
-        return ordered[low]
-    return ordered[low] + (rank - low) * (ordered[low + 1] - ordered[low])
+    low, high = ordered[math.floor(rank)], ordered[math.ceil(rank)]
+    if low == high or math.isinf(low) or math.isinf(high):
+        return double_value(low if low == high else low + high)
+    return double_value(low + rank % 1 * (high - low))
 
 
 class Percentile:
-    __slots__ = ("_is_single", "_method", "_pointer", "_shares", "_values")
+    __slots__ = ("_is_single", "_method", "_shares", "_values")
 
-    def __init__(self, shares: Sequence[float], method: str, pointer: str, *, is_single: bool) -> None:
-        self._pointer = pointer
+    def __init__(self, shares: Sequence[float], method: str, *, is_single: bool) -> None:
         self._shares = shares
         self._method = method
         self._is_single = is_single
         self._values: list[float] = []
 
     def add(self, value: Value) -> None:
-        if is_number(value):
-            self._values.append(finite(as_float(value), self._pointer))
+        if is_ranked(value):
+            self._values.append(as_float(value))
 
     def settle(self) -> Iterator[None]:
         """Prepare `result` in steps, if it takes long."""

@@ -9,35 +9,36 @@ from __future__ import annotations
 import math
 from decimal import Decimal
 
-from raftdoc.document.tagged import decimal_of
+from raftdoc.document.tagged import INT32_MAX, INT32_MIN, decimal_of, double_value
+from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.accumulators.accumulator import Value
 from raftdoc.query.values.numbers import (
     DECIMAL128,
-    Number,
     add,
-    add_doubles,
     as_float,
     divide,
-    double_as_decimal,
-    finite,
-    fitted,
+    integer_value,
     is_decimal,
+    is_finite,
+    is_long,
     is_number,
     multiply,
     subtract,
     tagged_decimal,
+    untagged,
 )
+from raftdoc.tags import LONG_TAG
 
 
 class Total:
     """A sum and the number of its terms; values that are not numbers are ignored."""
 
-    __slots__ = ("_decimal", "_high", "_is_double", "_low", "_pointer", "_whole", "count")
+    __slots__ = ("_decimal", "_high", "_is_double", "_is_long", "_low", "_whole", "count")
 
-    def __init__(self, pointer: str) -> None:
-        self._pointer = pointer
+    def __init__(self) -> None:
         self.count = 0
         self._whole = 0
+        self._is_long = False
         self._is_double = False
         self._high = 0.0
         self._low = 0.0
@@ -48,18 +49,23 @@ class Total:
         if kind is int:
             self._whole += value
             self.count += 1
+            if value > INT32_MAX or value < INT32_MIN:
+                self._is_long = True
         elif kind is float:
             self._add_double(value)
             self.count += 1
         elif is_decimal(value):
             self._add_decimal(decimal_of(value))
             self.count += 1
+        elif is_number(value):
+            self._is_long |= is_long(value)
+            self.add(untagged(value))
 
     def _add_decimal(self, value: Decimal) -> None:
         self._decimal = DECIMAL128.add(Decimal(0) if self._decimal is None else self._decimal, value)
 
     def _add_double(self, value: float) -> None:
-        # Two-sum of Knuth: high + value without loss.
+        # Two-sum of Knuth: high + value without loss. Once `high` is not finite, `low` means nothing.
         self._is_double = True
         total = self._high + value
         part = total - self._high
@@ -67,45 +73,75 @@ class Total:
         self._high = total
 
     def partial(self) -> Value:
+        # A text cannot overflow. A sum of longs within 64 bits has its tag, because a text does not tell the type.
+        whole: Value = str(self._whole)
+        if self._is_long and INTEGER_MIN <= self._whole <= INTEGER_MAX:
+            whole = {LONG_TAG: whole}
         exact = None if self._decimal is None else str(self._decimal)
-        return [self.count, str(self._whole), self._is_double, self._high, self._low, exact]
+        return [self.count, whole, self._is_double, self._high, self._low, exact]
 
     def merge(self, partial: Value) -> None:
         count, whole, is_double, high, low, exact = partial
         self.count += count
-        self._whole += int(whole)
+        number = int(untagged(whole))
+        self._whole += number
+        self._is_long |= type(whole) is dict or not INTEGER_MIN <= number <= INTEGER_MAX
         if is_double:
             self._add_double(high)
-            self._add_double(low)
+            if math.isfinite(high):
+                self._add_double(low)
         if exact is not None:
             self._add_decimal(Decimal(exact))
 
     def result(self) -> Value:
         if self._decimal is not None:
-            total = DECIMAL128.add(self._decimal, Decimal(self._whole))
-            return tagged_decimal(DECIMAL128.add(total, self._double_as_decimal()), self._pointer)
+            return tagged_decimal(DECIMAL128.add(self._decimal, self._others_as_decimal()))
         if not self._is_double:
-            return fitted(self._whole)
-        return add_doubles([self._high, self._low], self._whole, self._pointer)
+            return integer_value(self._whole, is_wide=self._is_long)
+        return double_value(self._as_double())
 
-    def _double_as_decimal(self) -> Decimal:
-        return double_as_decimal(add_doubles([self._high, self._low], 0, self._pointer))
+    def _as_double(self) -> float:
+        if not math.isfinite(self._high):
+            return self._high
+        if not self._whole:
+            return self._high + self._low
+        # As one double, an integer above 2^53 would lose its last digits.
+        rounded = float(self._whole)
+        try:
+            return math.fsum([self._high, self._low, rounded, self._whole - int(rounded)])
+        except OverflowError:
+            return math.copysign(math.inf, self._high)
+
+    def _others_as_decimal(self) -> Decimal:
+        """Return the sum of the terms that are not decimals. Unlike in `$add`, doubles count with 34 digits."""
+        if not self._is_double:
+            return Decimal(self._whole)
+        high = self._as_double()
+        if not math.isfinite(high):
+            return Decimal(high)
+        low = math.fsum([self._high, -high, self._low, float(self._whole), self._whole - int(float(self._whole))])
+        return DECIMAL128.add(DECIMAL128.create_decimal(high), DECIMAL128.create_decimal(low))
 
     def mean(self) -> Value:
         """Return the mean as a double or a decimal, or null if there are no values."""
-        if not self.count:
-            return None
-        total = self.result()
-        if is_decimal(total):
-            return tagged_decimal(DECIMAL128.divide(decimal_of(total), Decimal(self.count)), self._pointer)
-        return (total if self._is_double else self._whole) / self.count
+        return divide(self.result(), self.count) if self.count else None
+
+
+class MovingTotal(Total):
+    """The sum of a window that values leave. In MongoDB, it is an int whenever that can hold it."""
+
+    __slots__ = ()
+
+    def result(self) -> Value:
+        total = super().result()
+        return untagged(total) if is_long(total) else total
 
 
 class Average:
     __slots__ = ("_total", "add", "merge", "partial")
 
-    def __init__(self, pointer: str) -> None:
-        total = self._total = Total(pointer)
+    def __init__(self) -> None:
+        total = self._total = Total()
         self.add, self.partial, self.merge = total.add, total.partial, total.merge
 
     def result(self) -> Value:
@@ -137,17 +173,16 @@ class Deviation:
     Source: B. P. Welford 1962; merged as Chan, Golub and LeVeque 1979.
     """
 
-    __slots__ = ("_count", "_is_sample", "_mean", "_pointer", "_squares")
+    __slots__ = ("_count", "_is_sample", "_mean", "_squares")
 
-    def __init__(self, pointer: str, *, is_sample: bool) -> None:
-        self._pointer = pointer
+    def __init__(self, *, is_sample: bool) -> None:
         self._is_sample = is_sample
         self._count = 0
         self._mean = 0.0
         self._squares = 0.0
 
     def add(self, value: Value) -> None:
-        if type(value) is int or type(value) is float or is_decimal(value):
+        if type(value) is int or type(value) is float or is_number(value):
             number = as_float(value)
             self._count += 1
             delta = number - self._mean
@@ -173,7 +208,20 @@ class Deviation:
 
     def result(self) -> Value:
         divisor = self._count - self._is_sample
-        return math.sqrt(finite(self._squares, self._pointer) / divisor) if divisor > 0 else None
+        if divisor <= 0:
+            return None
+        return double_value(math.sqrt(self._squares / divisor) if self._squares >= 0 else math.nan)
+
+
+class MovingDeviation(Deviation):
+    """That of a window that values leave. In MongoDB, it is null if one is not finite, and the int 0 for only one."""
+
+    __slots__ = ()
+
+    def result(self) -> Value:
+        if not math.isfinite(self._mean):
+            return None
+        return 0 if self._count == 1 and not self._is_sample else super().result()
 
 
 class Covariance:
@@ -182,41 +230,43 @@ class Covariance:
     Source: B. P. Welford 1962; merged as Chan, Golub and LeVeque 1979.
     """
 
-    __slots__ = ("_is_sample", "_pointer", "_products", "_x", "_y")
+    __slots__ = ("_is_sample", "_products", "_x", "_y")
 
-    def __init__(self, pointer: str, *, is_sample: bool) -> None:
-        self._pointer = pointer
+    def __init__(self, *, is_sample: bool) -> None:
         self._is_sample = is_sample
-        self._x, self._y = Total(pointer), Total(pointer)
-        self._products: Number = 0
+        self._x, self._y = Total(), Total()
+        self._products = Total()
         """The sum of the products of the distances from the means."""
 
     def add(self, value: Value) -> None:
         if not (isinstance(value, list) and len(value) == 2 and all(map(is_number, value))):
             return
-        pointer, mean_x = self._pointer, self._x.mean()
-        self._x.add(value[0])
-        self._y.add(value[1])
-        if mean_x is not None:
-            delta_x, delta_y = subtract(value[0], mean_x, pointer), subtract(value[1], self._y.mean(), pointer)
-            self._products = add([self._products, multiply(delta_x, delta_y, pointer)], pointer)
+        x, y = value
+        if not (is_finite(x) and is_finite(y)):
+            # As in MongoDB, such a pair is not counted, but makes the result NaN or infinite.
+            self._products.add(add(x, y))
+            return
+        mean_x = self._x.mean()
+        self._x.add(x)
+        self._y.add(y)
+        self._products.add(multiply(subtract(x, 0 if mean_x is None else mean_x), subtract(y, self._y.mean())))
 
     def partial(self) -> Value:
-        return [self._x.partial(), self._y.partial(), self._x.mean(), self._y.mean(), self._products]
+        return [self._x.partial(), self._y.partial(), self._x.mean(), self._y.mean(), self._products.partial()]
 
     def merge(self, partial: Value) -> None:
         x, y, mean_x, mean_y, products = partial
-        pointer, own_count, own_x, own_y = self._pointer, self._x.count, self._x.mean(), self._y.mean()
+        own_count, own_x, own_y = self._x.count, self._x.mean(), self._y.mean()
         self._x.merge(x)
         self._y.merge(y)
-        terms = [self._products, products]
+        self._products.merge(products)
         if own_x is not None and mean_x is not None:
-            product = multiply(subtract(mean_x, own_x, pointer), subtract(mean_y, own_y, pointer), pointer)
-            weighted = multiply(product, own_count * (self._x.count - own_count), pointer)
-            terms.append(divide(weighted, self._x.count, pointer))
-        self._products = add(terms, pointer)
+            product = multiply(subtract(mean_x, own_x), subtract(mean_y, own_y))
+            self._products.add(divide(multiply(product, own_count * (self._x.count - own_count)), self._x.count))
 
     def result(self) -> Value:
         divisor = self._x.count - self._is_sample
+        if divisor <= 0:
+            return None
         # As in the dialect, the divisor is a double. That decides how many zeros a decimal result has.
-        return divide(self._products, float(divisor), self._pointer) if divisor > 0 else None
+        return 0.0 if self._x.count == 1 else divide(self._products.result(), float(divisor))

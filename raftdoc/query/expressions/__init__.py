@@ -17,6 +17,7 @@ at parse or in a value is an InvalidQuery with the pointer to the operator and M
     computed      the fields that `$set` and projections compute
     fields_read   the members of a document that an expression reads
 
-The operators, by topic: arithmetic, numeric, statistics; logic, branches; arrays, iteration, sets; objects; strings,
-regexes; dates, date_arithmetic, date_text, date_forms, calendar, zones; convert, binaries.
+The operators, by topic: arithmetic, powers, numeric, decimal_functions, statistics, vectors; logic, branches; arrays,
+iteration, sets; objects; strings, regexes; dates, date_arithmetic, date_text, date_forms, calendar, zones; convert,
+binaries, texts; hashes, generators.
 """

@@ -231,7 +231,7 @@ def _size(array: Value, pointer: str) -> Value:
 
 
 def _slice(values: list[Value], pointer: str) -> Value:
-    if any(is_nullish(value) for value in values):
+    if is_nullish(values[0]) or is_nullish(values[1]):
         return None
     array = values[0]
     if not isinstance(array, list):
@@ -239,6 +239,8 @@ def _slice(values: list[Value], pointer: str) -> Value:
     first = int32(values[1], pointer, not_number=28725, not_whole=28726)
     if len(values) == 2:
         return array[:first] if first >= 0 else array[first:]
+    if is_nullish(values[2]):
+        return None
     count = int32(values[2], pointer, not_number=28727, not_whole=28728)
     if count <= 0:
         raise fault(f"the count of $slice must be above 0, not {count}", pointer, 28729)

@@ -6,6 +6,7 @@ import base64
 import binascii
 import re
 import struct
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from raftdoc.document.path import MISSING
@@ -13,10 +14,13 @@ from raftdoc.document.tagged import binary_of, binary_value, decode_base64
 from raftdoc.errors import InvalidQuery, shown
 from raftdoc.errors.mongo_codes import CONVERSION_FAILURE
 from raftdoc.query.values.literals import fault
-from raftdoc.query.values.numbers import as_whole, is_number
+from raftdoc.query.values.numbers import as_whole, is_long, is_number
 from raftdoc.query.values.type_names import type_name
 
+_OLD_SUBTYPE: Final = 2
 UUID_SUBTYPE: Final = 4
+BASE_FORMATS: Final = {2: "b", 8: "o", 10: "d", 16: "X"}
+"""The bases of integers as text, each with its letter for `format`."""
 _TEXT_FORMS: Final = frozenset({"base64", "base64url", "hex", "utf8", "uuid", "auto"})
 _SUBTYPES: Final = frozenset({*range(10), *range(128, 256)})
 _UUID = re.compile(r"[0-9a-fA-F]{8}-(?:[0-9a-fA-F]{4}-){3}[0-9a-fA-F]{12}")
@@ -24,34 +28,51 @@ _BASE64URL = re.compile(r"[A-Za-z0-9_-]*={0,2}")
 
 
 class Form(NamedTuple):
-    """How `$convert` reads or writes binary values."""
+    """How `$convert` reads or writes binary values, and integers as text."""
 
     text: str | None = None
     is_big: bool = False
     subtype: int = 0
+    base: int | None = None
 
     @staticmethod
-    def checked(text: Any, order: Any, subtype: Any, pointer: str) -> Form:
-        """Return the form that `format`, `byteOrder` and `to.subtype` specify.
+    def checked(members: Mapping[str, Any], subtype: Any, pointer: str) -> Form:
+        """Return the form that `format`, `byteOrder`, `base` and `to.subtype` specify.
 
         Raises:
             InvalidQuery: one of them is not valid.
         """
-        if text is not None and text is not MISSING and not isinstance(text, str):
-            raise fault(f"format must be a string, not {type_name(text)}", f"{pointer}/format", 4341114)
+        text, order = members.get("format"), members.get("byteOrder")
+        base = _base(members.get("base"), f"{pointer}/base")
+        if text is not None and text is not MISSING:
+            if not isinstance(text, str):
+                raise fault(f"format must be a string, not {type_name(text)}", f"{pointer}/format", 4341114)
+            if text not in _TEXT_FORMS:
+                raise fault(f"there is no format {shown(text)}", f"{pointer}/format", 4341125)
         if order is not None and order is not MISSING:
             if not isinstance(order, str):
                 raise fault(f"byteOrder must be a string, not {type_name(order)}", f"{pointer}/byteOrder", 9130001)
             if order not in ("little", "big"):
                 raise fault(f"byteOrder must be little or big, not {shown(order)}", f"{pointer}/byteOrder", 9130002)
         number = 0 if subtype is MISSING else _subtype(subtype, f"{pointer}/to/subtype")
-        return Form(text if isinstance(text, str) else None, order == "big", number)
+        return Form(text if isinstance(text, str) else None, order == "big", number, base)
+
+
+def _base(value: Any, pointer: str) -> int | None:
+    if value is None or value is MISSING:
+        return None
+    whole = as_whole(value) if is_number(value) else None
+    if whole is None or is_long(whole):
+        raise fault("base must be a whole number", pointer, 3501300)
+    if whole not in BASE_FORMATS:
+        raise fault(f"base must be 2, 8, 10 or 16, not {whole}", pointer, 3501301)
+    return whole
 
 
 def _subtype(value: Any, pointer: str) -> int:
     whole = as_whole(value) if is_number(value) else None
-    if whole is None:
-        raise fault("the subtype must be a whole number", pointer, 4341108)
+    if whole is None or is_long(whole):
+        raise fault("the subtype must be a whole number", pointer, 4341106 if is_number(value) else 4341108)
     if whole not in _SUBTYPES:
         raise fault(f"there is no binary subtype {whole}", pointer, 4341107)
     return whole
@@ -64,8 +85,6 @@ def _failure(detail: str, pointer: str) -> InvalidQuery:
 def _checked_text_form(form: Form, pointer: str) -> str:
     if form.text is None:
         raise fault("the conversion of a binary value needs a format", pointer, 4341115)
-    if form.text not in _TEXT_FORMS:
-        raise fault(f"there is no format {shown(form.text)}", f"{pointer}/format", 4341125)
     return form.text
 
 
@@ -100,16 +119,22 @@ def _decoded(text: str, name: str) -> bytes:
     return bytes.fromhex(text.replace("-", ""))
 
 
+def content_of(value: dict[str, Any]) -> tuple[int, bytes]:
+    """Return the subtype and the bytes that operators see. In the old subtype, these begin with their length."""
+    subtype, data = binary_of(value)
+    return subtype, len(data).to_bytes(4, "little") + data if subtype == _OLD_SUBTYPE else data
+
+
 def text_from_binary(value: dict[str, Any], form: Form, pointer: str) -> str:
     """Return a binary value as text.
 
     Raises:
         InvalidQuery: the format is missing or unknown, or cannot represent the value.
     """
-    subtype, data = binary_of(value)
+    subtype, data = content_of(value)
     name = _checked_text_form(form, pointer)
     if name == "auto":
-        name = "uuid" if subtype == UUID_SUBTYPE else "base64"
+        name = "uuid" if subtype == UUID_SUBTYPE and len(data) == 16 else "base64"
     if name == "uuid":
         if subtype != UUID_SUBTYPE or len(data) != 16:
             raise _failure("the binary value is not a UUID", pointer)
@@ -140,7 +165,7 @@ def binary_number(value: dict[str, Any], target: str, form: Form, pointer: str) 
     Raises:
         InvalidQuery: the number of bytes is wrong.
     """
-    _, data = binary_of(value)
+    _, data = content_of(value)
     if target == "double" and len(data) in (4, 8):
         code = "f" if len(data) == 4 else "d"
         return float(struct.unpack((">" if form.is_big else "<") + code, data)[0])

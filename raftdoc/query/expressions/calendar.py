@@ -12,12 +12,12 @@ import math
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
-from raftdoc.document.tagged import date_ms_of, date_value
+from raftdoc.document.tagged import date_ms_of, date_value, object_id_of, timestamp_of
 from raftdoc.errors.mongo_codes import OVERFLOW
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.values.literals import fault
-from raftdoc.query.values.numbers import Number, as_float, finite
-from raftdoc.tags import DATE_TAG
+from raftdoc.query.values.numbers import Number, truncated, untagged
+from raftdoc.tags import DATE_TAG, OBJECT_ID_TAG, TIMESTAMP_TAG
 
 MS_PER_SECOND: Final = 1000
 MS_PER_MINUTE: Final = 60 * MS_PER_SECOND
@@ -48,14 +48,14 @@ def is_date(value: Any) -> bool:
     return type(value) is dict and len(value) == 1 and DATE_TAG in value
 
 
-def tagged_date(ms: int, pointer: str) -> dict[str, Any]:
+def tagged_date(ms: int, pointer: str, mongo_code: int = OVERFLOW) -> dict[str, Any]:
     """Return the tagged date for milliseconds since 1970, as ISO 8601 if the year has four digits.
 
     Raises:
         InvalidQuery: the number is outside int64.
     """
     if not INTEGER_MIN <= ms <= INTEGER_MAX:
-        raise fault("the date is outside the range of 64-bit milliseconds", pointer, OVERFLOW)
+        raise fault("the date is outside the range of 64-bit milliseconds", pointer, mongo_code)
     if not _FOUR_DIGIT_YEAR_FIRST <= ms <= _FOUR_DIGIT_YEAR_LAST:
         return date_value(ms)
     return {DATE_TAG: iso_text(ms)}
@@ -74,15 +74,40 @@ def iso_text(ms: int) -> str:
     return f"{at.year:04}-{at.month:02}-{at.day:02}T{at.hour:02}:{at.minute:02}:{at.second:02}{fraction}Z"
 
 
+def check_year(year: int, pointer: str) -> None:
+    """Check a year that is written as text.
+
+    Raises:
+        InvalidQuery: four digits cannot write it.
+    """
+    if not 0 <= year <= 9999:
+        raise fault(f"a year must be from 0 to 9999 to be written as text, not {year}", pointer, 18537)
+
+
 def add_ms(date: dict[str, Any], ms: Number, pointer: str) -> dict[str, Any]:
     """Return a date moved by a number of milliseconds, rounded to whole ones.
 
     As in MongoDB, the half of a double is rounded away from zero, and that of a decimal to the even number.
     """
-    whole = ms if type(ms) is int else round(finite(as_float(ms), pointer))
-    if type(ms) is float and abs(ms) % 1 == 0.5:
-        whole = int(ms + math.copysign(0.5, ms))
-    return tagged_date(date_ms_of(date) + whole, pointer)
+    if truncated(ms) is None:
+        raise fault("the date is outside the range of 64-bit milliseconds", pointer, OVERFLOW)
+    number = untagged(ms)
+    is_half = type(number) is float and abs(number) % 1 == 0.5
+    return tagged_date(
+        date_ms_of(date) + (int(number + math.copysign(0.5, number)) if is_half else round(number)), pointer
+    )
+
+
+def moment_ms(value: Any) -> int | None:
+    """Return the milliseconds of a date, or those of the seconds in a timestamp or an object id. None: another type."""
+    if type(value) is not dict or len(value) != 1:
+        return None
+    if DATE_TAG in value:
+        return date_ms_of(value)
+    if OBJECT_ID_TAG in value:
+        # MongoDB reads these seconds with a sign.
+        return int.from_bytes(object_id_of(value)[:4], "big", signed=True) * MS_PER_SECOND
+    return timestamp_of(value)[0] * MS_PER_SECOND if TIMESTAMP_TAG in value else None
 
 
 def days_from_civil(year: int, month: int, day: int) -> int:

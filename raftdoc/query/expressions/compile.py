@@ -36,7 +36,9 @@ _BUILDING: Final = frozenset(
     }
 )  # fmt: skip
 """Operators that can use one part several times in a value."""
-_LOOPING: Final = frozenset({"$map", "$filter", "$reduce", "$zip", "$sortArray"})
+_LOOPING: Final = frozenset(
+    {"$map", "$filter", "$reduce", "$zip", "$sortArray", "$top", "$topN", "$bottom", "$bottomN"}
+)
 """Operators that evaluate an expression, or compare, for every element."""
 
 LIGHT_PARTS: Final = 200

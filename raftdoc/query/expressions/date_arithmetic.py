@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from raftdoc.document.path import is_object
+from raftdoc.document.tagged import long_value
 from raftdoc.errors import shown
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
+from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.expressions.calendar import (
     MS_PER_DAY,
     MS_PER_HOUR,
@@ -20,12 +23,12 @@ from raftdoc.query.expressions.calendar import (
     ms_of,
     tagged_date,
 )
-from raftdoc.query.expressions.dates import ms_of_value, zone_of
+from raftdoc.query.expressions.dates import DURATION_OVERFLOW, ms_of_value, zone_of
 from raftdoc.query.expressions.operands import is_nullish, named
-from raftdoc.query.expressions.scope import Builder, Value
-from raftdoc.query.expressions.zones import UTC, Zone
+from raftdoc.query.expressions.scope import Builder, Code, Scope, Value, constant
+from raftdoc.query.expressions.zones import Zone
 from raftdoc.query.values.literals import fault
-from raftdoc.query.values.numbers import as_whole, fitted, is_number
+from raftdoc.query.values.numbers import as_whole, is_number
 from raftdoc.query.values.type_names import type_name
 
 _MONTHS: Final = {"month": 1, "quarter": 3, "year": 12}
@@ -44,6 +47,10 @@ _REFERENCE_DAY: Final = days_from_civil(2000, 1, 1)
 _MONTH_MS: Final = 2_629_746_000
 """A twelfth of the mean year of the calendar."""
 _SPAN_MS_MAX: Final = 1 << 64
+_BIN_DAYS_MAX: Final = 100_000_000_000
+"""The largest `binSize` in days or longer units."""
+_UNIT_IS_NO_TEXT: Final = 5439013
+_DATE_OVERFLOW: Final = 5166406
 
 
 def unit_of(value: Value, pointer: str, not_text: int) -> str:
@@ -85,19 +92,30 @@ def moved_ms(ms: int, unit: str, amount: int) -> int:
     return _add_months(ms, amount * _MONTHS[unit]) if unit in _MONTHS else ms + amount * FIXED_MS[unit]
 
 
+def _check_span(count: int, unit: str, pointer: str) -> None:
+    if abs(count) * (FIXED_MS.get(unit) or _MONTHS[unit] * _MONTH_MS) > _SPAN_MS_MAX:
+        raise fault(f"{count} units lead beyond the dates that can be stored", pointer, 5976500)
+
+
 def _adder(sign: int) -> Builder:
     def add(members: dict[str, Value], pointer: str) -> Value:
-        if any(map(is_nullish, members.values())):
+        if is_nullish(members["startDate"]) or is_nullish(members["unit"]):
+            return None
+        unit = unit_of(members["unit"], pointer, _UNIT_IS_NO_TEXT)
+        zone = None if is_nullish(members["amount"]) else zone_of(members, pointer)
+        if zone is None:
             return None
         ms = ms_of_value(members["startDate"], f"{pointer}/startDate", 5166403)
-        unit = unit_of(members["unit"], pointer, 5166404)
         amount = as_whole(members["amount"]) if is_number(members["amount"]) else None
         if amount is None:
             raise fault("amount must be a whole number", f"{pointer}/amount", 5166405)
-        if abs(amount) * (FIXED_MS.get(unit) or _MONTHS[unit] * _MONTH_MS) > _SPAN_MS_MAX:
-            raise fault("the amount leads beyond the last date that can be stored", f"{pointer}/amount", 5976500)
-        zone = zone_of(members, pointer) or UTC
-        return tagged_date(_add_units(ms, unit, sign * amount, zone), pointer)
+        if sign * amount > INTEGER_MAX:
+            raise fault(
+                f"{amount} cannot be subtracted: 64 bits cannot hold its opposite", f"{pointer}/amount", 6045000
+            )
+        _check_span(amount, unit, f"{pointer}/amount")
+        overflow = DURATION_OVERFLOW if unit == "millisecond" else _DATE_OVERFLOW
+        return tagged_date(_add_units(ms, unit, sign * amount, zone), pointer, overflow)
 
     names = {"startDate": 5166402, "unit": 5166402, "amount": 5166402, "timezone": None}
     return named(add, names=names, not_object=5166400, unknown=5166401)
@@ -126,37 +144,65 @@ def _count_of(ms: int, unit: str, weekday: int) -> int:
     return ms // FIXED_MS[unit]
 
 
-def _lacks_operand(members: Mapping[str, Value]) -> bool:
-    """Return whether a member that the unit needs is null or missing."""
-    is_week = members["unit"] == "week"
-    return any(is_nullish(value) for name, value in members.items() if is_week or name != "startOfWeek")
+def _calendar_of(members: Mapping[str, Value], pointer: str) -> tuple[str, int, Zone] | None:
+    """Return the unit, the day on which weeks begin, and the zone. None: one that is needed is null or missing."""
+    if is_nullish(members["unit"]):
+        return None
+    unit = unit_of(members["unit"], pointer, _UNIT_IS_NO_TEXT)
+    if unit == "week" and is_nullish(members.get("startOfWeek", "")):
+        return None
+    weekday = _weekday(members, pointer) if unit == "week" else 0
+    zone = zone_of(members, pointer)
+    return None if zone is None else (unit, weekday, zone)
+
+
+def _with_start_of_week(build_named: Builder) -> Builder:
+    """Unless all members are constant, MongoDB looks at a literal `startOfWeek` even if the unit does not need it."""
+
+    def build(spec: Value, scope: Scope, pointer: str) -> Code:
+        code = build_named(spec, scope, pointer)
+        start = spec.get("startOfWeek", "$")
+        if code.is_constant or not scope.folds or is_object(start) or str(start).startswith("$"):
+            return code
+        if start is None:
+            return constant(None)
+        _weekday(spec, pointer)
+        return code
+
+    return build
 
 
 def _difference(members: dict[str, Value], pointer: str) -> Value:
-    if _lacks_operand(members):
+    if is_nullish(members["startDate"]) or is_nullish(members["endDate"]):
         return None
+    if (calendar := _calendar_of(members, pointer)) is None:
+        return None
+    unit, weekday, zone = calendar
     start = ms_of_value(members["startDate"], f"{pointer}/startDate", 5166307)
     end = ms_of_value(members["endDate"], f"{pointer}/endDate", 5166307)
-    unit = unit_of(members["unit"], pointer, 5439013)
-    zone = zone_of(members, pointer) or UTC
-    weekday = _weekday(members, pointer) if unit == "week" else 0
     start_offset_ms, end_offset_ms = zone.offset_ms_at(start), zone.offset_ms_at(end)
     count = _count_of(end + end_offset_ms, unit, weekday) - _count_of(start + start_offset_ms, unit, weekday)
     if unit not in _MONTHS and unit not in _DAYS:
         # Whole units that the clocks have skipped did not elapse.
         count -= int((end_offset_ms - start_offset_ms) / FIXED_MS[unit])
-    return fitted(count)
+    if not INTEGER_MIN <= count <= INTEGER_MAX:
+        raise fault("the difference is outside the range of 64 bits", pointer, 5166308)
+    return long_value(count)
 
 
 def _truncated(members: dict[str, Value], pointer: str) -> Value:
-    if _lacks_operand(members):
+    if is_nullish(members["date"]) or is_nullish(members.get("binSize", 1)):
         return None
+    below = f"{pointer}/binSize"
+    size = _bin_size(members.get("binSize", 1), below)
+    if (calendar := _calendar_of(members, pointer)) is None:
+        return None
+    unit, weekday, zone = calendar
     ms = ms_of_value(members["date"], f"{pointer}/date", 5166307)
-    unit = unit_of(members["unit"], pointer, 5439013)
-    size = _bin_size(members.get("binSize", 1), f"{pointer}/binSize")
-    zone = zone_of(members, pointer) or UTC
-    weekday = _weekday(members, pointer) if unit == "week" else 0
-    return tagged_date(_bin_start(ms, unit, size, weekday, zone), pointer)
+    is_elapsed = unit not in _MONTHS and unit not in _DAYS
+    if size > (INTEGER_MAX // FIXED_MS[unit] if is_elapsed else _BIN_DAYS_MAX):
+        raise fault(f"binSize is too large for this unit: {size}", below, 5439002 if is_elapsed else 5439006)
+    return tagged_date(_bin_start(ms, unit, size, weekday, zone), pointer, 5439000 if is_elapsed else _DATE_OVERFLOW)
 
 
 def _bin_size(value: Value, pointer: str) -> int:
@@ -191,16 +237,20 @@ def _local_bin_start(ms: int, unit: str, size: int, weekday: int) -> int:
 OPERATORS: Final[Mapping[str, Builder]] = {
     "$dateAdd": _adder(1),
     "$dateSubtract": _adder(-1),
-    "$dateDiff": named(
-        _difference,
-        names={"startDate": 5166303, "endDate": 5166304, "unit": 5166305, "timezone": None, "startOfWeek": None},
-        not_object=5166301,
-        unknown=5166302,
+    "$dateDiff": _with_start_of_week(
+        named(
+            _difference,
+            names={"startDate": 5166303, "endDate": 5166304, "unit": 5166305, "timezone": None, "startOfWeek": None},
+            not_object=5166301,
+            unknown=5166302,
+        )
     ),
-    "$dateTrunc": named(
-        _truncated,
-        names={"date": 5439009, "unit": 5439010, "timezone": None, "binSize": None, "startOfWeek": None},
-        not_object=5439007,
-        unknown=5439008,
+    "$dateTrunc": _with_start_of_week(
+        named(
+            _truncated,
+            names={"date": 5439009, "unit": 5439010, "timezone": None, "binSize": None, "startOfWeek": None},
+            not_object=5439007,
+            unknown=5439008,
+        )
     ),
 }

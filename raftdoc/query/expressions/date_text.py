@@ -11,6 +11,7 @@ from raftdoc.query.expressions.calendar import (
     MS_PER_DAY,
     MS_PER_MINUTE,
     DateFields,
+    check_year,
     day_of_year,
     days_from_civil,
     days_from_iso_week,
@@ -167,9 +168,12 @@ def format_date(ms: int, pattern: str, offset_ms: int, pointer: str) -> str:
         "G": f"{week_year:04}",
         "V": f"{week:02}",
         "z": f"{sign}{minutes // 60:02}{minutes % 60:02}",
-        "Z": f"{sign}{minutes}",
+        "Z": str(-minutes if offset_ms < 0 else minutes),
         "b": MONTH_NAMES[at.month - 1][:3],
         "B": MONTH_NAMES[at.month - 1],
         "%": "%",
     }
+    for letter, year in ("Y", at.year), ("G", week_year):
+        if f"%{letter}" in pattern.replace("%%", ""):
+            check_year(year, pointer)
     return re.sub("%(.)", lambda match: values[match[1]], pattern, flags=re.DOTALL)

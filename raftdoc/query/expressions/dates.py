@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from raftdoc.document.path import is_object
-from raftdoc.document.tagged import date_ms_of, object_id_of
+from raftdoc.document.tagged import long_value, timestamp_of
 from raftdoc.errors.mongo_codes import CONVERSION_FAILURE
 from raftdoc.query.expressions.calendar import (
     MS_PER_DAY,
@@ -15,16 +15,16 @@ from raftdoc.query.expressions.calendar import (
     days_from_civil,
     days_from_iso_week,
     fields_of,
-    is_date,
     iso_week,
     iso_weekday,
+    moment_ms,
     ms_of,
     tagged_date,
     week_of_year,
 )
 from raftdoc.query.expressions.compile import compile_operand
 from raftdoc.query.expressions.date_text import format_date, parse_by_format, parse_date
-from raftdoc.query.expressions.operands import compile_members, is_nullish, named
+from raftdoc.query.expressions.operands import compile_members, is_nullish, named, unary
 from raftdoc.query.expressions.scope import Builder, Code, Frame, Scope, Value, fold
 from raftdoc.query.expressions.zones import UTC, Zone, parse_zone
 from raftdoc.query.values.literals import fault
@@ -32,8 +32,9 @@ from raftdoc.query.values.numbers import as_whole, is_number
 from raftdoc.query.values.type_names import type_name
 
 NO_DATE: Final = 16006
+DURATION_OVERFLOW: Final = 159
 
-_PARTS: Final[Mapping[str, Callable[[int], int]]] = {
+_PARTS: Final[Mapping[str, Callable[[int], Value]]] = {
     "$year": lambda ms: fields_of(ms).year,
     "$month": lambda ms: fields_of(ms).month,
     "$dayOfMonth": lambda ms: fields_of(ms).day,
@@ -46,21 +47,20 @@ _PARTS: Final[Mapping[str, Callable[[int], int]]] = {
     "$isoDayOfWeek": iso_weekday,
     "$week": week_of_year,
     "$isoWeek": lambda ms: iso_week(ms)[1],
-    "$isoWeekYear": lambda ms: iso_week(ms)[0],
+    "$isoWeekYear": lambda ms: long_value(iso_week(ms)[0]),
 }
 
 
 def ms_of_value(value: Value, pointer: str, mongo_code: int = NO_DATE) -> int:
-    """Return the milliseconds of a date, or of the timestamp in an object id.
+    """Return the milliseconds of a date, a timestamp or an object id.
 
     Raises:
-        InvalidQuery: it is neither.
+        InvalidQuery: it has another type.
     """
-    if is_date(value):
-        return date_ms_of(value)
-    if type_name(value) == "objectId":
-        return int.from_bytes(object_id_of(value)[:4], "big") * 1000
-    raise fault(f"this operator needs a date, not {type_name(value)}", pointer, mongo_code)
+    ms = moment_ms(value)
+    if ms is None:
+        raise fault(f"this operator needs a date, not {type_name(value)}", pointer, mongo_code)
+    return ms
 
 
 def zone_of(members: Mapping[str, Value], pointer: str) -> Zone | None:
@@ -79,7 +79,7 @@ def zone_of(members: Mapping[str, Value], pointer: str) -> Zone | None:
     return parse_zone(zone, f"{pointer}/timezone")
 
 
-def _part(component_of: Callable[[int], int]) -> Builder:
+def _part(component_of: Callable[[int], Value]) -> Builder:
     def build(spec: Value, scope: Scope, pointer: str) -> Code:
         codes = _date_and_zone(spec, scope, pointer)
         runs = [(name, code.run) for name, code in codes.items()]
@@ -88,8 +88,8 @@ def _part(component_of: Callable[[int], int]) -> Builder:
             members = {name: run_member(frame) for name, run_member in runs}
             if is_nullish(members["date"]):
                 return None
-            zone = zone_of(members, pointer)
-            return None if zone is None else component_of(zone.local_ms(ms_of_value(members["date"], pointer)))
+            ms, zone = ms_of_value(members["date"], pointer), zone_of(members, pointer)
+            return None if zone is None else component_of(zone.local_ms(ms))
 
         return fold(run, list(codes.values()), scope)
 
@@ -108,13 +108,12 @@ def _date_and_zone(spec: Value, scope: Scope, pointer: str) -> dict[str, Code]:
 
 
 def _to_parts(members: dict[str, Value], pointer: str) -> Value:
-    is_iso = members.get("iso8601", False)
-    if is_nullish(members["date"]) or is_nullish(is_iso):
+    is_iso, zone = members.get("iso8601", False), zone_of(members, pointer)
+    if zone is None or is_nullish(is_iso):
         return None
     if not isinstance(is_iso, bool):
         raise fault(f"iso8601 must be true or false, not {type_name(is_iso)}", f"{pointer}/iso8601", 40521)
-    zone = zone_of(members, pointer)
-    if zone is None:
+    if is_nullish(members["date"]):
         return None
     ms = zone.local_ms(ms_of_value(members["date"], pointer))
     at, (week_year, week) = fields_of(ms), iso_week(ms)
@@ -143,39 +142,35 @@ def _build_from_parts(spec: Value, scope: Scope, pointer: str) -> Code:
 
     def run(frame: Frame) -> Value:
         members = {name: run_member(frame) for name, run_member in runs}
-        parts = {name: _whole(value, f"{pointer}/{name}") for name, value in members.items() if name != "timezone"}
-        zone = zone_of(members, pointer)
-        if zone is None or None in parts.values():
+        clock = _parts(members, _CLOCK, pointer)
+        zone = None if clock is None else zone_of(members, pointer)
+        day = None if zone is None else _parts(members, _CIVIL if "year" in members else _ISO, pointer)
+        if clock is None or zone is None or day is None:
             return None
-        whole = {name: part for name, part in parts.items() if part is not None}
-        return tagged_date(zone.utc_ms(_from_parts(whole, pointer)), pointer)
+        days = days_from_civil(*day) if "year" in members else days_from_iso_week(*day)
+        ms = zone.utc_ms(days * MS_PER_DAY + ms_of(DateFields(1970, 1, 1, *clock)))
+        return tagged_date(ms, pointer, DURATION_OVERFLOW)
 
     return fold(run, list(codes.values()), scope)
 
 
-def _whole(value: Value, pointer: str) -> int | None:
-    if is_nullish(value):
-        return None
-    whole = as_whole(value) if is_number(value) else None
-    if whole is None:
-        raise fault("a part of a date must be a whole number", pointer, 40515)
-    return whole
-
-
-def _from_parts(parts: dict[str, int], pointer: str) -> int:
-    for name, part in parts.items():
+def _parts(members: Mapping[str, Value], names: tuple[str, ...], pointer: str) -> list[int] | None:
+    """Return the parts of a day or of a time of day, or None if one is null."""
+    parts = []
+    for name in names:
+        value, below = members.get(name, 0 if name in _CLOCK else 1), f"{pointer}/{name}"
+        if is_nullish(value):
+            return None
+        part = as_whole(value) if is_number(value) else None
+        if part is None:
+            raise fault("a part of a date must be a whole number", below, 40515)
         if name in ("year", "isoWeekYear"):
             if not 1 <= part <= 9999:
-                raise fault(f"a year must be from 1 to 9999, not {part}", f"{pointer}/{name}", 40523)
+                raise fault(f"a year must be from 1 to 9999, not {part}", below, 40523 if name == "year" else 31095)
         elif not -_CARRY_MAX <= part < _CARRY_MAX and name not in ("second", "millisecond"):
-            raise fault(
-                f"{name} must be from {-_CARRY_MAX} to {_CARRY_MAX - 1}, not {part}", f"{pointer}/{name}", 31034
-            )
-    if "isoWeekYear" in parts:
-        days = days_from_iso_week(parts["isoWeekYear"], parts.get("isoWeek", 1), parts.get("isoDayOfWeek", 1))
-    else:
-        days = days_from_civil(parts["year"], parts.get("month", 1), parts.get("day", 1))
-    return days * MS_PER_DAY + ms_of(DateFields(1970, 1, 1, *(parts.get(name, 0) for name in _CLOCK)))
+            raise fault(f"{name} must be from {-_CARRY_MAX} to {_CARRY_MAX - 1}, not {part}", below, 31034)
+        parts.append(part)
+    return parts
 
 
 def _build_from_string(spec: Value, scope: Scope, pointer: str) -> Code:
@@ -192,7 +187,7 @@ def _build_from_string(spec: Value, scope: Scope, pointer: str) -> Code:
         zone = zone_of(members, pointer) if "timezone" in members else None
         if is_nullish(text):
             return lazy["onNull"](frame) if "onNull" in lazy else None
-        if is_nullish(members.get("timezone", "")) or is_nullish(members.get("format", "")):
+        if isinstance(text, str) and (is_nullish(members.get("timezone", "")) or is_nullish(members.get("format", ""))):
             return None
         ms = _parsed(text, pattern, zone, pointer)
         if ms is not None:
@@ -242,6 +237,17 @@ def _build_to_string(spec: Value, scope: Scope, pointer: str) -> Code:
     return Code(run)
 
 
+def _timestamp_part(position: int, mongo_code: int) -> Builder:
+    def part(value: Value, pointer: str) -> Value:
+        if is_nullish(value):
+            return None
+        if type_name(value) != "timestamp":
+            raise fault(f"this operator needs a timestamp, not {type_name(value)}", pointer, mongo_code)
+        return long_value(timestamp_of(value)[position])
+
+    return unary(part)
+
+
 OPERATORS: Final[Mapping[str, Builder]] = {
     **{name: _part(component_of) for name, component_of in _PARTS.items()},
     "$dateToParts": named(
@@ -253,4 +259,6 @@ OPERATORS: Final[Mapping[str, Builder]] = {
     "$dateFromParts": _build_from_parts,
     "$dateFromString": _build_from_string,
     "$dateToString": _build_to_string,
+    "$tsSecond": _timestamp_part(0, 5687301),
+    "$tsIncrement": _timestamp_part(1, 5687302),
 }

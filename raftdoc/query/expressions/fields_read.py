@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from raftdoc.document.tagged import tag_of
 
-_UNKNOWN: Final = frozenset({"$rand", "$getField", "$meta"})
+_UNKNOWN: Final = frozenset({"$rand", "$createUUID", "$createObjectId", "$getField", "$meta"})
 """Operators that draw by chance, or read the document without a field path."""
 _DOCUMENT: Final = frozenset({"$$ROOT", "$$CURRENT"})
 _TAKE_ANY: Final = frozenset({"$and", "$or", "$not", "$eq", "$ne", "$gt", "$gte", "$lt", "$lte", "$ifNull", "$type"})

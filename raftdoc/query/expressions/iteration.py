@@ -20,6 +20,9 @@ from raftdoc.query.values.numbers import as_whole, is_number
 from raftdoc.query.values.order import checked_sorting_key, is_true, sorting_key
 from raftdoc.query.values.type_names import type_name
 
+_VARIABLES: Final = {"as": "this", "valueAs": "value", "arrayIndexAs": "IDX"}
+"""The members that name the variables of a loop, with the default names."""
+
 
 def _array_of(value: Value, pointer: str, mongo_code: int) -> list[Value] | None:
     if isinstance(value, list):
@@ -29,15 +32,20 @@ def _array_of(value: Value, pointer: str, mongo_code: int) -> list[Value] | None
     raise fault(f"input must be an array, not {type_name(value)}", f"{pointer}/input", mongo_code)
 
 
-def _variable(spec: dict[str, Value], pointer: str) -> str:
-    return check_bindable(spec["as"], f"{pointer}/as") if "as" in spec else "this"
+def _bind(spec: dict[str, Value], scope: Scope, pointer: str, same_name: int, *members: str) -> tuple[Scope, list[int]]:
+    """Bind the variables of a loop under the names that these members give them, or under their default names."""
+    given = {member: check_bindable(spec[member], f"{pointer}/{member}") for member in members if member in spec}
+    if len(set(given.values())) < len(given):
+        raise fault(f"{' and '.join(given)} must have different names", pointer, same_name)
+    names = [given.get(member, _VARIABLES[member]) for member in members]
+    return scope.bind(*names)
 
 
 def _build_map(spec: Value, scope: Scope, pointer: str) -> Code:
-    names = {"input": 16880, "as": None, "in": 16882}
+    names = {"input": 16880, "as": None, "arrayIndexAs": None, "in": 16882}
     check_members(spec, pointer, names=names, not_object=16878, unknown=16879)
     run_input = compile_operand(spec["input"], scope, f"{pointer}/input").run
-    inner, (slot,) = scope.bind(_variable(spec, pointer))
+    inner, (slot, index_slot) = _bind(spec, scope, pointer, 9375801, "as", "arrayIndexAs")
     run_element = compile_operand(spec["in"], inner, f"{pointer}/in").run
 
     def run(frame: Frame) -> Value:
@@ -46,8 +54,7 @@ def _build_map(spec: Value, scope: Scope, pointer: str) -> Code:
             return None
         frame[CONTEXT_SLOT].charge(len(array), pointer)
         made = []
-        for element in array:
-            frame[slot] = element
+        for frame[index_slot], frame[slot] in enumerate(array):
             value = run_element(frame)
             made.append(None if value is MISSING else value)
         return made
@@ -56,11 +63,11 @@ def _build_map(spec: Value, scope: Scope, pointer: str) -> Code:
 
 
 def _build_filter(spec: Value, scope: Scope, pointer: str) -> Code:
-    names = {"input": 28648, "as": None, "cond": 28650, "limit": None}
+    names = {"input": 28648, "as": None, "arrayIndexAs": None, "cond": 28650, "limit": None}
     check_members(spec, pointer, names=names, not_object=28646, unknown=28647)
     run_input = compile_operand(spec["input"], scope, f"{pointer}/input").run
     run_limit = compile_operand(spec.get("limit"), scope, f"{pointer}/limit").run
-    inner, (slot,) = scope.bind(_variable(spec, pointer))
+    inner, (slot, index_slot) = _bind(spec, scope, pointer, 9375802, "as", "arrayIndexAs")
     run_condition = compile_operand(spec["cond"], inner, f"{pointer}/cond").run
 
     def run(frame: Frame) -> Value:
@@ -70,7 +77,7 @@ def _build_filter(spec: Value, scope: Scope, pointer: str) -> Code:
         limit = _limit(run_limit(frame), pointer)
         frame[CONTEXT_SLOT].charge(len(array), pointer)
         kept: list[Value] = []
-        for element in array:
+        for frame[index_slot], element in enumerate(array):
             frame[slot] = element
             if is_true(run_condition(frame)):
                 kept.append(element)
@@ -91,11 +98,11 @@ def _limit(value: Value, pointer: str) -> int | None:
 
 
 def _build_reduce(spec: Value, scope: Scope, pointer: str) -> Code:
-    names = {"input": 40077, "initialValue": 40078, "in": 40079}
+    names = {"input": 40077, "initialValue": 40078, "in": 40079, **dict.fromkeys(_VARIABLES)}
     check_members(spec, pointer, names=names, not_object=40075, unknown=40076)
     run_input = compile_operand(spec["input"], scope, f"{pointer}/input").run
     run_initial = compile_operand(spec["initialValue"], scope, f"{pointer}/initialValue").run
-    inner, (this_slot, value_slot) = scope.bind("this", "value")
+    inner, (this_slot, value_slot, index_slot) = _bind(spec, scope, pointer, 9298401, *_VARIABLES)
     run_step = compile_operand(spec["in"], inner, f"{pointer}/in").run
 
     def run(frame: Frame) -> Value:
@@ -104,7 +111,7 @@ def _build_reduce(spec: Value, scope: Scope, pointer: str) -> Code:
             return None
         frame[CONTEXT_SLOT].charge(len(array), pointer)
         value = run_initial(frame)
-        for element in array:
+        for frame[index_slot], element in enumerate(array):
             frame[this_slot], frame[value_slot] = element, value
             value = run_step(frame)
         return value
@@ -113,7 +120,7 @@ def _build_reduce(spec: Value, scope: Scope, pointer: str) -> Code:
 
 
 def _build_zip(spec: Value, scope: Scope, pointer: str) -> Code:
-    if not isinstance(spec, dict):
+    if not is_object(spec):
         raise fault(f"$zip needs an object, not {type_name(spec)}", pointer, 34460)
     for name in spec:
         if name not in ("inputs", "useLongestLength", "defaults"):
@@ -190,6 +197,33 @@ def _build_sort_array(spec: Value, scope: Scope, pointer: str) -> Code:
     return Code(run)
 
 
+def _ranking(*, is_bottom: bool, is_single: bool, first_code: int) -> Builder:
+    """Return the builder of an operator that takes one end of a sorted array. Its error numbers are consecutive."""
+    required = ("input", "sortBy") if is_single else ("n", "input", "sortBy")
+    names = {name: first_code + position for position, name in enumerate(required, 2)}
+
+    def build(spec: Value, scope: Scope, pointer: str) -> Code:
+        check_members(spec, pointer, names=names, not_object=first_code, unknown=first_code + 1)
+        run_sorted = _build_sort_array({"input": spec["input"], "sortBy": spec["sortBy"]}, scope, pointer).run
+        run_count = compile_operand(spec.get("n", 1), scope, f"{pointer}/n").run
+
+        def run(frame: Frame) -> Value:
+            given, array = run_count(frame), run_sorted(frame)
+            if is_nullish(given) or array is None:
+                return None
+            count = as_whole(given) if is_number(given) else None
+            if count is None or count < 0:
+                raise fault(
+                    "n must be a whole number of at least 0", f"{pointer}/n", 721210 if count is None else 721212
+                )
+            taken = array[max(0, len(array) - count) :] if is_bottom else array[:count]
+            return next(iter(taken), None) if is_single else taken
+
+        return Code(run)
+
+    return build
+
+
 ElementSort = tuple[Callable[[Value], Value], bool]
 """The function that returns what an element is sorted by, and whether the order is descending."""
 
@@ -244,4 +278,8 @@ OPERATORS: Final[Mapping[str, Builder]] = {
     "$reduce": _build_reduce,
     "$zip": _build_zip,
     "$sortArray": _build_sort_array,
+    "$topN": _ranking(is_bottom=False, is_single=False, first_code=7212108),
+    "$top": _ranking(is_bottom=False, is_single=True, first_code=7212113),
+    "$bottomN": _ranking(is_bottom=True, is_single=False, first_code=7212117),
+    "$bottom": _ranking(is_bottom=True, is_single=True, first_code=7212122),
 }

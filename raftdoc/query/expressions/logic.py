@@ -6,7 +6,7 @@ import operator
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from raftdoc.document.path import MISSING
+from raftdoc.document.path import MISSING, is_object
 from raftdoc.errors import escaped, shown
 from raftdoc.query.expressions.branches import candidates_of
 from raftdoc.query.expressions.charges import charged_key
@@ -125,7 +125,7 @@ def _build_if_null(spec: Value, scope: Scope, pointer: str) -> Code:
 
 
 def _build_switch(spec: Value, scope: Scope, pointer: str) -> Code:
-    if not isinstance(spec, dict):
+    if not is_object(spec):
         raise fault(f"$switch needs an object, not {type_name(spec)}", pointer, 40060)
     branches: list[tuple[Code, Code]] = []
     for name, member in spec.items():
@@ -146,7 +146,7 @@ def _compile_branches(spec: Value, scope: Scope, pointer: str) -> list[tuple[Cod
     branches, scope = [], scope.branch()
     for offset, branch in enumerate(spec):
         below = f"{pointer}/{offset}"
-        if not isinstance(branch, dict):
+        if not is_object(branch):
             raise fault(f"a branch of $switch must be an object, not {type_name(branch)}", below, 40062)
         for name in branch:
             if name not in ("case", "then"):
@@ -187,7 +187,7 @@ def _choose(
 
 
 def _build_let(spec: Value, scope: Scope, pointer: str) -> Code:
-    if not isinstance(spec, dict):
+    if not is_object(spec):
         raise fault(f"$let needs an object, not {type_name(spec)}", pointer, 16874)
     for name in spec:
         if name not in ("vars", "in"):
@@ -199,7 +199,7 @@ def _build_let(spec: Value, scope: Scope, pointer: str) -> Code:
     variables = spec["vars"]
     if isinstance(variables, list):
         variables = {str(offset): element for offset, element in enumerate(variables)}
-    if not isinstance(variables, dict):
+    if not is_object(variables):
         raise fault(f"the vars of $let must be an object, not {type_name(variables)}", f"{pointer}/vars", 10065)
     names = [check_bindable(name, f"{pointer}/vars/{escaped(name)}") for name in variables]
     codes = [compile_operand(value, scope, f"{pointer}/vars/{escaped(name)}") for name, value in variables.items()]

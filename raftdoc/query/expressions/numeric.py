@@ -5,57 +5,87 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from decimal import Decimal
-from functools import reduce
+from functools import partial, reduce
 from typing import Final
 
+from raftdoc.document.tagged import double_value
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
-from raftdoc.query.expressions.arithmetic import numeric
+from raftdoc.query.expressions import decimal_functions
+from raftdoc.query.expressions.arithmetic import NOT_NUMERIC, numeric
 from raftdoc.query.expressions.operands import binary, is_nullish, nary, unary
 from raftdoc.query.expressions.scope import Builder, Value
 from raftdoc.query.values.literals import fault
-from raftdoc.query.values.numbers import as_float, finite, is_decimal, is_number, not_a_number, tagged_decimal
+from raftdoc.query.values.numbers import (
+    DECIMAL128,
+    as_decimal,
+    as_float,
+    integer_value,
+    is_decimal,
+    is_finite,
+    is_integer,
+    is_long,
+    is_nan,
+    is_number,
+    tagged_decimal,
+    untagged,
+)
 from raftdoc.query.values.type_names import type_name
 
 OUT_OF_DOMAIN: Final = 50989
+_RADIANS_PER_DEGREE: Final = Decimal("0.01745329251994329576923690768488613")
+_DEGREES_PER_RADIAN: Final = Decimal("57.29577951308232087679815481410517")
 
 
-def _trigonometric(function: Callable[[float], float], first: float = -math.inf, last: float = math.inf) -> Builder:
-    """Return the builder of a function of doubles from first to last. Decimals are converted to doubles for it."""
+def _trigonometric(
+    of_double: Callable[[float], float],
+    of_decimal: Callable[[Decimal], Decimal],
+    first: float = -math.inf,
+    last: float = math.inf,
+    *,
+    is_periodic: bool = False,
+) -> Builder:
+    """Return the builder of a function of the numbers from first to last. A periodic one has no value at infinity."""
 
     def apply(value: Value, pointer: str) -> Value:
-        number = as_float(value)
+        if is_nan(value):
+            return value
+        number = untagged(value)
         if not first <= number <= last:
             raise fault(f"the operand must be from {first} to {last}, not {number}", pointer, OUT_OF_DOMAIN)
+        if is_periodic and not is_finite(value):
+            raise fault(f"the operand must be finite, not {number}", pointer, OUT_OF_DOMAIN)
+        if type(number) is Decimal:
+            return tagged_decimal(of_decimal(number))
         try:
-            result = finite(function(number), pointer)
-        except OverflowError:
-            raise not_a_number(pointer) from None
-        except ValueError:
-            raise fault("the result of the function is not finite for this operand", pointer, OUT_OF_DOMAIN) from None
-        return tagged_decimal(Decimal(repr(result)), pointer) if is_decimal(value) else result
+            return double_value(of_double(number))
+        except (OverflowError, ValueError):
+            # Python raises where IEEE 754 has an infinite result. Its sign is that of the function on this side of 0.
+            return double_value(math.copysign(math.inf, of_double(math.copysign(0.5, number))))
 
     return numeric(apply)
 
 
 def _arc_tangent_of_two(y: Value, x: Value, pointer: str) -> Value:
-    if is_nullish(y) or is_nullish(x):
-        return None
-    if not is_number(y):
-        raise fault(f"$atan2 needs numbers, not {type_name(y)}", pointer, 51044)
-    if not is_number(x):
-        raise fault(f"$atan2 needs numbers, not {type_name(x)}", pointer, 51045)
-    angle = math.atan2(as_float(y), as_float(x))
-    return tagged_decimal(Decimal(repr(angle)), pointer) if is_decimal(y) or is_decimal(x) else angle
+    for value, mongo_code in (y, 51044), (x, 51045):
+        if is_nullish(value):
+            return None
+        if not is_number(value):
+            raise fault(f"$atan2 needs numbers, not {type_name(value)}", pointer, mongo_code)
+    if not is_decimal(y) and not is_decimal(x):
+        return double_value(math.atan2(as_float(y), as_float(x)))
+    if is_nan(y) or is_nan(x):
+        return tagged_decimal(Decimal("NaN"))
+    return tagged_decimal(decimal_functions.atan2(as_decimal(y), as_decimal(x)))
 
 
 def _bitwise(function: Callable[[int, int], int], neutral: int) -> Builder:
     def apply(values: list[Value], pointer: str) -> Value:
-        if any(map(is_nullish, values)):
-            return None
         for value in values:
-            if type(value) is not int:
+            if is_nullish(value):
+                return None
+            if not is_integer(value):
                 raise fault(f"this operator needs integers, not {type_name(value)}", pointer, TYPE_MISMATCH)
-        return reduce(function, values, neutral)
+        return integer_value(reduce(function, map(untagged, values), neutral), is_wide=any(map(is_long, values)))
 
     return nary(apply)
 
@@ -63,27 +93,28 @@ def _bitwise(function: Callable[[int, int], int], neutral: int) -> Builder:
 def _bit_not(value: Value, pointer: str) -> Value:
     if is_nullish(value):
         return None
-    if type(value) is not int:
-        raise fault(f"this operator needs an integer, not {type_name(value)}", pointer, TYPE_MISMATCH)
-    return ~value
+    if not is_integer(value):
+        mongo_code = TYPE_MISMATCH if is_number(value) else NOT_NUMERIC
+        raise fault(f"this operator needs an integer, not {type_name(value)}", pointer, mongo_code)
+    return integer_value(~untagged(value), is_wide=is_long(value))
 
 
 OPERATORS: Final[Mapping[str, Builder]] = {
-    "$sin": _trigonometric(math.sin),
-    "$cos": _trigonometric(math.cos),
-    "$tan": _trigonometric(math.tan),
-    "$asin": _trigonometric(math.asin, -1, 1),
-    "$acos": _trigonometric(math.acos, -1, 1),
-    "$atan": _trigonometric(math.atan),
+    "$sin": _trigonometric(math.sin, decimal_functions.sin, is_periodic=True),
+    "$cos": _trigonometric(math.cos, decimal_functions.cos, is_periodic=True),
+    "$tan": _trigonometric(math.tan, decimal_functions.tan, is_periodic=True),
+    "$asin": _trigonometric(math.asin, decimal_functions.asin, -1, 1),
+    "$acos": _trigonometric(math.acos, decimal_functions.acos, -1, 1),
+    "$atan": _trigonometric(math.atan, decimal_functions.atan),
     "$atan2": binary(_arc_tangent_of_two),
-    "$sinh": _trigonometric(math.sinh),
-    "$cosh": _trigonometric(math.cosh),
-    "$tanh": _trigonometric(math.tanh),
-    "$asinh": _trigonometric(math.asinh),
-    "$acosh": _trigonometric(math.acosh, 1),
-    "$atanh": _trigonometric(math.atanh, -1, 1),
-    "$degreesToRadians": _trigonometric(math.radians),
-    "$radiansToDegrees": _trigonometric(math.degrees),
+    "$sinh": _trigonometric(math.sinh, decimal_functions.sinh),
+    "$cosh": _trigonometric(math.cosh, decimal_functions.cosh),
+    "$tanh": _trigonometric(math.tanh, decimal_functions.tanh),
+    "$asinh": _trigonometric(math.asinh, decimal_functions.asinh),
+    "$acosh": _trigonometric(math.acosh, decimal_functions.acosh, 1),
+    "$atanh": _trigonometric(math.atanh, decimal_functions.atanh, -1, 1),
+    "$degreesToRadians": _trigonometric(math.radians, partial(DECIMAL128.multiply, _RADIANS_PER_DEGREE)),
+    "$radiansToDegrees": _trigonometric(math.degrees, partial(DECIMAL128.multiply, _DEGREES_PER_RADIAN)),
     "$bitAnd": _bitwise(lambda left, right: left & right, -1),
     "$bitOr": _bitwise(lambda left, right: left | right, 0),
     "$bitXor": _bitwise(lambda left, right: left ^ right, 0),

@@ -1,4 +1,4 @@
-"""Operators on objects and their fields; random numbers."""
+"""Operators on objects and their fields."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from raftdoc.query.values.literals import fault
 from raftdoc.query.values.type_names import type_name
 
 _METADATA: Final = frozenset({"textScore", "indexKey", "geoNearDistance", "geoNearPoint", "randVal", "searchScore"})
-_MANTISSA: Final = 1 << 53
 _SIZED_PER_STEP: Final = 2
 """The members and elements that `$bsonSize` measures in one step."""
 
@@ -60,7 +59,7 @@ def _fixed_name(spec: Value, scope: Scope, pointer: str) -> str:
     else:
         code = compile_operand(spec, scope, pointer)
         is_literal = isinstance(spec, dict) and ("$literal" in spec or "$const" in spec)
-        if isinstance(spec, dict | list) and spec and not is_literal:
+        if (is_object(spec) or isinstance(spec, list)) and spec and not is_literal:
             raise fault("a field name cannot be an expression here", pointer, 4161106)
         name = code.constant
     if not isinstance(name, str):
@@ -130,15 +129,6 @@ def _build_bson_size(spec: Value, scope: Scope, pointer: str) -> Code:
     return Code(run)
 
 
-def _build_rand(spec: Value, scope: Scope, pointer: str) -> Code:
-    if not isinstance(spec, dict | list):
-        raise fault('$rand has no operands: write {"$rand": {}}', pointer, 10065)
-    if spec:
-        raise fault('$rand has no operands: write {"$rand": {}}', pointer, 3040501)
-    scope.reading.draw_count += 1
-    return Code(lambda frame: (frame[CONTEXT_SLOT].draw() >> 11) / _MANTISSA)
-
-
 def _build_meta(spec: Value, scope: Scope, pointer: str) -> Code:
     """Refuse `$meta`: documents have no metadata here."""
     if not isinstance(spec, str):
@@ -152,6 +142,5 @@ OPERATORS: Final[Mapping[str, Builder]] = {
     "$setField": _build_set_field,
     "$unsetField": _build_unset_field,
     "$bsonSize": _build_bson_size,
-    "$rand": _build_rand,
     "$meta": _build_meta,
 }

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from raftdoc.document.path import MISSING
+from raftdoc.document.path import MISSING, is_object
 from raftdoc.errors import escaped, shown
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.compile import compile_operand
@@ -75,7 +75,7 @@ def counted(
     *,
     is_commutative: bool = False,
 ) -> Builder:
-    """Return the builder of an operator whose cost depends on its operands; see `commutative`."""
+    """Return the builder of an operator whose cost depends on its operands."""
 
     def build(spec: Value, scope: Scope, pointer: str) -> Code:
         check_count(spec, least, most, pointer)
@@ -94,17 +94,6 @@ def comparing(make: Callable[[Collation | None], Builder]) -> Builder:
     def build(spec: Value, scope: Scope, pointer: str) -> Code:
         collation = scope.reading.collation
         return (simple if collation is None else make(collation))(spec, scope, pointer)
-
-    return build
-
-
-def commutative(function: Callable[[list[Value], str], Value]) -> Builder:
-    """Return the builder of an operator with any number of operands in any order. Constant ones move to the end."""
-
-    def build(spec: Value, scope: Scope, pointer: str) -> Code:
-        codes = compile_operands(spec, scope, pointer)
-        runs = [code.run for code in sorted(codes, key=lambda code: code.is_constant)]
-        return fold(lambda frame: function([run(frame) for run in runs], pointer), codes, scope)
 
     return build
 
@@ -170,7 +159,7 @@ def check_members(spec: Value, pointer: str, *, names: Mapping[str, int | None],
     Raises:
         InvalidQuery: it is not an object, has an unknown member, or lacks a required one.
     """
-    if not isinstance(spec, dict):
+    if not is_object(spec):
         raise fault(f"this operator needs an object of named members, not {type_name(spec)}", pointer, not_object)
     for name in spec:
         if name not in names:

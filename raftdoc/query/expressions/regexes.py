@@ -1,4 +1,4 @@
-"""`$regexMatch`, `$regexFind` and `$regexFindAll`."""
+"""`$regexMatch`, `$regexFind` and `$regexFindAll`; the matches of a pattern for other operators."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from functools import lru_cache, partial
 from itertools import islice
 from typing import Any, Final
 
+from raftdoc.document.tagged import regex_of
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.operands import compile_members, is_nullish
 from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value, fold
@@ -19,7 +20,7 @@ from raftdoc.query.values.type_names import type_name
 _NAMES: Final = {"input": 31022, "regex": 31023, "options": None}
 
 MATCHES_MAX: Final = 100_000
-"""The maximal number of matches of one `$regexFindAll`."""
+"""The maximal number of matches of one operator."""
 TOO_MANY_MATCHES: Final = 51151
 COMPILING_STEPS: Final = 200
 """The loop steps that a pattern costs if it is not constant."""
@@ -36,13 +37,12 @@ FREE_SEARCHES: Final = 64 * WORK_PER_STEP
 ON_LOOP_FACTOR: Final = 10
 """Backtracking on the event loop costs this many times more, so the budget ends before the longest attempt."""
 
+Match = dict[str, Any]
 Search = Callable[[str, Pattern, Context, str], Value]
 
 
 def _builder(search: Search, nothing: Callable[[], Value], *, finds_spans: bool = True) -> Builder:
     def build(spec: Value, scope: Scope, pointer: str) -> Code:
-        if isinstance(spec, dict) and is_pattern(spec.get("regex")):
-            spec = _with_texts(spec, pointer)
         codes = compile_members(spec, scope, pointer, names=_NAMES, not_object=51103, unknown=31024)
         run_input, regex, options = codes["input"].run, codes["regex"], codes.get("options")
         is_fixed = regex.is_constant and (options is None or options.is_constant)
@@ -52,19 +52,18 @@ def _builder(search: Search, nothing: Callable[[], Value], *, finds_spans: bool 
             pattern = fixed
             if not is_fixed:
                 source = regex.run(frame)
-                if scope.size.charges:
-                    frame[CONTEXT_SLOT].charge(COMPILING_STEPS, pointer)
-                if isinstance(source, str) and len(source) <= PATTERN_BYTES_MAX and (steps := _compiling(source)):
-                    frame[CONTEXT_SLOT].charge(steps, pointer)
+                _charge_compiling(source, scope, frame[CONTEXT_SLOT], pointer)
                 pattern = _pattern(source, options and options.run(frame), pointer)
             text = run_input(frame)
             if not isinstance(text, str) and not is_nullish(text):
                 raise fault(f"input must be a string, not {type_name(text)}", f"{pointer}/input", 51104)
             if pattern is None or not isinstance(text, str):
                 return nothing()
-            work = len(text) * (pattern.finding_cost if finds_spans else pattern.matching_cost)
-            if work > FREE_WORK:
-                frame[CONTEXT_SLOT].charge(work // WORK_PER_STEP, pointer)
+            _charge_search(
+                len(text) * (pattern.finding_cost if finds_spans else pattern.matching_cost),
+                frame[CONTEXT_SLOT],
+                pointer,
+            )
             return search(text, pattern, frame[CONTEXT_SLOT], pointer)
 
         if fixed is not None and fixed.backtracker is not None:
@@ -75,12 +74,37 @@ def _builder(search: Search, nothing: Callable[[], Value], *, finds_spans: bool 
     return build
 
 
-def _with_texts(spec: dict[str, Value], pointer: str) -> dict[str, Value]:
-    """Return the members with the pattern and the options of a regular expression as two texts."""
-    source, options = pattern_of(spec["regex"], f"{pointer}/regex")
-    if options and "options" in spec:
-        raise fault("options are both in regex and beside it", f"{pointer}/options", 51107)
-    return {"options": {"$literal": options}, **spec, "regex": {"$literal": source}}
+def matches_finder(regex: Code, scope: Scope, pointer: str) -> Callable[[str, Value, Context, int], list[Match]]:
+    """Return a function that finds the first match (1) or all (-1) of an operand's value, a regular expression.
+
+    Do not fold an operator with a constant pattern: its search may be too long for the event loop.
+    """
+    fixed = _pattern(regex.constant, None, pointer) if is_pattern(regex.constant) else None
+
+    def find(text: str, value: Value, context: Context, count: int) -> list[Match]:
+        if fixed is None:
+            _charge_compiling(value, scope, context, pointer)
+        pattern = fixed or _pattern(value, None, pointer)
+        assert pattern is not None, value
+        _charge_search(len(text) * pattern.finding_cost, context, pointer)
+        if count > 0:
+            return [*islice(_found(text, pattern, context, pointer), count)]
+        return _find_all(text, pattern, context, pointer, searches_end=True)
+
+    return find
+
+
+def _charge_search(work: int, context: Context, pointer: str) -> None:
+    if work > FREE_WORK:
+        context.charge(work // WORK_PER_STEP, pointer)
+
+
+def _charge_compiling(regex: Value, scope: Scope, context: Context, pointer: str) -> None:
+    source = regex_of(regex)[0] if is_pattern(regex) else regex
+    if scope.size.charges:
+        context.charge(COMPILING_STEPS, pointer)
+    if isinstance(source, str) and len(source) <= PATTERN_BYTES_MAX and (steps := _compiling(source)):
+        context.charge(steps, pointer)
 
 
 @lru_cache(maxsize=64)
@@ -93,10 +117,16 @@ def _compiling(source: str) -> int:
 
 
 def _pattern(source: Value, options: Value, pointer: str) -> Pattern | None:
+    if not (isinstance(source, str) or is_nullish(source) or is_pattern(source)):
+        detail = f"regex must be a string or a regular expression, not {type_name(source)}"
+        raise fault(detail, f"{pointer}/regex", 51105)
     if not isinstance(options, str) and not is_nullish(options):
         raise fault(f"options must be a string, not {type_name(options)}", f"{pointer}/options", 51106)
-    if not isinstance(source, str) and not is_nullish(source):
-        raise fault(f"regex must be a string, not {type_name(source)}", f"{pointer}/regex", 51105)
+    if is_pattern(source):
+        source, own_options = pattern_of(source, f"{pointer}/regex")
+        if own_options and not is_nullish(options):
+            raise fault("options are both in regex and beside it", f"{pointer}/options", 51107)
+        options = own_options or options
     if is_nullish(source):
         return None
     letters = options or "" if isinstance(options, str) else ""
@@ -121,18 +151,18 @@ def _find(text: str, pattern: Pattern, context: Context, pointer: str) -> Value:
     return next(_found(text, pattern, context, pointer), None)
 
 
-def _find_all(text: str, pattern: Pattern, context: Context, pointer: str) -> Value:
-    found = islice(_found(text, pattern, context, pointer), MATCHES_MAX + 1)
+def _find_all(
+    text: str, pattern: Pattern, context: Context, pointer: str, *, searches_end: bool = False
+) -> list[Match]:
+    found = islice(_found(text, pattern, context, pointer, searches_end=searches_end), MATCHES_MAX + 1)
     is_short = len(text) * len(text) * pattern.finding_cost <= FREE_SEARCHES
     matches = list(found if is_short else _charged(found, text, pattern, context, pointer))
     if len(matches) > MATCHES_MAX:
-        raise fault(f"$regexFindAll can find at most {MATCHES_MAX} matches", pointer, TOO_MANY_MATCHES)
+        raise fault(f"an operator can find at most {MATCHES_MAX} matches", pointer, TOO_MANY_MATCHES)
     return matches
 
 
-def _charged(
-    found: Iterator[dict[str, Any]], text: str, pattern: Pattern, context: Context, pointer: str
-) -> Iterator[dict[str, Any]]:
+def _charged(found: Iterator[Match], text: str, pattern: Pattern, context: Context, pointer: str) -> Iterator[Match]:
     """Yield matches. Each one costs as much as the search for the next one may read."""
     finding_cost = pattern.finding_cost
     for match in found:
@@ -140,11 +170,13 @@ def _charged(
         context.charge(pattern.reach(len(text) - match["idx"]) * finding_cost // WORK_PER_STEP, pointer)
 
 
-def _found(text: str, pattern: Pattern, context: Context, pointer: str) -> Iterator[dict[str, Any]]:
+def _found(
+    text: str, pattern: Pattern, context: Context, pointer: str, *, searches_end: bool = False
+) -> Iterator[Match]:
     if pattern.backtracker is None:
-        matches = pattern.find_all(text)
+        matches = pattern.find_all(text, searches_end=searches_end)
     else:
-        matches = pattern.backtracker.find_all(text, partial(_spend, context, pointer))
+        matches = pattern.backtracker.find_all(text, partial(_spend, context, pointer), searches_end=searches_end)
     for (start, stop), captures in matches:
         yield {"match": text[start:stop], "idx": start, "captures": list(captures)}
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from raftdoc.query.accumulators.accumulator import Accumulator
 from raftdoc.query.accumulators.ends import Extreme, ExtremeN, FirstN, LastN
-from raftdoc.query.accumulators.percentiles import check_method, check_shares, percentiles
+from raftdoc.query.accumulators.percentiles import check_method, check_shares, is_ranked, percentiles
 from raftdoc.query.accumulators.totals import Average, Deviation, Total
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.arrays import end_of
@@ -15,13 +15,13 @@ from raftdoc.query.expressions.charges import charge_elements, charge_parts
 from raftdoc.query.expressions.operands import comparing, compile_members, counted
 from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value, fold
 from raftdoc.query.values.literals import fault
-from raftdoc.query.values.numbers import as_float, as_whole, finite, is_number
+from raftdoc.query.values.numbers import as_float, as_long, as_whole, is_number, untagged
 from raftdoc.query.values.type_names import type_name
 
 
-def _folding(make: Callable[[str], Accumulator], *, compares: bool = False) -> Builder:
+def _folding(make: Callable[[], Accumulator], *, compares: bool = False) -> Builder:
     def run(values: list[Value], context: Context, pointer: str) -> Value:
-        state = make(pointer)
+        state = make()
         elements = values[0] if len(values) == 1 and isinstance(values[0], list) else values
         charge_elements(elements, context, pointer)
         for value in elements:
@@ -41,7 +41,7 @@ def _counted(make: Callable[[int], Accumulator], *, not_object: int = 5787900) -
         run_n, run_input = codes["n"].run, codes["input"].run
 
         def run(frame: Frame) -> Value:
-            count, array = _count(run_n(frame), f"{pointer}/n"), run_input(frame)
+            count, array = count_of(run_n(frame), f"{pointer}/n"), run_input(frame)
             if not isinstance(array, list):
                 raise fault(f"input must be an array, not {type_name(array)}", f"{pointer}/input", 5788200)
             state, context = make(count), frame[CONTEXT_SLOT]
@@ -57,19 +57,26 @@ def _counted(make: Callable[[int], Accumulator], *, not_object: int = 5787900) -
 
 
 def _extreme(*, is_greatest: bool) -> Builder:
-    return comparing(lambda by: _folding(lambda _: Extreme(is_greatest=is_greatest, collation=by), compares=True))
+    return comparing(lambda by: _folding(lambda: Extreme(is_greatest=is_greatest, collation=by), compares=True))
 
 
 def _extremes(*, is_greatest: bool) -> Builder:
     return comparing(lambda by: _counted(lambda count: ExtremeN(count, is_greatest=is_greatest, collation=by)))
 
 
-def _count(value: Value, pointer: str) -> int:
+def count_of(value: Value, pointer: str) -> int:
+    """Return the `n` of an operator such as `$firstN`.
+
+    Raises:
+        InvalidQuery: it is not a whole number above 0.
+    """
     if not is_number(value):
         raise fault(f"n must be a number, not {type_name(value)}", pointer, 5787902)
+    if as_long(value) is None:
+        raise fault("n is outside the range of 64 bits", pointer, 31109)
     whole = as_whole(value)
     if whole is None:
-        raise fault(f"n must be a whole number, not {value}", pointer, 5787903)
+        raise fault(f"n must be a whole number, not {untagged(value)}", pointer, 5787903)
     if whole < 1:
         raise fault(f"n must be above 0, not {whole}", pointer, 5787908)
     return whole
@@ -92,7 +99,7 @@ def _percentile(*, is_single: bool) -> Builder:
         def run(frame: Frame) -> Value:
             given = run_input(frame)
             values = given if isinstance(given, list) else [given]
-            numbers = [finite(as_float(value), pointer) for value in values if is_number(value)]
+            numbers = [as_float(value) for value in values if is_ranked(value)]
             found = percentiles(numbers, shares, method)
             return found[0] if is_single else found
 
@@ -106,8 +113,8 @@ OPERATORS: Final[Mapping[str, Builder]] = {
     "$avg": _folding(Average),
     "$min": _extreme(is_greatest=False),
     "$max": _extreme(is_greatest=True),
-    "$stdDevPop": _folding(lambda pointer: Deviation(pointer, is_sample=False)),
-    "$stdDevSamp": _folding(lambda pointer: Deviation(pointer, is_sample=True)),
+    "$stdDevPop": _folding(lambda: Deviation(is_sample=False)),
+    "$stdDevSamp": _folding(lambda: Deviation(is_sample=True)),
     "$first": end_of(0),
     "$last": end_of(-1),
     "$firstN": _counted(FirstN, not_object=5787801),

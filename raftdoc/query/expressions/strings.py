@@ -6,16 +6,28 @@ import string
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from raftdoc.document.tagged import binary_of, date_ms_of
+from raftdoc.document.tagged import code_of, date_ms_of, timestamp_of
 from raftdoc.errors.mongo_codes import EXCEEDED_MEMORY_LIMIT
-from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.expressions.arrays import int32
-from raftdoc.query.expressions.calendar import is_date
-from raftdoc.query.expressions.convert import date_text, number_text
-from raftdoc.query.expressions.operands import binary, is_nullish, named, nary, ranged, unary
-from raftdoc.query.expressions.scope import Builder, Value
+from raftdoc.query.expressions.binaries import content_of
+from raftdoc.query.expressions.calendar import MONTH_NAMES, MS_PER_SECOND, fields_of, is_date
+from raftdoc.query.expressions.operands import (
+    binary,
+    check_count,
+    compile_members,
+    compile_operands,
+    is_nullish,
+    named,
+    nary,
+    ranged,
+    unary,
+)
+from raftdoc.query.expressions.regexes import Match, matches_finder
+from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value, fold
+from raftdoc.query.expressions.texts import date_text, number_text
 from raftdoc.query.values.literals import fault
-from raftdoc.query.values.numbers import as_float, is_number
+from raftdoc.query.values.numbers import as_float, as_long, is_number
+from raftdoc.query.values.regex import is_pattern
 from raftdoc.query.values.type_names import type_name
 
 STRING_BYTES_MAX: Final = 16 << 20
@@ -28,7 +40,7 @@ _WHITE_SPACE: Final = "\0\t\n\v\f\r \u00a0\u1680" + "".join(map(chr, range(0x200
 
 
 def text_of(value: Value, pointer: str) -> str:
-    """Return a value as text, for operators that accept strings, numbers and dates. Null and missing are empty.
+    """Return a value as text, for operators that also accept numbers, times and code. Null and missing are empty.
 
     Raises:
         InvalidQuery: it has another type.
@@ -39,9 +51,15 @@ def text_of(value: Value, pointer: str) -> str:
         return ""
     if is_number(value):
         # A double has six digits here, unlike in $toString: the number is only read as text by accident.
-        return f"{value:g}" if type(value) is float else number_text(value)
+        return f"{as_float(value):g}" if type_name(value) == "double" else number_text(value)
     if is_date(value):
-        return date_text(date_ms_of(value))
+        return date_text(date_ms_of(value), pointer)
+    if type_name(value) == "timestamp":
+        seconds, counter = timestamp_of(value)
+        at = fields_of(seconds * MS_PER_SECOND)
+        return f"{MONTH_NAMES[at.month - 1][:3]} {at.day:2} {at.hour:02}:{at.minute:02}:{at.second:02}:{counter}"
+    if type_name(value) == "javascript":
+        return code_of(value)
     raise fault(f"{type_name(value)} cannot be converted to a string", pointer, 16007)
 
 
@@ -61,16 +79,38 @@ def _concat(values: list[Value], pointer: str) -> Value:
     return "".join(values)
 
 
-def _split(text: Value, separator: Value, pointer: str) -> Value:
-    if is_nullish(text) or is_nullish(separator):
-        return None
-    if not isinstance(text, str):
-        raise fault(f"only a string can be split, not {type_name(text)}", pointer, 40085)
-    if not isinstance(separator, str):
-        raise fault(f"the separator must be a string, not {type_name(separator)}", pointer, 10503900)
-    if not separator:
-        raise fault("the separator cannot be empty", pointer, 40087)
-    return text.split(separator)
+def _build_split(spec: Value, scope: Scope, pointer: str) -> Code:
+    check_count(spec, 2, 2, pointer)
+    text_code, separator_code = compile_operands(spec, scope, pointer)
+    find_matches = matches_finder(separator_code, scope, pointer)
+
+    def run(frame: Frame) -> Value:
+        text, separator = text_code.run(frame), separator_code.run(frame)
+        if is_nullish(text) or is_nullish(separator):
+            return None
+        if not isinstance(text, str):
+            raise fault(f"only a string can be split, not {type_name(text)}", pointer, 40085)
+        if isinstance(separator, str):
+            if not separator:
+                raise fault("the separator cannot be empty", pointer, 40087)
+            return text.split(separator)
+        if not is_pattern(separator):
+            detail = f"the separator must be a string or a regular expression, not {type_name(separator)}"
+            raise fault(detail, pointer, 10503900)
+        return _between(text, find_matches(text, separator, frame[CONTEXT_SLOT], -1), has_captures=True)
+
+    return Code(run) if is_pattern(separator_code.constant) else fold(run, [text_code, separator_code], scope)
+
+
+def _between(text: str, matches: list[Match], *, has_captures: bool) -> list[str]:
+    """Return the parts of a text around its matches, and perhaps what each one captures."""
+    parts, start = [], 0
+    for match in matches:
+        parts.append(text[start : match["idx"]])
+        if has_captures:
+            parts += [capture or "" for capture in match["captures"]]
+        start = match["idx"] + len(match["match"])
+    return [*parts, text[start:]]
 
 
 def _index_of(not_text: int, not_part: int, *, is_bytes: bool) -> Builder:
@@ -131,12 +171,10 @@ def _substr_bytes(value: Value, start: Value, length: Value, pointer: str) -> Va
 
 
 def _int64(value: Value, pointer: str) -> int:
-    if type(value) is int:
-        return value
-    number = as_float(value)
-    if not INTEGER_MIN <= number < INTEGER_MAX:
+    whole = as_long(value)
+    if whole is None:
         raise fault("the number is outside the range of 64 bits", pointer, 31109)
-    return int(number)
+    return whole
 
 
 def _is_inside(encoded: bytes, position: int) -> bool:
@@ -216,19 +254,35 @@ def _different(chars: str, pointer: str) -> str:
 
 
 def _replacer(count: int) -> Builder:
-    def replace(members: dict[str, Value], pointer: str) -> Value:
-        for name, mongo_code in (("input", 10503904), ("find", 10503901), ("replacement", 10503902)):
-            if not isinstance(members[name], str) and not is_nullish(members[name]):
-                raise fault(f"{name} must be a string, not {type_name(members[name])}", f"{pointer}/{name}", mongo_code)
-        if any(map(is_nullish, members.values())):
-            return None
-        text, old, new = members["input"], members["find"], members["replacement"]
-        times = text.count(old) if count < 0 else int(old in text)
-        _check_length(len(text) + times * (len(new) - len(old)), pointer)
-        return text.replace(old, new, count)
+    names = {"input": 51749, "find": 51748, "replacement": 51747}
 
-    absent = {"input": 51749, "find": 51748, "replacement": 51747}
-    return named(replace, names=absent, not_object=51751, unknown=51750)
+    def build(spec: Value, scope: Scope, pointer: str) -> Code:
+        members = compile_members(spec, scope, pointer, names=names, not_object=51751, unknown=51750)
+        codes = [members[name] for name in names]
+        find_matches = matches_finder(members["find"], scope, pointer)
+
+        def run(frame: Frame) -> Value:
+            text, old, new = [code.run(frame) for code in codes]
+            for name, value, mongo_code in (
+                ("input", text, 10503904),
+                ("find", old, 10503901),
+                ("replacement", new, 10503902),
+            ):
+                if not (isinstance(value, str) or is_nullish(value) or (name == "find" and is_pattern(value))):
+                    raise fault(f"{name} must be a string, not {type_name(value)}", f"{pointer}/{name}", mongo_code)
+            if is_nullish(text) or is_nullish(old) or is_nullish(new):
+                return None
+            if isinstance(old, str):
+                times = text.count(old) if count < 0 else int(old in text)
+                _check_length(len(text) + times * (len(new) - len(old)), pointer)
+                return text.replace(old, new, count)
+            parts = _between(text, find_matches(text, old, frame[CONTEXT_SLOT], count), has_captures=False)
+            _check_length(sum(map(len, parts)) + (len(parts) - 1) * len(new), pointer)
+            return new.join(parts)
+
+        return Code(run) if is_pattern(members["find"].constant) else fold(run, codes, scope)
+
+    return build
 
 
 def _binary_size(value: Value, pointer: str) -> Value:
@@ -238,12 +292,12 @@ def _binary_size(value: Value, pointer: str) -> Value:
         return len(value.encode())
     if type_name(value) != "binData":
         raise fault(f"$binarySize needs a string or a binary value, not {type_name(value)}", pointer, 51276)
-    return len(binary_of(value)[1])
+    return len(content_of(value)[1])
 
 
 OPERATORS: Final[Mapping[str, Builder]] = {
     "$concat": nary(_concat),
-    "$split": binary(_split),
+    "$split": _build_split,
     "$indexOfBytes": _index_of(40091, 40092, is_bytes=True),
     "$indexOfCP": _index_of(40093, 40094, is_bytes=False),
     "$substr": _ternary(_substr_bytes),

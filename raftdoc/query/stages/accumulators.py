@@ -57,13 +57,13 @@ class Field(NamedTuple):
 
 
 _SIMPLE: Final[Mapping[str, tuple[Callable[[str], Accumulator], bool]]] = {
-    "$sum": (Total, False),
-    "$avg": (Average, False),
+    "$sum": (lambda _: Total(), False),
+    "$avg": (lambda _: Average(), False),
     "$push": (lambda _: Push(), True),
     "$concatArrays": (Concat, True),
     "$mergeObjects": (MergeObjects, True),
-    "$stdDevPop": (lambda pointer: Deviation(pointer, is_sample=False), False),
-    "$stdDevSamp": (lambda pointer: Deviation(pointer, is_sample=True), False),
+    "$stdDevPop": (lambda _: Deviation(is_sample=False), False),
+    "$stdDevSamp": (lambda _: Deviation(is_sample=True), False),
 }
 """Accumulators with one operand: the function that makes one for a pointer, and whether it grows."""
 
@@ -220,7 +220,7 @@ def _parse_percentile(name: str, operator: str, operand: Value, scope: Scope, po
     shares = [0.5] if is_single else check_shares(_fixed(operand["p"], scope, f"{pointer}/p"), f"{pointer}/p")
 
     def make(_group: Value, _context: Context, _room: Room) -> Accumulator:
-        return Percentile(shares, method, pointer, is_single=is_single)
+        return Percentile(shares, method, is_single=is_single)
 
     return Field(name, expression, make, grows=True, holds_numbers=True)
 

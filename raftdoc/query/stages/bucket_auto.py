@@ -24,7 +24,7 @@ from raftdoc.query.stages.sort import add_document
 from raftdoc.query.stages.stage import PAUSE_DOCUMENTS, Document, Items, Setting, evaluator, paced
 from raftdoc.query.values.collation import Collation, under
 from raftdoc.query.values.literals import fault
-from raftdoc.query.values.numbers import as_float, as_whole, is_number
+from raftdoc.query.values.numbers import as_float, as_whole, is_nan, is_number, is_zero
 from raftdoc.query.values.type_names import INT32_MAX, INT32_MIN, type_name
 
 Entry = tuple[Value, Document]
@@ -80,7 +80,7 @@ class BucketAuto:
             return
         # Half a document counts as one, because MongoDB rounds this way.
         size = max(1, int(document_count / self.count + 0.5))
-        low = entries.entry[0] if self.granularity is None else self.granularity.down(as_float(entries.entry[0]))
+        low = entries.entry[0] if self.granularity is None else self.granularity.down(entries.entry[0])
         made = 0
         while entries.entry is not None:
             made += 1
@@ -108,22 +108,24 @@ class BucketAuto:
                 yield None
             yield from entries.advance()
             if self.granularity is not None and (count == size or (count < size and entries.entry is None)):
-                high = self.granularity.up(as_float(high))
+                high = self.granularity.up(high)
         if self.granularity is None:
             return value if entries.entry is None else entries.entry[0]
-        return high if high or entries.entry is None else self.granularity.down(as_float(entries.entry[0]))
+        return high if not is_zero(high) or entries.entry is None else self.granularity.down(entries.entry[0])
 
     def _is_below(self, entries: _Sorted, last_key: bytes, high: Value) -> bool:
         """Return whether the next entry belongs to a bucket that is full."""
         assert entries.entry is not None
         if self.granularity is None:
             return entries.key == last_key
-        return as_float(entries.entry[0]) < high or not (high or entries.entry[0])
+        return as_float(entries.entry[0]) < as_float(high) or (is_zero(high) and is_zero(entries.entry[0]))
 
 
 def _check_rounded(value: Value, pointer: str) -> None:
     if not is_number(value):
         raise fault(f"a granularity can only be used with numbers, not {type_name(value)}", pointer, 40258)
+    if is_nan(value):
+        raise fault("a granularity cannot be used with NaN", pointer, 40259)
     if not 0 <= as_float(value) < math.inf:
         raise fault(f"a granularity can only be used with finite numbers of at least 0, not {value}", pointer, 40260)
 

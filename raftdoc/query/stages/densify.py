@@ -166,7 +166,7 @@ class _Run:
     def _advance(self, partition: _Partition) -> None:
         stage = self._stage
         if stage.unit is None:
-            partition.next = add([partition.next, stage.step], stage.pointer)
+            partition.next = add(partition.next, stage.step)
         else:
             partition.next = moved_ms(partition.next, stage.unit, stage.step)
 
@@ -235,6 +235,6 @@ def _bounds(bounds: Value, step: Number, unit: str | None, pointer: str) -> tupl
         raise fault("bounds that are numbers cannot have a unit", pointer, 5733409)
     if not is_number(high):
         raise fault("bounds must be two dates or two numbers", pointer, 5733406)
-    if not type(low) is type(high) is type(step):
-        raise fault("the bounds and the step must all be integers, doubles or decimals", pointer, 5876900)
+    if not type_name(low) == type_name(high) == type_name(step):
+        raise fault("the bounds and the step must have the same type of number", pointer, 5876900)
     return low, high

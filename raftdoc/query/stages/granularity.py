@@ -8,7 +8,12 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping, Sequence
+from decimal import Decimal
+from functools import partial
 from typing import Final, NamedTuple
+
+from raftdoc.document.tagged import double_value
+from raftdoc.query.values.numbers import Number, as_decimal, as_float, as_whole, is_decimal, is_integer, tagged_decimal
 
 _R20: Final = "100 112 125 140 160 180 200 224 250 280 315 355 400 450 500 560 630 710 800 900"
 _R40: Final = (
@@ -50,24 +55,47 @@ SERIES: Final[Mapping[str, tuple[int, ...]]] = {
 
 
 class Granularity(NamedTuple):
-    up: Callable[[float], float]
+    up: Callable[[Number], Number]
     """Returns the next higher number; 0 for 0."""
-    down: Callable[[float], float]
+    down: Callable[[Number], Number]
     """Returns the next lower number; 0 for 0."""
 
 
 def granularity_of(name: str) -> Granularity | None:
     """Return the granularity with this name, or None."""
     if name == "POWERSOF2":
-        return Granularity(_power_above, _power_below)
+        return Granularity(_typed_power(_power_above), _typed_power(_power_below))
     series = SERIES.get(name)
     if series is None:
         return None
-    return Granularity(lambda number: _series_above(series, number), lambda number: _series_below(series, number))
+    return Granularity(_typed(partial(_series_above, series)), _typed(partial(_series_below, series)))
+
+
+def _typed(rounded: Callable[[float], float]) -> Callable[[Number], Number]:
+    """Return a rounding that gives a decimal for a decimal, and a double for other numbers."""
+
+    def typed(value: Number) -> Number:
+        bound = double_value(rounded(as_float(value)))
+        return tagged_decimal(as_decimal(bound)) if is_decimal(value) else bound
+
+    return typed
+
+
+def _typed_power(rounded: Callable[[float], float]) -> Callable[[Number], Number]:
+    """Return a rounding that keeps the type of a number, as far as that can hold the result."""
+
+    def typed(value: Number) -> Number:
+        bound = double_value(rounded(as_float(value)))
+        if is_decimal(value):
+            return tagged_decimal(Decimal(as_float(bound)))
+        whole = as_whole(bound) if is_integer(value) else None
+        return bound if whole is None else whole
+
+    return typed
 
 
 def _power_above(number: float) -> float:
-    return math.ldexp(1.0, math.floor(math.log2(number)) + 1) if number else 0.0
+    return 2 * math.ldexp(1.0, math.frexp(number)[1] - 1) if number else 0.0
 
 
 def _power_below(number: float) -> float:

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from raftdoc.document.path import MISSING, Path, elements_at, is_object, parse_path, values_at
+from raftdoc.document.tagged import long_value
 from raftdoc.errors import escaped, shown
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
 from raftdoc.limits import KIB
@@ -118,7 +119,9 @@ class _Graph:
                 elif node.id_key not in found:
                     meter.hold_bytes(node.byte_count)
                     document = node.document
-                    found[node.id_key] = with_value(document, stage.depth_path, depth) if stage.depth_path else document
+                    found[node.id_key] = (
+                        with_value(document, stage.depth_path, long_value(depth)) if stage.depth_path else document
+                    )
                     values += elements_at(document, stage.from_path)
             depth += 1
         return list(found.values())

@@ -19,7 +19,7 @@ from raftdoc.query.projections.projection import Projection, parse_projection
 from raftdoc.query.stages.sort import add_document, sorted_documents
 from raftdoc.query.stages.stage import Document, Items, Setting, StageBuilder, paced
 from raftdoc.query.values.literals import fault
-from raftdoc.query.values.numbers import as_float, as_whole, is_number
+from raftdoc.query.values.numbers import as_whole, is_number, nearest_long, untagged
 from raftdoc.query.values.type_names import type_name
 
 
@@ -40,7 +40,7 @@ class Match:
 
 def build_match(spec: Value, pointer: str, setting: Setting) -> Match:
     """Raise InvalidQuery unless it is a filter."""
-    if not isinstance(spec, dict):
+    if not is_object(spec):
         raise fault(f"$match needs a filter (an object), not {type_name(spec)}", pointer, 15959)
     matches = parse_filter(spec, pointer, variables=setting.variables, reading=setting.reading)
     return Match(matches.checked(), spec, pointer, fields_of_filter(matches.root))
@@ -188,9 +188,10 @@ def build_sample(spec: Value, pointer: str, setting: Setting) -> Sample:
 def _sample_size(value: Value, pointer: str) -> int:
     if not is_number(value):
         raise fault(f"size must be a number, not {type_name(value)}", pointer, 28746)
-    if not 1 <= as_float(value) <= INTEGER_MAX:
-        raise fault(f"size must be above 0 and fit in 64 bits, not {value}", pointer, 28747)
-    return int(as_float(value))
+    size = nearest_long(value)
+    if size < 1:
+        raise fault(f"size must be above 0, not {untagged(value)}", pointer, 28747)
+    return size
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftdoc.document.path import MISSING, is_object, parse_path
+from raftdoc.document.tagged import long_value
 from raftdoc.errors import escaped, shown
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import Value
@@ -88,7 +89,9 @@ class Unwind:
             yield from self._unwound([with_value(document, self.path, [])])
 
     def _numbered(self, document: Document, position: int | None) -> Document:
-        return document if self.index_path is None else with_value(document, self.index_path, position)
+        if self.index_path is None:
+            return document
+        return with_value(document, self.index_path, None if position is None else long_value(position))
 
 
 def build_unwind(spec: Value, pointer: str, setting: Setting) -> Unwind:

@@ -63,14 +63,16 @@ class Backtracker:
         self._charge_lengths(text, spend)
         return self._search(text, 0, spend) is not None
 
-    def find_all(self, text: str, spend: Spend) -> Iterator[tuple[tuple[int, int], tuple[str | None, ...]]]:
+    def find_all(
+        self, text: str, spend: Spend, *, searches_end: bool = False
+    ) -> Iterator[tuple[tuple[int, int], tuple[str | None, ...]]]:
         """Yield the spans and the captures of all matches, as `Pattern.find_all` does."""
         self._charge_lengths(text, spend)
         start = 0
         while (found := self._search(text, start, spend)) is not None:
             yield found.span(), found.groups()
             start = max(found.end() + (found.start() == found.end()), start + 1)
-            if start >= len(text):
+            if start >= len(text) + searches_end:
                 return
 
     def _charge_lengths(self, text: str, spend: Spend) -> None:

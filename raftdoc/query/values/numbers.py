@@ -1,36 +1,54 @@
-"""Arithmetic as in MongoDB: ints stay ints until int64 overflows, and then become doubles; a decimal gives
-decimals.
+"""Numbers and their arithmetic, as in MongoDB. A result has the wider type of its operands:
 
-If a double is combined with a decimal, it is first rounded to 15 digits, as in MongoDB. If a result is not a number
-in JSON (NaN, an infinite double), it is refused, because no document could contain it.
+    int < long < double < decimal
+
+An int that overflows becomes a long, and a long a double. If a double is combined with a decimal, it is first rounded
+to 15 digits. NaN and the infinities follow IEEE 754. Operands and results have the forms of `document.tagged`, so a
+float is always finite, and a plain integer beyond 32 bits is a long.
 """
 
 from __future__ import annotations
 
 import decimal
 import math
-from collections.abc import Iterable
+import operator
+from collections.abc import Callable, Sequence
 from decimal import Decimal
+from functools import reduce, total_ordering
 from typing import Any, Final, TypeAlias
 
-from raftdoc.document.tagged import decimal_of
-from raftdoc.errors import InvalidQuery
-from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.document.tagged import INT32_MAX, INT32_MIN, decimal_of, double_of, double_value, long_of
+from raftdoc.document.types import NUMBER_TAGS
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
-from raftdoc.tags import DECIMAL_TAG
+from raftdoc.tags import DECIMAL_TAG, LONG_TAG
 
 Number: TypeAlias = Any
-"""int, float or `{"$numberDecimal": ...}`."""
+"""int, float, or a tagged long, double or decimal."""
 
 
 DECIMAL128: Final = decimal.Context(prec=34, rounding=decimal.ROUND_HALF_EVEN, Emin=-6143, Emax=6144, clamp=1, traps=[])
 _FIFTEEN_DIGITS: Final = decimal.Context(prec=15, rounding=decimal.ROUND_HALF_EVEN, traps=[])
+_EVERY_DIGIT: Final = decimal.Context(prec=13_000, traps=[])
+"""Enough for the whole quotient of any two decimals."""
+
+
+@total_ordering
+class _BelowNumbers:
+    """NaN in the order of values: it equals itself, and is less than every number."""
+
+    def __lt__(self, other: object) -> bool:
+        return other is not self
+
+
+_NAN: Final = _BelowNumbers()
+
+# Types --------------------------------------------------------------------------------------------
 
 
 def is_number(value: Any) -> bool:
     """Return whether a value is a number; a boolean is not."""
     kind = type(value)
-    return kind is int or kind is float or is_decimal(value)
+    return kind is int or kind is float or (kind is dict and len(value) == 1 and not NUMBER_TAGS.isdisjoint(value))
 
 
 def is_decimal(value: Any) -> bool:
@@ -38,192 +56,185 @@ def is_decimal(value: Any) -> bool:
     return type(value) is dict and len(value) == 1 and DECIMAL_TAG in value
 
 
+def is_long(value: Any) -> bool:
+    """Return whether a value is a long, in either form."""
+    if type(value) is int:
+        return not INT32_MIN <= value <= INT32_MAX
+    return type(value) is dict and len(value) == 1 and LONG_TAG in value
+
+
+def is_integer(value: Any) -> bool:
+    """Return whether a value is an int or a long."""
+    return type(value) is int or is_long(value)
+
+
+def is_nan(value: Number) -> bool:
+    """Return whether a number is NaN."""
+    return comparable(value) is _NAN
+
+
+def is_finite(value: Number) -> bool:
+    """Return whether a number is neither NaN nor infinite."""
+    return type(value) is not dict or Decimal(untagged(value)).is_finite()
+
+
+def is_zero(value: Number) -> bool:
+    """Return whether a number is zero."""
+    return not untagged(value)
+
+
+# Conversions --------------------------------------------------------------------------------------
+
+
+def untagged(value: Number) -> Any:
+    """Return a number as an int, a float or a Decimal."""
+    if type(value) is not dict:
+        return value
+    return decimal_of(value) if DECIMAL_TAG in value else long_of(value) if LONG_TAG in value else double_of(value)
+
+
+def comparable(value: Number) -> Any:
+    """Return a number in a form that Python compares exactly with the others. NaN is the least one."""
+    if type(value) is not dict:
+        return value
+    number = untagged(value)
+    return _NAN if math.isnan(number) else number
+
+
+def as_float(value: Number) -> float:
+    """Return a number as a double, which may be NaN or infinite."""
+    return float(value if type(value) is not dict else untagged(value))
+
+
 def as_decimal(value: Number) -> Decimal:
     """Return a number as the decimal that arithmetic uses for it."""
-    if type(value) is int:
-        return Decimal(value)
-    if type(value) is float:
-        return double_as_decimal(value)
-    return decimal_of(value)
+    number = untagged(value)
+    return double_as_decimal(number) if type(number) is float else Decimal(number)
 
 
 def double_as_decimal(value: float) -> Decimal:
     """Return a double as a decimal of 15 digits."""
     exact = _FIFTEEN_DIGITS.create_decimal(value)
-    if not exact:
+    if not exact or not exact.is_finite():
         return exact
     return exact.quantize(Decimal((0, (1,), exact.adjusted() - 14)), context=_FIFTEEN_DIGITS)
 
 
-def tagged_decimal(value: Decimal, pointer: str) -> Number:
-    """Return a decimal as a tagged scalar, rounded to decimal128.
-
-    Raises:
-        InvalidQuery: it is not a number.
-    """
-    rounded = DECIMAL128.plus(value)
-    if rounded.is_nan():
-        raise not_a_number(pointer)
-    return {DECIMAL_TAG: str(rounded)}
-
-
-def not_a_number(pointer: str) -> InvalidQuery:
-    """Return the error for a result that JSON has no number for."""
-    return InvalidQuery("the result is not a finite number", pointer=pointer, mongo_code=BAD_VALUE)
-
-
-def finite(value: float, pointer: str) -> float:
-    """Return value, after a check.
-
-    Raises:
-        InvalidQuery: it is infinite or NaN.
-    """
-    if math.isfinite(value):
-        return value
-    raise not_a_number(pointer)
-
-
-def fitted(value: int) -> int | float:
-    """Return an exact integer, or a double if int64 cannot hold it."""
-    return value if INTEGER_MIN <= value <= INTEGER_MAX else float(value)
-
-
-def as_float(value: Number) -> float:
-    """Return a number as a double."""
-    return float(value) if type(value) is not dict else float(decimal_of(value))
-
-
-def comparable(value: Number) -> int | float | Decimal:
-    """Return a number in a form that Python compares exactly with the others."""
-    return decimal_of(value) if type(value) is dict else value
-
-
 def as_whole(value: Number) -> int | None:
-    """Return a number as an int if it is whole, or None."""
+    """Return a number as an int if it is whole and a long can hold it, or None."""
     if type(value) is int:
         return value
-    if type(value) is float:
-        return int(value) if value.is_integer() else None
-    exact = decimal_of(value)
-    # Check the size first: no argument needs an integer with six thousand digits.
-    if exact.copy_abs() >= 10**41 or exact != exact.to_integral_value():
-        return None
-    return int(exact)
+    whole = truncated(value)
+    return whole if whole is not None and whole == untagged(value) else None
 
 
-def is_zero(value: Number) -> bool:
-    """Return whether a number is zero."""
-    return not value if type(value) is not dict else not decimal_of(value)
+def truncated(value: Number) -> int | None:
+    """Return a number without its fraction, or None if a long cannot hold that."""
+    return int(untagged(value)) if INTEGER_MIN - 1 < comparable(value) < INTEGER_MAX + 1 else None
 
 
-def add(values: Iterable[Number], pointer: str) -> Number:
-    """Return the sum of numbers, rounded once."""
-    whole, doubles, decimals = 0, [], []
-    for value in values:
-        if type(value) is int:
-            whole += value
-        elif type(value) is float:
-            doubles.append(value)
-        else:
-            decimals.append(decimal_of(value))
-    if decimals:
-        total = DECIMAL128.create_decimal(whole)
-        for exact in [*map(double_as_decimal, doubles), *decimals]:
-            total = DECIMAL128.add(total, exact)
-        return tagged_decimal(total, pointer)
-    if not doubles:
-        return fitted(whole)
-    return add_doubles(doubles, whole, pointer)
+def as_long(value: Number) -> int | None:
+    """Return a number as MongoDB reads a position or a count: a double is cut, and a decimal is rounded.
 
-
-def add_doubles(doubles: list[float], whole: int, pointer: str) -> float:
-    """Return the sum of doubles and an exact integer as a double.
-
-    Raises:
-        InvalidQuery: it is out of the range of doubles.
+    None: a double is beyond the range of longs. Such a decimal, or NaN, gives the least long.
     """
-    if len(doubles) == 1 and not whole:
-        return doubles[0] + 0.0
-    try:
-        # As one double, an integer above 2^53 would lose its last digits.
-        high = float(whole)
-        return finite(math.fsum([*doubles, high, whole - int(high)] if whole else doubles), pointer)
-    except OverflowError:
-        raise not_a_number(pointer) from None
+    if not is_decimal(value):
+        return truncated(value)
+    whole = truncated(tagged_decimal(DECIMAL128.to_integral_value(decimal_of(value))))
+    return INTEGER_MIN if whole is None else whole
 
 
-def subtract(left: Number, right: Number, pointer: str) -> Number:
-    """Return left - right."""
-    if type(left) is int and type(right) is int:
-        return fitted(left - right)
-    if type(left) is dict or type(right) is dict:
-        return tagged_decimal(DECIMAL128.subtract(as_decimal(left), as_decimal(right)), pointer)
-    return finite(left - right, pointer)
+def nearest_long(value: Number) -> int:
+    """Return the same as `as_long`, but the least or the greatest long for a number beyond them, and 0 for NaN."""
+    if is_nan(value):
+        return 0
+    whole = as_long(min(max(value, INTEGER_MIN, key=comparable), INTEGER_MAX, key=comparable))
+    assert whole is not None, value
+    return whole
 
 
-def multiply(left: Number, right: Number, pointer: str) -> Number:
-    """Return left * right."""
-    if type(left) is int and type(right) is int:
-        return fitted(left * right)
-    if type(left) is dict or type(right) is dict:
-        return tagged_decimal(DECIMAL128.multiply(as_decimal(left), as_decimal(right)), pointer)
-    return finite(left * right, pointer)
+def tagged_decimal(value: Decimal) -> Number:
+    """Return a decimal as a tagged scalar, rounded to decimal128."""
+    return {DECIMAL_TAG: "NaN" if value.is_nan() else str(DECIMAL128.create_decimal(value))}
 
 
-def divide(left: Number, right: Number, pointer: str) -> Number:
-    """Return left / right, a double or a decimal. right is not zero."""
-    if type(left) is dict or type(right) is dict:
-        return tagged_decimal(DECIMAL128.divide(as_decimal(left), as_decimal(right)), pointer)
-    try:
-        return finite(float(left) / float(right), pointer)
-    except OverflowError:
-        raise not_a_number(pointer) from None
+def integer_value(number: int, *, is_wide: bool) -> Number:
+    """Return an integer in the narrowest type that can hold it, but at least as a long if it `is_wide`."""
+    if INT32_MIN <= number <= INT32_MAX:
+        return {LONG_TAG: str(number)} if is_wide else number
+    return number if INTEGER_MIN <= number <= INTEGER_MAX else float(number)
 
 
-def remainder(left: Number, right: Number, pointer: str) -> Number:
-    """Return the remainder of a division that is rounded towards zero. It has the sign of left. right is not zero."""
+# Arithmetic ---------------------------------------------------------------------------------------
+
+
+def _operation(
+    of_plain: Callable[[Any, Any], Any], of_decimals: Callable[[Decimal, Decimal], Decimal]
+) -> Callable[[Number, Number], Number]:
+    """Return an operation of two numbers. `of_plain` gives an int for ints, and a float otherwise."""
+
+    def of_any(left: Number, right: Number) -> Number:
+        if is_decimal(left) or is_decimal(right):
+            return tagged_decimal(of_decimals(as_decimal(left), as_decimal(right)))
+        first, second = untagged(left), untagged(right)
+        result = of_plain(first, second)
+        if type(result) is float:
+            return double_value(result)
+        if INTEGER_MIN <= result <= INTEGER_MAX:
+            return integer_value(result, is_wide=is_long(left) or is_long(right))
+        return of_plain(float(first), float(second))
+
+    def operation(left: Number, right: Number) -> Number:
+        if type(left) is dict or type(right) is dict:
+            return of_any(left, right)
+        result = of_plain(left, right)
+        if type(result) is float:
+            return result if math.isfinite(result) else double_value(result)
+        if INT32_MIN <= left <= INT32_MAX and INT32_MIN <= right <= INT32_MAX:
+            return result
+        return of_any(left, right)
+
+    return operation
+
+
+def _plain_remainder(left: float, right: float) -> float:
     if type(left) is int and type(right) is int:
         rest = abs(left) % abs(right)
         return -rest if left < 0 else rest
-    if type(left) is dict or type(right) is dict:
-        return tagged_decimal(DECIMAL128.remainder(as_decimal(left), as_decimal(right)), pointer)
-    return finite(math.fmod(left, right), pointer)
+    return math.nan if math.isinf(left) else math.fmod(left, right)
 
 
-def power(left: Number, right: Number, pointer: str) -> Number:
-    """Return left ** right. It is an int if both are, right is not negative and int64 can hold it."""
-    if type(left) is dict or type(right) is dict:
-        return tagged_decimal(DECIMAL128.power(as_decimal(left), as_decimal(right)), pointer)
-    if type(left) is int and type(right) is int and (abs(left) < 2 or 0 <= right < 64):
-        # For 1 and -1, and for 0 with positive exponents, the power only depends on whether the exponent is even.
-        result = left ** (right if abs(left) > 1 or 0 <= right < 2 else 2 + right % 2)
-        if INTEGER_MIN <= result <= INTEGER_MAX:
-            return result
-    try:
-        result_double = float(left) ** float(right)
-    except (OverflowError, ZeroDivisionError):
-        raise not_a_number(pointer) from None
-    if isinstance(result_double, complex):
-        raise not_a_number(pointer)
-    return finite(result_double, pointer)
+add: Final = _operation(operator.add, DECIMAL128.add)
+subtract: Final = _operation(operator.sub, DECIMAL128.subtract)
+multiply: Final = _operation(operator.mul, DECIMAL128.multiply)
+divide: Final = _operation(lambda left, right: float(left) / right, DECIMAL128.divide)
+"""The quotient is a double or a decimal. The divisor is not zero."""
+remainder: Final = _operation(_plain_remainder, _EVERY_DIGIT.remainder)
+"""It has the sign of the dividend. The divisor is not zero."""
 
 
-def round_at(value: Number, place: int, rounding: str, pointer: str) -> Number:
-    """Return a number rounded to `place` digits after the point. Its type stays, but an int may exceed int64."""
-    if type(value) is int:
-        return value if place >= 0 else fitted(_quantize_whole(value, place, rounding))
-    exact = Decimal(value) if type(value) is float else decimal_of(value)
-    if not exact.is_finite() or (type(value) is float and _last_place(exact) >= -place):
+def combined(operation: Callable[[Number, Number], Number], first: int, values: Sequence[Number]) -> Number:
+    """Return what an operation makes of `first` and each value in turn. Of ints, only the end result may be a long."""
+    result: Number = reduce(operation, values, first)
+    if type(result) is dict and LONG_TAG in result and not any(map(is_long, values)):
+        return long_of(result)
+    return result
+
+
+def round_at(value: Number, place: int, rounding: str) -> Number | None:
+    """Return a number rounded to `place` digits after the point, in its type. None: a long cannot hold the result."""
+    number = untagged(value)
+    if type(number) is int:
+        whole = number if place >= 0 else _quantize_whole(number, place, rounding)
+        return integer_value(whole, is_wide=is_long(value)) if INTEGER_MIN <= whole <= INTEGER_MAX else None
+    exact, is_double = Decimal(number), type(number) is float
+    if not exact.is_finite() or (is_double and _last_place(exact) >= -place):
         return value
-    if type(value) is not float and exact:
+    if not is_double and exact:
         # A decimal gets zeros up to the place, as far as its digits reach.
         place = min(place, DECIMAL128.prec - 1 - exact.adjusted())
-    # The precision is enough for every digit of a double or a decimal.
-    wide = decimal.Context(prec=1200, rounding=rounding, Emin=-9999, Emax=9999)
-    rounded = exact.quantize(Decimal((0, (1,), -place)), context=wide)
-    if type(value) is float:
-        return math.copysign(float(rounded), value)
-    return tagged_decimal(rounded, pointer)
+    rounded = exact.quantize(Decimal((0, (1,), -place)), rounding, _EVERY_DIGIT)
+    return math.copysign(float(rounded), number) if is_double else tagged_decimal(rounded)
 
 
 def _last_place(exact: Decimal) -> int:

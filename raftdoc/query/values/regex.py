@@ -132,10 +132,13 @@ class Pattern:
         """Return False if a match there needs a line after the last newline. RE2 has one, but MongoDB does not."""
         return not text.endswith("\n") or self._matcher.search(b" ", 1) is not None
 
-    def find_all(self, text: str) -> Iterator[tuple[tuple[int, int], tuple[str | None, ...]]]:
+    def find_all(
+        self, text: str, *, searches_end: bool = False
+    ) -> Iterator[tuple[tuple[int, int], tuple[str | None, ...]]]:
         """Yield the spans, in code points, and the captures of all matches.
 
         As in MongoDB, only the first search begins at the end of the text, but each one may find a match there.
+        With `searches_end`, a later search may begin there too.
         """
         finder = self._finder
         assert finder is not None, self.source
@@ -153,7 +156,7 @@ class Pattern:
             spans = [found.span(number) for number in captures]
             yield (found.start(), stop), tuple([None if at < 0 else text[at : min(to, end)] for at, to in spans])
             start = max(stop, found.start() + 1)
-            if start >= len(text):
+            if start >= len(text) + searches_end:
                 return
             if stop < found.end():
                 matches = finder.finditer(text, start)

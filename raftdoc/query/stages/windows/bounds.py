@@ -57,7 +57,7 @@ class Window(NamedTuple):
             return max(least, min(edge, len(positions)))
         position: Number = positions[offset]
         if self.unit is None:
-            limit = comparable(add([position, bound.offset], series.pointer))
+            limit = comparable(add(position, bound.offset))
         else:
             limit = moved_ms(position, self.unit, bound.offset)
         return (bisect_right if is_upper else bisect_left)(positions, limit, least, key=comparable)

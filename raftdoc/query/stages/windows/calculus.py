@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from raftdoc.document.tagged import date_ms_of
+import math
+
+from raftdoc.document.tagged import date_ms_of, double_value
 from raftdoc.query.accumulators.totals import Total
 from raftdoc.query.expressions.calendar import is_date
 from raftdoc.query.expressions.scope import Value
 from raftdoc.query.stages.windows.series import PAUSE, Series, Spans, Values, is_pause_due
 from raftdoc.query.stages.windows.sliding import folded, next_value
 from raftdoc.query.values.literals import fault
-from raftdoc.query.values.numbers import Number, add, divide, is_number, is_zero, multiply, subtract
+from raftdoc.query.values.numbers import Number, add, divide, is_nan, is_number, is_zero, multiply, subtract
 from raftdoc.query.values.type_names import type_name
 
 
@@ -25,12 +27,12 @@ def derivative(unit_ms: int | None, series: Series, spans: Spans) -> Values:
         if stop - start < 2:
             yield None
             continue
-        rise = subtract(_height(inputs[stop - 1], pointer), _height(inputs[start], pointer), pointer)
-        run = subtract(positions[stop - 1], positions[start], pointer)
+        rise = subtract(_height(inputs[stop - 1], pointer), _height(inputs[start], pointer))
+        run = subtract(positions[stop - 1], positions[start])
         if is_zero(run):
             yield None
         else:
-            yield divide(rise, run if unit_ms is None else divide(run, unit_ms, pointer), pointer)
+            yield divide(rise, run if unit_ms is None else divide(run, unit_ms))
 
 
 def _height(value: Value, pointer: str) -> Number:
@@ -50,14 +52,15 @@ def integral(unit_ms: int | None, series: Series, spans: Spans) -> Values:
         raise fault("$integral with a unit needs a date in the sortBy field", pointer, 5423901)
     if unit_ms is None and series.kinds != {"number"}:
         raise fault("$integral without a unit needs a number in the sortBy field", pointer, 5423902)
-    areas, windows = [], []
+    areas, windows, nan_counts = [], [], [0]
     for offset, (value, span) in enumerate(zip(inputs, spans, strict=True)):
         if not is_number(value):
             raise fault(f"$integral needs numbers, not {type_name(value)}", pointer, 5423900)
         if offset:
-            width = subtract(positions[offset], positions[offset - 1], pointer)
-            areas.append(divide(multiply(add([inputs[offset - 1], value], pointer), width, pointer), 2, pointer))
+            width = subtract(positions[offset], positions[offset - 1])
+            areas.append(divide(multiply(add(inputs[offset - 1], value), width), 2))
         windows.append(span)
+        nan_counts.append(nan_counts[-1] + (is_nan(value) or is_nan(positions[offset])))
         if is_pause_due(offset):
             yield PAUSE
     # A window has one trapezoid fewer than it has documents.
@@ -65,4 +68,6 @@ def integral(unit_ms: int | None, series: Series, spans: Spans) -> Values:
     sums = folded(Total, series._replace(inputs=areas), between)
     for start, stop in windows:
         area = yield from next_value(sums)
-        yield None if start == stop else area if unit_ms is None else divide(area, unit_ms, pointer)
+        if nan_counts[stop] > nan_counts[start]:
+            area = double_value(math.nan)
+        yield None if start == stop else area if unit_ms is None else divide(area, unit_ms)

@@ -10,13 +10,13 @@ from raftdoc.document.path import MISSING, is_object
 from raftdoc.errors import escaped, shown
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, TYPE_MISMATCH
 from raftdoc.query.accumulators.percentiles import check_method, check_shares
-from raftdoc.query.accumulators.totals import Average, Covariance, Deviation, Total
+from raftdoc.query.accumulators.totals import Average, Covariance, Deviation, MovingDeviation, MovingTotal, Total
 from raftdoc.query.expressions.date_arithmetic import FIXED_MS, unit_of
 from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.expressions.operands import check_members
 from raftdoc.query.expressions.scope import VARIES, Frame, Value
+from raftdoc.query.expressions.statistics import count_of
 from raftdoc.query.sort import Sort, parse_sort
-from raftdoc.query.stages.accumulators import checked_count
 from raftdoc.query.stages.stage import Setting
 from raftdoc.query.stages.windows import calculus, ordered, sequential, sliding
 from raftdoc.query.stages.windows.bounds import Window, parse_window, whole_offset
@@ -91,7 +91,8 @@ def parse_output(spec: Value, pointer: str, sort: Sort, setting: Setting) -> Out
 
 
 def _plain(call: _Call) -> Output:
-    return call.output(_PLAIN[call.name])
+    is_moving = call.window is not None and call.window.lower is not None
+    return call.output(_MOVING[call.name] if is_moving and call.name in _MOVING else _PLAIN[call.name])
 
 
 def _count(call: _Call) -> Output:
@@ -108,7 +109,7 @@ def _counted(call: _Call) -> Output:
     not_object = 5787801 if call.name in ("$firstN", "$lastN") else 5787900
     names = {"n": 5787906, "input": 5787907}
     check_members(call.operand, call.pointer, names=names, not_object=not_object, unknown=5787901)
-    count = checked_count(call.constant("n", 5787902), f"{call.pointer}/n")
+    count = count_of(call.constant("n", 5787902), f"{call.pointer}/n")
     if call.name in ("$firstN", "$lastN"):
         return call.output(partial(sliding.at_end, count, is_last=call.name == "$lastN"), "input")
     return call.output(partial(ordered.extremes, count, is_greatest=call.name == "$maxN"), "input")
@@ -120,7 +121,7 @@ def _ranked(call: _Call) -> Output:
     check_members(call.operand, call.pointer, names=names, not_object=5788001, unknown=5788002)
     call.require(is_object(call.operand["sortBy"]), 'needs a sortBy such as {"score": -1}', 5788604)
     sort = parse_sort(call.operand["sortBy"], f"{call.pointer}/sortBy", call.setting.collation)
-    count = 1 if is_single else checked_count(call.constant("n", 5787902), f"{call.pointer}/n")
+    count = 1 if is_single else count_of(call.constant("n", 5787902), f"{call.pointer}/n")
     function = partial(ordered.ranked, count, is_bottom=call.name.startswith("$bottom"), is_single=is_single)
     output = call.output(function, "output")
     run_output = output.operand.run
@@ -225,6 +226,13 @@ _PLAIN: Final[Mapping[str, Function]] = {
     "$setUnion": partial(sliding.distinct, joins_arrays=True),
 }
 """Operators that take any expression and any window."""
+
+_MOVING: Final[Mapping[str, Function]] = {
+    "$sum": partial(sliding.folded, MovingTotal),
+    "$stdDevPop": partial(sliding.folded, partial(MovingDeviation, is_sample=False)),
+    "$stdDevSamp": partial(sliding.folded, partial(MovingDeviation, is_sample=True)),
+}
+"""Those of them whose results differ if the window has a lower bound."""
 
 _RANKS: Final[Mapping[str, Function]] = {
     "$rank": partial(sequential.ranks, is_dense=False),

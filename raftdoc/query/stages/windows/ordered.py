@@ -10,12 +10,12 @@ from operator import itemgetter
 from typing import Any
 
 from raftdoc.query.accumulators.in_steps import sorted_in_steps
-from raftdoc.query.accumulators.percentiles import percentile_at
+from raftdoc.query.accumulators.percentiles import is_ranked, percentile_at
 from raftdoc.query.expressions.operands import is_nullish
 from raftdoc.query.expressions.scope import Value
 from raftdoc.query.stages.windows.series import PAUSE, Pause, Series, Spans, Values, is_pause_due
 from raftdoc.query.values.collation import under
-from raftdoc.query.values.numbers import as_float, finite, is_number
+from raftdoc.query.values.numbers import as_float
 from raftdoc.query.values.order import checked_sorting_key
 
 
@@ -54,7 +54,7 @@ def percentiles(shares: Sequence[float], method: str, series: Series, spans: Spa
     """Yield the percentiles of the numbers in each window."""
 
     def entry_of(value: Value) -> tuple[float, float] | None:
-        return (number := finite(as_float(value), series.pointer), number) if is_number(value) else None
+        return (number := as_float(value), number) if is_ranked(value) else None
 
     def pick(members: _Members) -> Values:
         for share in shares:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from decimal import Decimal
 
 from raftdoc.document.path import MISSING
+from raftdoc.document.tagged import double_value
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.query.expressions.operands import is_nullish
 from raftdoc.query.expressions.scope import Value
@@ -15,7 +16,6 @@ from raftdoc.query.values.numbers import (
     add,
     as_decimal,
     divide,
-    finite,
     is_decimal,
     is_number,
     is_zero,
@@ -57,7 +57,7 @@ def moving_average(alpha: Decimal, series: Series, _: Spans) -> Values:
             if average is not None:
                 number = DECIMAL128.add(DECIMAL128.multiply(number, alpha), DECIMAL128.multiply(average, rest))
             average = number
-            result = tagged_decimal(average, series.pointer) if has_decimal else finite(float(average), series.pointer)
+            result = tagged_decimal(average) if has_decimal else double_value(float(average))
         yield result
 
 
@@ -88,11 +88,11 @@ def interpolated(series: Series, _: Spans) -> Values:
             if before < 0:
                 yield None
                 continue
-            run = subtract(positions[after], positions[before], pointer)
+            run = subtract(positions[after], positions[before])
             # Different integers can be one double.
-            slope = 0 if is_zero(run) else divide(subtract(value, inputs[before], pointer), run, pointer)
-            rise = multiply(slope, subtract(positions[offset], positions[before], pointer), pointer)
-            yield add([inputs[before], rise], pointer)
+            slope = 0 if is_zero(run) else divide(subtract(value, inputs[before]), run)
+            rise = multiply(slope, subtract(positions[offset], positions[before]))
+            yield add(inputs[before], rise)
         yield value
         before = after
     yield from [None] * (len(inputs) - before - 1)

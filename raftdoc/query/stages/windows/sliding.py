@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Generator, Hashable, Sequence
+from functools import partial
 
 from raftdoc.document.path import MISSING
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
@@ -18,23 +19,23 @@ from raftdoc.query.values.order import identity_key
 from raftdoc.query.values.type_names import type_name
 
 
-def folded(make: Callable[[str], Accumulator], series: Series, spans: Spans) -> Values:
+def folded(make: Callable[[], Accumulator], series: Series, spans: Spans) -> Values:
     """Yield the result of an accumulator for each window. If `start` moves, the order of values must not matter.
 
     The window is a queue of two stacks. Nothing is ever subtracted, so a large value that has left the window leaves no
     rounding error behind.
     """
-    inputs, pointer = series.inputs, series.pointer
+    inputs = series.inputs
     # Invariant: front[n] is the partial of the n + 1 values before `middle`, and back has those from there to `end`.
     front: list[Value] = []
-    back, middle, end = make(pointer), 0, 0
+    back, middle, end = make(), 0, 0
     last, result = None, None
     for span in spans:
         if span != last:
             start, stop = last = span
             if start > middle:
-                front = yield from _suffixes(make(pointer), inputs, start, stop)
-                back, middle, end = make(pointer), stop, stop
+                front = yield from _suffixes(make(), inputs, start, stop)
+                back, middle, end = make(), stop, stop
             del front[middle - start :]
             for offset in range(end, stop):
                 back.add(inputs[offset])
@@ -42,7 +43,7 @@ def folded(make: Callable[[str], Accumulator], series: Series, spans: Spans) -> 
                     yield PAUSE
             end, whole = stop, back
             if front:
-                whole = make(pointer)
+                whole = make()
                 whole.merge(front[-1])
                 whole.merge(back.partial())
             result = whole.result()
@@ -61,18 +62,20 @@ def _suffixes(state: Accumulator, inputs: list[Value], start: int, stop: int) ->
 
 def least(series: Series, spans: Spans) -> Values:
     """Yield the least value of each window."""
-    return folded(lambda _: Extreme(is_greatest=False, collation=series.collation), series, spans)
+    return folded(lambda: Extreme(is_greatest=False, collation=series.collation), series, spans)
 
 
 def greatest(series: Series, spans: Spans) -> Values:
     """Yield the greatest value of each window."""
-    return folded(lambda _: Extreme(is_greatest=True, collation=series.collation), series, spans)
+    return folded(lambda: Extreme(is_greatest=True, collation=series.collation), series, spans)
 
 
 def merged(series: Series, spans: Spans) -> Values:
     """Yield the merged objects of each window. All windows must begin at the first document."""
     # The accumulator goes on to change the object that it returns.
-    return (each if each is PAUSE else dict(each) for each in folded(MergeObjects, series, spans))
+    return (
+        each if each is PAUSE else dict(each) for each in folded(partial(MergeObjects, series.pointer), series, spans)
+    )
 
 
 def scaled(low: Number, high: Number, series: Series, spans: Spans) -> Values:
@@ -90,8 +93,8 @@ def scaled(low: Number, high: Number, series: Series, spans: Spans) -> Values:
         if comparable(first) == comparable(last):
             yield low
         else:
-            share = divide(subtract(value, first, pointer), subtract(last, first, pointer), pointer)
-            yield add([multiply(share, subtract(high, low, pointer), pointer), low], pointer)
+            share = divide(subtract(value, first), subtract(last, first))
+            yield add(multiply(share, subtract(high, low)), low)
 
 
 def next_value(values: Values) -> Generator[Pause, None, Value]:

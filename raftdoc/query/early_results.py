@@ -1,0 +1,81 @@
+"""What queries compute while the cluster version is below `TYPES_LEVEL`.
+
+A node of an earlier release may get the result, or the rows of a shard. It would take a tagged long for an object, so
+longs become plain integers. The other later values, such as NaN, are refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import closing
+from typing import Any, TypeVar
+
+import msgpack
+
+from raftdoc.document.json_writer import encode_json
+from raftdoc.document.later_types import TYPES_LEVEL, has_later_values
+from raftdoc.document.number_forms import with_plain_longs
+from raftdoc.document.path import is_object
+from raftdoc.errors import UpgradeUnfinished
+from raftdoc.query.reads.answers import FindAnswer, Steps
+from raftdoc.query.sharded.rows import PAUSE_ROWS, Row, rows_of
+from raftdoc.query.sharded.share import ShareAnswer
+from raftdoc.query.values.numbers import is_long, untagged
+
+T = TypeVar("T")
+
+
+def computed_at(level: int, body: Mapping[str, Any], steps: Steps[T]) -> Steps[T]:
+    """Return the steps of a request with this body, such that their answer has only the values of a cluster version.
+
+    A request that computes nothing is left alone: it returns what is stored, even if this node is late to learn of a
+    new version.
+    """
+    if level >= TYPES_LEVEL:
+        return steps
+    projection = body.get("projection")
+    computes = "pipeline" in body or (isinstance(projection, dict) and dict in map(type, projection.values()))
+    return _lowered_steps(level, steps) if computes else steps
+
+
+def _lowered_steps(level: int, steps: Steps[Any]) -> Steps[Any]:
+    with closing(steps):
+        for step in steps:
+            if isinstance(step, FindAnswer):
+                for position, text in enumerate(step.documents):
+                    step.documents[position] = _lowered_text(level, text)
+                    if position % PAUSE_ROWS == PAUSE_ROWS - 1:
+                        yield None
+            elif isinstance(step, ShareAnswer):
+                for position, chunk in enumerate(step.chunks):
+                    if b"$" in chunk:
+                        rows = rows_of(step._replace(chunks=[chunk], more=None))
+                        step.chunks[position] = b"".join([msgpack.packb(_lowered_row(level, row)) for row in rows])
+                        yield None
+            yield step
+
+
+def _lowered_text(level: int, text: bytes) -> bytes:
+    plain = with_plain_longs(text)
+    if has_later_values(plain):
+        raise UpgradeUnfinished(TYPES_LEVEL, level)
+    return plain
+
+
+def _lowered_row(level: int, row: Row) -> Row:
+    """A row ends with the JSON of a document, or has values. Other bytes in it are keys."""
+    if type(row[-1]) is bytes:
+        return [*row[:-1], _lowered_text(level, row[-1])]
+    return [_lowered_value(level, value) for value in row]
+
+
+def _lowered_value(level: int, value: Any) -> Any:
+    if isinstance(value, list):
+        return [_lowered_value(level, element) for element in value]
+    if is_object(value):
+        return {name: _lowered_value(level, member) for name, member in value.items()}
+    if is_long(value):
+        return untagged(value)
+    if isinstance(value, dict) and has_later_values(encode_json(value)):
+        raise UpgradeUnfinished(TYPES_LEVEL, level)
+    return value

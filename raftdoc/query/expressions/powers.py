@@ -1,0 +1,166 @@
+"""Powers, roots and logarithms. If an operand is null or missing, the result is null."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from decimal import Decimal
+from typing import Final
+
+from raftdoc.document.tagged import double_value
+from raftdoc.errors.mongo_codes import TYPE_MISMATCH
+from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
+from raftdoc.query.expressions.arithmetic import numeric, of_number
+from raftdoc.query.expressions.compile import compile_operand
+from raftdoc.query.expressions.operands import binary, is_nullish
+from raftdoc.query.expressions.scope import Builder, Code, Scope, Value, fold
+from raftdoc.query.values.literals import fault
+from raftdoc.query.values.numbers import (
+    DECIMAL128,
+    Number,
+    add,
+    as_decimal,
+    as_float,
+    comparable,
+    divide,
+    integer_value,
+    is_decimal,
+    is_integer,
+    is_long,
+    is_nan,
+    is_number,
+    is_zero,
+    multiply,
+    tagged_decimal,
+    untagged,
+)
+from raftdoc.query.values.type_names import type_name
+
+_FINEST_ZERO: Final = Decimal("0E-6176")
+"""MongoDB adds this to the power of decimals, which thus has all 34 digits."""
+
+
+def _power(base: Value, exponent: Value, pointer: str) -> Value:
+    if is_nullish(base) or is_nullish(exponent):
+        return None
+    if not is_number(base):
+        raise fault(f"the base must be a number, not {type_name(base)}", pointer, 28762)
+    if not is_number(exponent):
+        raise fault(f"the exponent must be a number, not {type_name(exponent)}", pointer, 28763)
+    is_of_decimals = is_decimal(base) or is_decimal(exponent)
+    if is_zero(base) and (as_decimal(exponent).is_signed() if is_of_decimals else as_float(exponent) < 0):
+        raise fault("zero cannot be raised to a negative power", pointer, 28764)
+    if is_of_decimals:
+        return tagged_decimal(DECIMAL128.add(_decimal_power(as_decimal(base), as_decimal(exponent)), _FINEST_ZERO))
+    if is_integer(base) and is_integer(exponent):
+        whole = _integer_power(untagged(base), untagged(exponent))
+        if whole is not None:
+            return integer_value(whole, is_wide=is_long(base) or is_long(exponent))
+    return double_value(_double_power(as_float(base), as_float(exponent)))
+
+
+def _integer_power(base: int, exponent: int) -> int | None:
+    """Return a power if a long can hold it exactly."""
+    if abs(base) < 2 and exponent:
+        # Only whether the exponent is even matters.
+        exponent = 2 + exponent % 2
+    if not 0 <= exponent < 64:
+        return None
+    power: int = base**exponent
+    return power if INTEGER_MIN <= power <= INTEGER_MAX else None
+
+
+def _double_power(base: float, exponent: float) -> float:
+    try:
+        return math.pow(base, exponent)
+    except OverflowError:
+        return math.copysign(math.inf, base) if exponent % 2 == 1 else math.inf
+    except ValueError:
+        return math.nan
+
+
+def _decimal_power(base: Decimal, exponent: Decimal) -> Decimal:
+    # IEEE 754 defines these cases, and the decimal arithmetic of Python does not.
+    if not exponent or base == 1:
+        return Decimal(1)
+    if exponent.is_infinite() and not base.is_nan():
+        size = base.copy_abs()
+        return Decimal(1 if size == 1 else 0 if (size > 1) == exponent.is_signed() else "Infinity")
+    if base.is_infinite() and exponent != exponent.to_integral_value():
+        base = base.copy_abs()
+    return DECIMAL128.power(base, exponent)
+
+
+def _exponential(value: Number, pointer: str) -> Value:
+    if is_decimal(value):
+        return tagged_decimal(DECIMAL128.exp(as_decimal(value)))
+    try:
+        return double_value(math.exp(as_float(value)))
+    except OverflowError:
+        return double_value(math.inf)
+
+
+def _logarithm(
+    of_double: Callable[[float], float], of_decimal: Callable[[Decimal], Decimal], mongo_code: int
+) -> Builder:
+    def logarithm(value: Number, pointer: str) -> Value:
+        if is_nan(value):
+            return double_value(math.nan)
+        _check_positive(value, pointer, mongo_code)
+        if is_decimal(value):
+            return tagged_decimal(of_decimal(as_decimal(value)))
+        return double_value(of_double(as_float(value)))
+
+    return numeric(logarithm)
+
+
+def _check_positive(value: Number, pointer: str, mongo_code: int) -> None:
+    if not is_nan(value) and comparable(value) <= 0:
+        raise fault(f"the number must be above 0 to have a logarithm, not {untagged(value)}", pointer, mongo_code)
+
+
+def _log(value: Value, base: Value, pointer: str) -> Value:
+    if is_nullish(value) or is_nullish(base):
+        return None
+    if not is_number(value):
+        raise fault(f"$log needs numbers, not {type_name(value)}", pointer, 28756)
+    if not is_number(base):
+        raise fault(f"the base must be a number, not {type_name(base)}", pointer, 28757)
+    _check_positive(value, pointer, 28758)
+    if not is_nan(base) and (comparable(base) <= 0 or comparable(base) == 1):
+        raise fault(f"the base must be above 0 and not 1; it is {untagged(base)}", pointer, 28759)
+    if is_nan(value) or is_nan(base):
+        return double_value(math.nan)
+    if is_decimal(value) or is_decimal(base):
+        return tagged_decimal(DECIMAL128.divide(DECIMAL128.ln(as_decimal(value)), DECIMAL128.ln(as_decimal(base))))
+    return double_value(math.log(as_float(value)) / math.log(as_float(base)))
+
+
+def _square_root(value: Number, pointer: str) -> Value:
+    if not is_nan(value) and comparable(value) < 0:
+        raise fault("the square root of a negative number does not exist", pointer, 28714)
+    if is_decimal(value):
+        return tagged_decimal(DECIMAL128.sqrt(as_decimal(value)))
+    return double_value(math.sqrt(as_float(value)))
+
+
+def _sigmoid(value: Number, pointer: str) -> Value:
+    return divide(1, add(1, _exponential(multiply(value, -1), pointer)))
+
+
+def _build_sigmoid(spec: Value, scope: Scope, pointer: str) -> Code:
+    """The only operator of one operand that does not accept it in an array."""
+    operand = compile_operand(spec, scope, pointer)
+    apply, run_operand = of_number(_sigmoid, TYPE_MISMATCH), operand.run
+    return fold(lambda frame: apply(run_operand(frame), pointer), [operand], scope)
+
+
+OPERATORS: Final[Mapping[str, Builder]] = {
+    "$pow": binary(_power),
+    "$exp": numeric(_exponential),
+    "$ln": _logarithm(math.log, DECIMAL128.ln, 28766),
+    "$log": binary(_log),
+    "$log10": _logarithm(math.log10, DECIMAL128.log10, 28761),
+    "$sqrt": numeric(_square_root),
+    "$sigmoid": _build_sigmoid,
+}

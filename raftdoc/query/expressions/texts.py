@@ -1,0 +1,150 @@
+"""Scalars as text, and numbers, arrays and objects from text, for `$convert`."""
+
+from __future__ import annotations
+
+import math
+import re
+from decimal import ROUND_DOWN, Context, Decimal
+from typing import Final
+
+import orjson
+
+from raftdoc.document.tagged import (
+    DECIMAL_DIGITS_MAX,
+    DECIMAL_EXPONENT_MAX,
+    DECIMAL_EXPONENT_MIN,
+    code_of,
+    date_ms_of,
+    object_id_of,
+    regex_of,
+    timestamp_of,
+)
+from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
+from raftdoc.query.expressions.binaries import Form, text_from_binary
+from raftdoc.query.expressions.calendar import check_year, fields_of
+from raftdoc.query.expressions.scope import Value
+from raftdoc.query.values.extent import check_extent
+from raftdoc.query.values.numbers import Number, is_number, untagged
+from raftdoc.query.values.type_names import type_name
+from raftdoc.tags import TAGS
+
+# No repeat gives digits back: `re` would try each split of a long text, and it holds the GIL meanwhile.
+_INTEGER = re.compile(r"([+-]?)(?=[0-9a-fA-F])0*+([0-9a-fA-F]{0,64})", re.ASCII)
+_FINITE = re.compile(r"[+-]?(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:[eE][+-]?[0-9]{1,6})?", re.ASCII)
+_NOT_FINITE = re.compile(r"[+-]?(?:inf|infinity|nan)", re.ASCII | re.IGNORECASE)
+_HEX_DOUBLE = re.compile(r"[+-]0[xX](?:[0-9a-fA-F]++\.?[0-9a-fA-F]*+|\.[0-9a-fA-F]++)(?:[pP][+-]?[0-9]{1,4})?")
+"""MongoDB refuses a text that begins with `0x`, but reads the same after a sign."""
+
+_CUT: Final = Context(prec=DECIMAL_DIGITS_MAX, rounding=ROUND_DOWN, traps=[])
+"""MongoDB drops the further digits of a text."""
+
+# Writing ------------------------------------------------------------------------------------------
+
+
+def number_text(value: Number) -> str:
+    """Return a number as text in MongoDB's form: whole doubles have no point."""
+    number = untagged(value)
+    if type(number) is not float:
+        return str(number)
+    return repr(number).removesuffix(".0") if math.isfinite(number) else str(Decimal(number))
+
+
+def date_text(ms: int, pointer: str) -> str:
+    """Return a date in ISO 8601, always with milliseconds.
+
+    Raises:
+        InvalidQuery: its year does not have four digits.
+    """
+    at = fields_of(ms)
+    check_year(at.year, pointer)
+    return f"{at.year:04}-{at.month:02}-{at.day:02}T{at.hour:02}:{at.minute:02}:{at.second:02}.{at.millisecond:03}Z"
+
+
+def value_text(value: Value, form: Form, pointer: str) -> str | None:
+    """Return a scalar as text. None: the value is an array or an object.
+
+    Raises:
+        InvalidQuery: a date or a binary value has no text.
+    """
+    if isinstance(value, str):
+        return value
+    if is_number(value):
+        return number_text(value)
+    match type_name(value):
+        case "bool":
+            return "true" if value else "false"
+        case "date":
+            return date_text(date_ms_of(value), pointer)
+        case "objectId":
+            return object_id_of(value).hex()
+        case "binData":
+            return text_from_binary(value, form, pointer)
+        case "timestamp":
+            return "Timestamp({}, {})".format(*timestamp_of(value))
+        case "regex":
+            return "/{}/{}".format(*regex_of(value))
+        case "javascript":
+            return code_of(value)
+        case "minKey":
+            return "MinKey"
+        case "maxKey":
+            return "MaxKey"
+    return None
+
+
+# Reading: each function returns None for a text that is no such value ------------------------------
+
+
+def parse_integer(text: str, base: int) -> int | None:
+    """Return an integer that a long can hold."""
+    match = _INTEGER.fullmatch(text)
+    if match is None or any(int(digit, 16) >= base for digit in match[2]):
+        return None
+    number = int(match[1] + (match[2] or "0"), base)
+    return number if INTEGER_MIN <= number <= INTEGER_MAX else None
+
+
+def parse_double(text: str) -> float | None:
+    """Return a double. A finite number must not become infinite, nor zero unless it is."""
+    if _NOT_FINITE.fullmatch(text):
+        return float(text)
+    if _FINITE.fullmatch(text):
+        number = float(text)
+        return number if math.isfinite(number) and (number or not Decimal(text)) else None
+    try:
+        return float.fromhex(text) if _HEX_DOUBLE.fullmatch(text) else None
+    except OverflowError:
+        return None
+
+
+def parse_decimal(text: str) -> Decimal | None:
+    """Return a decimal within the range of decimal128."""
+    if not _FINITE.fullmatch(text) and not _NOT_FINITE.fullmatch(text):
+        return None
+    number = Decimal(text)
+    if number and not DECIMAL_EXPONENT_MIN <= number.adjusted() <= DECIMAL_EXPONENT_MAX:
+        return None
+    return _CUT.create_decimal(number)
+
+
+def parse_json_value(text: str, pointer: str) -> Value:
+    """Return a value of plain JSON. No name in it may be a tag, because that would make a value of another type.
+
+    Raises:
+        InvalidQuery: the value is too large.
+    """
+    try:
+        root = [orjson.loads(text)]
+    except orjson.JSONDecodeError:
+        return None
+    check_extent(root, pointer)
+    holders: list[Value] = [root]
+    for holder in holders:
+        if type(holder) is dict and any(name in TAGS or "\0" in name for name in holder):
+            return None
+        for step, member in holder.items() if type(holder) is dict else enumerate(holder):
+            if type(member) in (dict, list):
+                holders.append(member)
+            elif type(member) is int and member > INTEGER_MAX:
+                holder[step] = float(member)
+    return root[0]

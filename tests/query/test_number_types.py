@@ -1,0 +1,153 @@
+"""Computing with longs, NaN, infinities, decimals and timestamps. Expected are the results of MongoDB."""
+
+from __future__ import annotations
+
+import math
+import operator
+from decimal import Decimal
+
+import msgpack
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftdoc.document.tagged import INT32_MAX, INT32_MIN, double_value, long_value
+from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
+from raftdoc.query.accumulators.totals import Total
+from raftdoc.query.aggregate import parse_pipeline
+from raftdoc.query.context import Context
+from raftdoc.query.values.numbers import untagged
+from raftdoc.query.values.type_names import type_name
+
+from .test_expression_operators import decimal, number_of, value_of
+
+NAN, INFINITY, MINUS_INFINITY = map(double_value, (math.nan, math.inf, -math.inf))
+STAMP = {"$timestamp": {"t": 1_700_000_000, "i": 3}}
+
+ints = st.integers(INT32_MIN, INT32_MAX)
+longs = (ints | st.integers(INTEGER_MIN, INTEGER_MAX)).map(long_value)
+
+
+@given(ints | longs, ints | longs)
+def test_an_integer_widens_to_a_long_and_then_to_a_double_but_never_narrows(left, right) -> None:
+    for name, operation in ("$add", operator.add), ("$subtract", operator.sub), ("$multiply", operator.mul):
+        expected = exact = operation(untagged(left), untagged(right))
+        if not INTEGER_MIN <= exact <= INTEGER_MAX:
+            expected = operation(float(untagged(left)), float(untagged(right)))
+        elif "long" in (type_name(left), type_name(right)):
+            expected = long_value(exact)
+        assert repr(value_of({name: ["$a", "$b"]}, a=left, b=right)) == repr(expected)
+
+
+@given(
+    st.lists(
+        st.lists(ints | longs | st.sampled_from([0.5, NAN, INFINITY, MINUS_INFINITY, decimal("0.5")]), max_size=3),
+        max_size=3,
+    )
+)
+def test_the_sums_of_shards_merge_to_the_value_and_the_type_of_one_sum(shards) -> None:
+    merged = Total()
+    for values in shards:
+        part = Total()
+        for value in values:
+            part.add(value)
+        merged.merge(msgpack.unpackb(msgpack.packb(part.partial())))
+    assert repr(merged.result()) == repr(value_of({"$sum": "$a"}, a=[value for values in shards for value in values]))
+
+
+@pytest.mark.parametrize(
+    ("spec", "expected"),
+    [
+        ({"$add": [INT32_MAX, 1, -5]}, INT32_MAX - 4),
+        ({"$add": [0.1, 0.2, 0.3]}, 0.6000000000000001),
+        ({"$sum": [2**40, -(2**40), 1]}, long_value(1)),
+        ({"$sum": [0.1, decimal("1.50")]}, decimal("1.600000000000000005551115123125783")),
+        ({"$abs": long_value(-3)}, long_value(3)),
+        ({"$round": [long_value(15), -1]}, long_value(20)),
+        ({"$mod": [7, long_value(4)]}, long_value(3)),
+        ({"$pow": [long_value(2), 3]}, long_value(8)),
+        ({"$pow": [-1, -3]}, -1),
+        ({"$bitAnd": [2**40 + 1, 3]}, long_value(1)),
+        ({"$bitNot": long_value(0)}, long_value(-1)),
+        ({"$arrayElemAt": [[4, 5], long_value(1)]}, 5),
+        ({"$add": [INFINITY, MINUS_INFINITY]}, NAN),
+        ({"$multiply": [INFINITY, decimal("0")]}, decimal("NaN")),
+        ({"$divide": [1, MINUS_INFINITY]}, -0.0),
+        ({"$mod": [INFINITY, 2]}, NAN),
+        ({"$mod": [decimal("1E+6000"), 7]}, decimal("1")),
+        ({"$pow": [-8, 0.5]}, NAN),
+        ({"$pow": [-10.0, 401]}, MINUS_INFINITY),
+        ({"$pow": [decimal("2"), 3]}, decimal("8.000000000000000000000000000000000")),
+        ({"$ln": decimal("NaN")}, NAN),
+        ({"$sqrt": NAN}, NAN),
+        ({"$atanh": -1}, MINUS_INFINITY),
+        ({"$cosh": -1000}, INFINITY),
+        ({"$median": {"input": [NAN, NAN, INFINITY], "method": "approximate"}}, INFINITY),
+        ({"$sin": decimal("1.50")}, decimal("0.9974949866040544309417233711414873")),
+        ({"$sin": decimal("1E+40")}, decimal("-0.5696334009536363273080341815735687")),
+        ({"$acos": decimal("-1")}, decimal("3.141592653589793238462643383279503")),
+        ({"$year": STAMP}, 2023),
+        ({"$tsSecond": STAMP}, long_value(1_700_000_000)),
+        ({"$tsIncrement": STAMP}, long_value(3)),
+        ({"$toDate": STAMP}, {"$date": "2023-11-14T22:13:20Z"}),
+        ({"$toDate": long_value(0)}, {"$date": "1970-01-01T00:00:00Z"}),
+        ({"$toLong": "5"}, long_value(5)),
+        ({"$toDouble": "-INF"}, MINUS_INFINITY),
+        ({"$toUpper": STAMP}, "NOV 14 22:13:20:3"),
+    ],
+)
+def test_a_result_has_the_type_that_mongodb_gives(spec, expected) -> None:
+    assert repr(value_of(spec)) == repr(expected)
+
+
+@pytest.mark.parametrize(
+    ("spec", "mongo_code"),
+    [
+        ({"$sin": INFINITY}, 50989),
+        ({"$mod": [1, decimal("0")]}, 5733415),
+        ({"$toLong": NAN}, 241),
+        ({"$toLong": 2.0**63}, 241),
+        ({"$range": [0, decimal("NaN")]}, 34446),
+        ({"$round": [1, NAN]}, 31109),
+        ({"$percentile": {"input": [1], "p": [NAN], "method": "approximate"}}, 7750303),
+        ({"$tsSecond": 1}, 5687301),
+        ({"$trim": long_value(1)}, 50696),
+    ],
+)
+def test_an_operand_outside_the_domain_is_refused(spec, mongo_code: int) -> None:
+    assert number_of(spec) == mongo_code
+
+
+@pytest.mark.parametrize(
+    "name", ["sin", "cos", "tan", "asin", "acos", "atan", "sinh", "cosh", "tanh", "asinh", "acosh", "atanh"]
+)
+def test_trigonometry_of_decimals_agrees_with_that_of_doubles(name: str) -> None:
+    is_bounded = name in ("asin", "acos", "atanh")
+    numbers = (
+        [1.0, 2.5, 300.0]
+        if name == "acosh"
+        else [0.0, 2.0**-120, 0.75]
+        if is_bounded
+        else [0.0, 0.5, 2.0, 4.0, 5.5, 300.0]
+    )
+    for number in numbers + ([] if name == "acosh" else [-each for each in numbers]):
+        result = value_of({f"${name}": decimal(f"{Decimal(number):.30e}")})
+        assert math.isclose(untagged(result), getattr(math, name)(number), rel_tol=1e-14), number
+
+
+def column(values, output, sort_by: str = "_id") -> list:
+    stage = {"$setWindowFields": {"sortBy": {sort_by: 1}, "output": {"r": output}}}
+    made = parse_pipeline([stage], "").run([{"_id": id, "v": value} for id, value in enumerate(values)], Context())
+    return [document["r"] for document in made if document is not None]
+
+
+def test_nan_leaves_a_sliding_window_without_a_trace() -> None:
+    values, window = [1, NAN, 3, 4], {"documents": [-1, 0]}
+    assert column(values, {"$sum": "$v", "window": window}) == [1, NAN, NAN, 7]
+    assert column(values, {"$stdDevPop": "$v", "window": window}) == [0, None, None, 0.5]
+    assert column(values, {"$integral": {"input": "$v"}, "window": window}) == [0, NAN, NAN, 3.5]
+
+
+def test_the_range_of_nan_has_only_nan() -> None:
+    values = [1, decimal("NaN"), decimal("2"), NAN, INFINITY]
+    assert column(values, {"$count": {}, "window": {"range": [-1, 1]}}, "v") == [2, 2, 2, 2, 1]
