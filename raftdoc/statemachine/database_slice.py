@@ -37,7 +37,7 @@ from raftdoc.statemachine.indexes.records import CollectionIndex, cohort_of
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import Undecided
 from raftdoc.statemachine.shards.service import MOVED, SERVICE_NAME, Service
-from raftdoc.statemachine.staging import Progress, Staged
+from raftdoc.statemachine.staging import Progress, Staged, enough
 from raftdoc.storage.engine import Changes, Engine, EngineSnapshot
 from raftdoc.storage.keyspace import HEAD_BYTES, GroupKeys, KeyKind, prefix_stop
 
@@ -311,9 +311,10 @@ class DatabaseSlice:
             keys = staged.first_keys(start + self.dropped[name], stop, keys_max)
             staged.changes.update(dict.fromkeys(keys))
             # Remember the position, because a scan over deleted keys is slow.
-            done = len(keys) < keys_max
+            is_full = enough(keys)
+            done = len(keys) < keys_max and not is_full
             self._set_dropped(name, None if done else keys[-1][len(start) :] + b"\x00")
-            keys_max -= len(keys)
+            keys_max = 0 if is_full else keys_max - len(keys)
 
     def savepoint(self) -> Savepoint:
         """Return what `roll_back` needs to undo everything that later commands do. Copies the slice."""

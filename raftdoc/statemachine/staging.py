@@ -17,7 +17,7 @@ from xxhash import xxh3_64_digest, xxh3_128_intdigest
 from raftdoc.errors import FormatTooNew, StateCorrupt
 from raftdoc.ids import Index, revision
 from raftdoc.levels import LEVEL_MAX
-from raftdoc.limits import APPLY_FETCH_KEYS
+from raftdoc.limits import APPLY_FETCH_KEYS, KIB, MIB
 from raftdoc.raft.messages import Entry
 from raftdoc.statemachine.effort import ENDLESS, TakesLong
 from raftdoc.statemachine.idempotency.queues import QueueSlice
@@ -45,6 +45,10 @@ REQUEST_COUNTERS: Final = 5
 """The number of counters that cluster version 2 adds to the record. Those of the change log follow, then those of
 transactions, then `session_count`. The record ends after the last of these three that is in use."""
 CHANGE_COUNTERS: Final = 4
+
+LONG_KEY_BYTES: Final = 16 * KIB
+"""Only an index has longer keys, and only from cluster version 3 on."""
+LONG_KEYS_BYTES_MAX: Final = MIB
 
 _CHECK_BYTES: Final = 8
 
@@ -370,18 +374,27 @@ class Staged:
         self.changes[key] = value
 
     def first_keys(self, start: bytes, stop: bytes, count_max: int) -> list[bytes]:
-        """Return the first keys with start <= key < stop, with the changes of this slice, for the caller to delete."""
+        """Return the first keys with start <= key < stop, with the changes of this slice, for the caller to delete.
+
+        There are fewer if they are `enough` by their length.
+        """
         staged = {key: value for key, value in self.changes.items() if start <= key < stop}
         found = [key for key, value in staged.items() if value is not None]
-        room = len(found) + count_max
+        room, long_bytes = len(found) + count_max, 0
         for key, value in self.engine.scan(start, stop):
-            if len(found) == room:
+            if len(found) == room or long_bytes >= LONG_KEYS_BYTES_MAX:
                 break
             if key not in staged:
                 found.append(key)
                 self.freed_bytes += len(value)
+                if len(key) > LONG_KEY_BYTES:
+                    long_bytes += len(key)
         found.sort()
-        return found[:count_max]
+        del found[count_max:]
+        if enough(found):
+            # Safety: the cut must not depend on which keys the engine has already.
+            del found[next(count for count in range(len(found) + 1) if enough(found[:count])) :]
+        return found
 
     def pairs(self, start: bytes, stop: bytes) -> list[tuple[bytes, bytes]]:
         """Return all (key, value) with start <= key < stop, with the changes of this slice. Use it for short ranges."""
@@ -395,6 +408,11 @@ class Staged:
     def finish(self) -> None:
         """Add the counters to the changes."""
         self.changes[self.keys.meta(STATE_NAME)] = encode_progress(self.progress)
+
+
+def enough(keys: list[bytes]) -> bool:
+    """Return whether keys take so much memory that one step deletes no more of them."""
+    return sum([len(key) for key in keys if len(key) > LONG_KEY_BYTES]) >= LONG_KEYS_BYTES_MAX
 
 
 def digest_of(key: bytes, value: bytes) -> int:

@@ -109,3 +109,11 @@ async def test_new_kinds_and_changes_of_indexes_need_cluster_version_3() -> None
             await database.create_indexes(world.request(), *names, [{"fields": {"a": 1}}])
         with pytest.raises(UpgradeUnfinished):
             await database.change_index(world.request(), *names, "a_1", {"expire_after_s": 1})
+
+
+@pytest.mark.parametrize("key", [("$**", 1), ("a.b", "hashed")], ids=["wildcard", "hashed"])
+async def test_these_kinds_find_strings_under_their_collation(orders: Any, key: tuple[str, object]) -> None:
+    await orders.insert_many([{"_id": 1, "a": {"b": "Ada Lovelace, Countess"}}, {"_id": 2, "a": {"b": "Ada"}}])
+    collation = {"locale": "en", "strength": 2}
+    await orders.create_index([key], name="i", collation=collation)
+    assert await orders.distinct("_id", {"a.b": "ada lovelace, countess"}, hint="i", collation=collation) == [1]

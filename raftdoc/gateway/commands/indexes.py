@@ -76,6 +76,16 @@ class Indexes:
     async def _indexes(self, command: Command, collection: str) -> list[IndexStatus]:
         return await self._database.list_indexes(command.step(), command.database, collection)
 
+    async def _options(self, command: Command, collection: str) -> Mapping[str, Any]:
+        """Return the options of a collection. Raises IsView for a view, which has no indexes."""
+        request = command.step()
+        # The primary shard has them, so the other shards need not be asked for their sizes.
+        request.shard = self._database.primary_of(command.database)
+        options = (await self._database.collection_info(request, command.database, collection)).options
+        if "view_on" in options:
+            raise IsView.of(collection)
+        return options
+
     async def list_indexes(self, command: Command) -> Body:
         collection = command.collection()
         has_uuids, has_builds = map(command.flag, BUILD_FLAGS)
@@ -83,11 +93,9 @@ class Indexes:
             raise CommandRefused(f"listIndexes can have only one of {' and '.join(BUILD_FLAGS)}", INVALID_OPTIONS)
         try:
             found = await self._indexes(command, collection)
-            options = (await self._database.collection_info(command.step(), command.database, collection)).options
+            options = await self._options(command, collection)
         except NotFound:
             raise CommandRefused(f"ns does not exist: {command.namespace(collection)}", NAMESPACE_NOT_FOUND) from None
-        if "view_on" in options:
-            raise IsView.of(collection)
         of_id = {**clustered_index(options), "clustered": True} if "clustered" in options else ID_INDEX
         documents = [*([] if "time_series" in options else [of_id]), *map(shown_index, listed(found))]
         if has_builds:
@@ -116,9 +124,12 @@ class Indexes:
         listing = command.step()
         try:
             found, is_new = await self._database.list_indexes(listing, command.database, collection), False
+            options = await self._options(command, collection)
         except NotFound:
-            found, is_new = [], True
-        before = len(listed(found)) + 1
+            found, is_new, options = [], True, {}
+        if "time_series" in options and any(map(_is_unique, specifications)):
+            raise CommandRefused("a time series cannot have a unique index", INVALID_OPTIONS)
+        before = _count(found, options)
         if (transaction := self._transactions.around(command)) is not None:
             missing = _missing(specifications, found)
             if missing and not is_new:
@@ -230,6 +241,7 @@ class Indexes:
         listing = command.step()
         try:
             statuses = await self._database.list_indexes(listing, command.database, collection)
+            options = await self._options(command, collection)
         except NotFound:
             raise CommandRefused(f"ns not found {command.namespace(collection)}", NAMESPACE_NOT_FOUND) from None
         found = [status.info.definition for status in statuses]
@@ -247,7 +259,7 @@ class Indexes:
                 # Another client may drop an index meanwhile. A refusal would hide that those before it are dropped.
                 if error.what != "index" or (wanted not in (ALL, [ALL]) and position == 0):
                     raise
-        return {"nIndexesWas": len(listed(statuses)) + 1, "ok": 1.0}
+        return {"nIndexesWas": _count(statuses, options), "ok": 1.0}
 
 
 @contextmanager
@@ -259,6 +271,11 @@ def _one_of_several(*, has_changed: bool) -> Iterator[None]:
         if error.outcome == "applied" or (has_changed and isinstance(error, BREAKS_OFF)):
             error.outcome = "unknown"
         raise
+
+
+def _count(found: Iterable[IndexStatus], options: Mapping[str, Any]) -> int:
+    """Return the number of indexes as MongoDB counts them: a clustered collection has none for `_id`."""
+    return len(listed(found)) + options.keys().isdisjoint(("clustered", "time_series"))
 
 
 def _is_unique(index: dict[str, Any] | None) -> bool:

@@ -43,6 +43,15 @@ def test_a_unique_index_tells_long_keys_apart_by_their_ends_and_does_not_store_t
     assert len(repr(outcomes[2])) < 500
 
 
+def test_a_sweep_takes_few_long_keys_at_a_time_and_leaves_none() -> None:
+    runner = Runner()
+    runner.run(index({"a": 1}), *[put(str(n), {"a": f"{n}" * (MIB // 2)}) for n in range(7)])
+    runner.one(commands.drop_index("c", "i"))
+    # The entry sweeps, and then its command does.
+    assert [runner.one(commands.sweep(100)).data for _ in range(2)] == [True, False]
+    assert is_sound(runner)
+
+
 @pytest.mark.parametrize("value", ["x" * 2100, [*range(1001)]], ids=["key", "array"])
 def test_they_need_cluster_version_3(value: Any) -> None:
     for level, code in ((2, "not_indexable"), (3, "ok")):
