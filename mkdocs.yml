@@ -56,6 +56,7 @@ nav:
       - reference/aggregation.md
       - reference/indexes.md
       - reference/schemas.md
+      - reference/collections.md
   - HTTP API:
       - Overview: reference/http.md
       - Documents: reference/http-documents.md

@@ -112,7 +112,7 @@ class Assembly:
         self.database = Database(the)
         self.diagnostics = the.diagnostics
         self.background_tasks = tasks = the.background_tasks
-        readiness = Readiness(directory, node.clock.now_ns, the.dispatcher.own_request, self.database.list_indexes)
+        readiness = Readiness(directory, node.clock.now_ns, the.dispatcher.own_request, self.database.stored_indexes)
         self._index_driver = IndexDriver(node, directory, tasks, readiness)
         self.workers = (
             Janitor(

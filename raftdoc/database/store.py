@@ -402,8 +402,12 @@ class Store:
         return await change(request, database, collection, name, changes)
 
     async def list_indexes(self, request: Request, database: str, collection: str) -> list[IndexStatus]:
-        statuses = await self._dispatcher.do(rpcs.INDEXES, request, database, collection)
+        statuses = await self.stored_indexes(request, database, collection)
         return [status for status in statuses if status.info.definition.name != EXPIRY_INDEX_NAME]
+
+    async def stored_indexes(self, request: Request, database: str, collection: str) -> list[IndexStatus]:
+        """The same with the index behind the option `expire_after_s`, which clients do not see."""
+        return await self._dispatcher.do(rpcs.INDEXES, request, database, collection)
 
     async def get_index(self, request: Request, database: str, collection: str, name: str) -> IndexStatus:
         return index_of(await self.list_indexes(request, database, collection), name)
