@@ -18,6 +18,7 @@ from raftdoc.database.catalog.janitor import Janitor
 from raftdoc.database.components import Components
 from raftdoc.database.database import Database
 from raftdoc.database.dependencies import NodeSettings, Platform
+from raftdoc.database.derived.worker import DerivedWorker
 from raftdoc.database.files.garbage_collector import ChunkCollector
 from raftdoc.database.indexes.driver import IndexDriver
 from raftdoc.database.indexes.readiness import Readiness
@@ -114,6 +115,7 @@ class Assembly:
         self.background_tasks = tasks = the.background_tasks
         readiness = Readiness(directory, node.clock.now_ns, the.dispatcher.own_request, self.database.stored_indexes)
         self._index_driver = IndexDriver(node, directory, tasks, readiness)
+        self._derived = DerivedWorker(node, platform.libraries, platform.segments, tasks)
         self.workers = (
             Janitor(
                 node,
@@ -129,6 +131,7 @@ class Assembly:
             ),
             ReplicaScheduler(node, directory, the.router, the.views, the.group_calls, tasks),
             self._index_driver,
+            self._derived,
             the.transaction_janitor,
             ChunkCollector(node, directory, the.callers, self.database, tasks),
         )
@@ -188,6 +191,7 @@ class Assembly:
             self.reconciler.run()
         else:
             self._index_driver.applied(replica)
+            self._derived.applied(replica)
 
 
 def _reporting_machine(platform: Platform, engine: Engine, keys: GroupKeys) -> StateMachine:

@@ -16,10 +16,12 @@ from raftdoc.limits import ACCESS_GRACE_MS, FLUSH_APPLIED_BYTES, NODE_GROUPS_MAX
 from raftdoc.node.clock import Clock
 from raftdoc.node.log_writer import Persister
 from raftdoc.node.node import Node
+from raftdoc.query.derived.library import Library
 from raftdoc.query.spill import MemorySpillStore, SpillStore
 from raftdoc.statemachine.catalog.machine import NodeRecord
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.log.log import SharedLog
+from raftdoc.storage.segments import SegmentStore
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.transport import Transport, parse_address
 
@@ -58,6 +60,10 @@ class Platform:
     """Called with a bug in background work, which the node logs and survives. Tests and the simulation fail on it."""
     registry: Registry = field(default_factory=Registry)
     spill: SpillStore = field(default_factory=MemorySpillStore)
+    segments: SegmentStore | None = None
+    """The files of derived indexes. None: the node builds none."""
+    libraries: Mapping[str, Library] = field(default_factory=dict)
+    """The libraries of derived indexes that are installed, by the names in `IndexKind.library`."""
     reaches: Callable[[str], Awaitable[bool]] = reaches
     """Returns whether something accepts connections at `host:port`."""
     resident_bytes: Callable[[], int] = lambda: 0

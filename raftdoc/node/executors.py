@@ -28,6 +28,7 @@ class Executors:
         self._queries = ThreadPoolExecutor(QUERY_THREADS, thread_name_prefix="query")
         self._applier = ThreadPoolExecutor(1, thread_name_prefix="apply")
         self._hasher = ThreadPoolExecutor(1, thread_name_prefix="hash")
+        self._deriver = ThreadPoolExecutor(1, thread_name_prefix="derive")
 
     def query(self, work: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
         """Run a slice of a query."""
@@ -41,8 +42,13 @@ class Executors:
         """Hash a password: one at a time, so that logins leave the queries their time."""
         return self._loop.run_in_executor(self._hasher, work, *args)
 
+    def derive(self, work: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
+        """Run a step of the build of a derived index."""
+        return self._loop.run_in_executor(self._deriver, work, *args)
+
     def close(self) -> None:
-        """Start nothing more, and wait for the applier. Running queries and hashes end by themselves."""
+        """Start nothing more, and wait for the threads that write. Running queries and hashes end by themselves."""
         self._queries.shutdown(wait=False, cancel_futures=True)
         self._hasher.shutdown(wait=False, cancel_futures=True)
+        self._deriver.shutdown(wait=True, cancel_futures=True)
         self._applier.shutdown(wait=True, cancel_futures=True)

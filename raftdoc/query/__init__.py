@@ -18,6 +18,7 @@ From the top down; each module imports only those below it:
     sorter          sorts in memory, in steps
     spool           rows in a temporary file
     reader          the interface through which documents and index entries are read
+    derived         indexes that each node builds with a library, and how a read still sees every write
     sort            the sort key of a document
     indexes         the kinds of indexes, their definitions, and the entries of a document
     validation      the rules of a collection: JSON Schema and validators

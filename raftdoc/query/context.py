@@ -82,6 +82,8 @@ class Budget:
     on_loop: bool = False
     """Whether steps are short. Other work waits while a step runs, so code that expects a long step sets False and
     pauses first."""
+    is_waiting: bool = False
+    """Whether the work has paused because it waits for a derived index. Its next slice then begins a little later."""
     spent_ns: int = 0
     """How long the steps have taken, for the load of the node."""
     can_hold_much: bool = False

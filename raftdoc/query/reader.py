@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple, Protocol
 
+from raftdoc.query.derived.view import DerivedView
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.validation.rules import CollectionRules
@@ -88,6 +89,10 @@ class DocumentReader(Estimates, Protocol):
     @property
     def insertion_order(self) -> InsertionOrder | None:
         """None: the collection is not capped."""
+        ...
+
+    def derived(self, index: IndexDefinition) -> DerivedView:
+        """Return what the snapshot sees of a derived index."""
         ...
 
     def get(self, id_key: bytes) -> bytes | None:

@@ -54,6 +54,7 @@ from raftdoc.storage.data_directory import START_RANDOM_BITS, DataDirectory, fil
 from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.log.log import SharedLog
 from raftdoc.storage.rocksdb import RocksEngine, has_tables
+from raftdoc.storage.segments import SegmentStore
 from raftdoc.storage.spill import DiskSpillStore
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.descriptors import is_reserved
@@ -134,6 +135,7 @@ class Runtime:
             on_fatal=on_fatal,
             registry=self._registry,
             spill=_open_spill(settings, data, self._registry),
+            segments=SegmentStore(data.path / "derived", reserve_bytes=_reserve_bytes(settings)),
             resident_bytes=resident_bytes,
             object_count=sys.getallocatedblocks,
         )
@@ -452,11 +454,15 @@ def _open_log(settings: Settings, data: DataDirectory) -> SharedLog:
     return opened
 
 
-def _open_spill(settings: Settings, data: DataDirectory, registry: Registry) -> DiskSpillStore:
+def _reserve_bytes(settings: Settings) -> int:
+    """Return the space that files which the node can do without leave free."""
     # A disk counts as full until it has twice its reserve, and room for a spare segment: see `storage.log.space`.
-    reserve_bytes = 2 * settings.disk_reserve_bytes + settings.log_segment_bytes
+    return 2 * settings.disk_reserve_bytes + settings.log_segment_bytes
+
+
+def _open_spill(settings: Settings, data: DataDirectory, registry: Registry) -> DiskSpillStore:
     store = DiskSpillStore(
-        data.path, bytes_max=settings.spill_bytes_max, reserve_bytes=reserve_bytes, is_reserved=is_reserved
+        data.path, bytes_max=settings.spill_bytes_max, reserve_bytes=_reserve_bytes(settings), is_reserved=is_reserved
     )
     registry.gauge("raftdoc_spill_bytes", "Temporary files of queries on disk.", lambda: store.disk_bytes)
     return store

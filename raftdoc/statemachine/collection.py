@@ -18,6 +18,7 @@ from raftdoc.ids import GroupId, Incarnation
 from raftdoc.query.validation.rules import CollectionRules
 from raftdoc.statemachine.capped.order import ORDER_INDEX_ID, ORDER_TOTALS, Order
 from raftdoc.statemachine.documents.validation import rules_of
+from raftdoc.statemachine.indexes.derived import Derived
 from raftdoc.statemachine.indexes.records import FIRST_INDEX_ID, CollectionIndex, decode_index, load_totals
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
 from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, digest_of
@@ -54,6 +55,8 @@ class Collection:
     order: Order | None = None
     """The order of its inserts. None: it is not capped."""
     is_view: bool = False
+    derived: Derived | None = None
+    """What this node knows of its derived indexes. None: it has none."""
     is_described_anew: bool = False
     """Whether this slice has changed the descriptor."""
 
@@ -77,6 +80,7 @@ class Collection:
             self.rules,
             self.order and self.order.copy(),
             self.is_view,
+            self.derived,
         )
 
     def set_options(self, options: bytes) -> None:

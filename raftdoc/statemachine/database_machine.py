@@ -6,7 +6,7 @@ recent enough before it reads.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -61,6 +61,7 @@ from raftdoc.statemachine.effort import (
 )
 from raftdoc.statemachine.handlers import handlers_of
 from raftdoc.statemachine.idempotency.records import DEFAULT_BOUNDS, RequestBounds, Requests
+from raftdoc.statemachine.indexes.derived import noted
 from raftdoc.statemachine.indexes.estimate import KeptEstimates
 from raftdoc.statemachine.indexes.reads import (
     Build,
@@ -166,8 +167,11 @@ class DatabaseMachine:
         self._dropped = load_dropped(engine, keys)
         self._driven: set[str] = set()
         """The collections with an index that is being built, or by which documents expire."""
+        self._deriving: set[str] = set()
+        """The collections with a derived index."""
         for collection in self._collections.values():
             self._note_driven(collection)
+            self._note_derived(collection, ())
         self._outlook = ExpiryOutlook(engine)
         self.has_new_build = False
         """Apply sets this when it has created an index that has to be built. The driver of builds clears it."""
@@ -392,12 +396,15 @@ class DatabaseMachine:
             if collection is None:
                 self._collections.pop(name, None)
                 self._driven.discard(name)
+                self._deriving.discard(name)
             else:
                 before = self._collections.get(name, collection)
                 self._engine.freed_bytes += max(0, before.document_bytes - collection.document_bytes)
                 self._collections[name] = collection
                 if collection.indexes or name in self._driven:
                     self._note_driven(collection)
+                if collection.indexes or collection.derived is not None or name in self._deriving:
+                    self._note_derived(collection, target.staged.changes)
                 if collection.next_index_id != before.next_index_id and builds([collection]):
                     self.has_new_build = True
         self._next_collection_id = target.next_collection_id
@@ -668,6 +675,15 @@ class DatabaseMachine:
         return next_expired(self._engine, self._collections.get(ref.collection), ref, time_ms, after)
 
     @property
+    def has_derived(self) -> bool:
+        """Whether a collection has a derived index."""
+        return bool(self._deriving)
+
+    def derived_collections(self) -> list[Collection]:
+        """Return the collections with a derived index. The caller must not change them. A closed database has none."""
+        return [] if self.is_closed else [self._collections[name] for name in sorted(self._deriving)]
+
+    @property
     def has_locks(self) -> bool:
         """Whether a cross-shard transaction has locked something here."""
         return self._progress.prepared_count > 0
@@ -721,6 +737,13 @@ class DatabaseMachine:
             self._driven.add(collection.name)
         else:
             self._driven.discard(collection.name)
+
+    def _note_derived(self, collection: Collection, written_keys: Iterable[bytes]) -> None:
+        collection.derived = noted(collection.derived, collection.indexes, collection.prefix, written_keys)
+        if collection.derived is None:
+            self._deriving.discard(collection.name)
+        else:
+            self._deriving.add(collection.name)
 
     def _driven_collections(self) -> list[Collection]:
         return [] if self.is_closed else [self._collections[name] for name in sorted(self._driven)]

@@ -21,6 +21,7 @@ import orjson
 from raftdoc.document import JsonValue
 from raftdoc.errors import IsView, Moved, NotFound, OnePartOnly
 from raftdoc.limits import SCAN_SLICE_BYTES
+from raftdoc.query.derived.view import DerivedView
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.reader import IndexEntry
@@ -28,7 +29,7 @@ from raftdoc.query.reads.by_index import ByIndex
 from raftdoc.query.validation.rules import CollectionRules
 from raftdoc.statemachine.capped.order import OrderReader
 from raftdoc.statemachine.checksum import Checksum
-from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, stored_document
+from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, revision_of, stored_document
 from raftdoc.statemachine.indexes.estimate import KeptEstimates
 from raftdoc.statemachine.indexes.reads import IndexView
 from raftdoc.statemachine.indexes.records import IndexInfo
@@ -221,6 +222,22 @@ class CollectionReader:
     def index_infos(self) -> list[IndexInfo]:
         """Return the public facts about each index, ready or not."""
         return [index.info() for index in self._collection.indexes]
+
+    def derived(self, index: IndexDefinition) -> DerivedView:
+        notes, prefix, snapshot = self._collection.derived, self._collection.prefix, self._snapshot
+        assert notes is not None, index.name
+        written = snapshot.changed_keys(prefix, prefix_stop(prefix)) if isinstance(snapshot, OverlaidSnapshot) else ()
+        return DerivedView(notes.indexes[index.id], notes.mark, [key[len(prefix) :] for key in written])
+
+    def stored(self, id_key: bytes) -> StoredDocument | None:
+        """Return a document with its revision."""
+        value = self._snapshot.get(self._collection.prefix + id_key)
+        return None if value is None else stored_document(value)
+
+    def revisions(self) -> Iterator[tuple[bytes, int]]:
+        """Yield (id key, revision) of all documents, in order."""
+        length = len(self._collection.prefix)
+        return ((key[length:], revision_of(value)) for key, value in self._snapshot.scan(*self._range(b"", None)))
 
     def get(self, id_key: bytes) -> bytes | None:
         value = self._snapshot.get(self._collection.prefix + id_key)

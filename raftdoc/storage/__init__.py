@@ -9,6 +9,7 @@
     estimate         the number of keys in a range
     snapshot         a group's state as chunks, for another node
     spill            temporary files of large queries
+    segments         the files of derived indexes
     data_directory   a node's files, identity and format
     folders          makes the names of files durable
     folder_lock      lets one command at a time change a folder

@@ -14,6 +14,7 @@
         owner.json          the identity again, and "start": the newest start that has used this log
       state/                RocksDB
         owner.json          the identity again
+      derived/              search indexes, which the node builds again if they are missing (`segments`)
 
 `store` is drawn when the directory is made. It tells a node that lost its data from the one that it was: such a
 node must not vote again under its old name.

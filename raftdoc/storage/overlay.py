@@ -29,10 +29,14 @@ class OverlaidSnapshot:
 
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         below = self._snapshot.scan(start, stop, reverse=reverse)
-        keys = self._keys[bisect_left(self._keys, start) : bisect_left(self._keys, stop)]
+        keys = self.changed_keys(start, stop)
         if not keys:
             return below
         return self._merged(below, keys[::-1] if reverse else keys, reverse=reverse)
+
+    def changed_keys(self, start: bytes, stop: bytes) -> list[bytes]:
+        """Return the keys of a range that the changes write or delete, in order."""
+        return self._keys[bisect_left(self._keys, start) : bisect_left(self._keys, stop)]
 
     def keys(self, start: bytes, stop: bytes, count: int) -> list[bytes]:
         return [key for key, _ in islice(self.scan(start, stop), count)]

@@ -56,6 +56,8 @@ T = TypeVar("T")
 SLICE_NS: Final = SCAN_SLICE_MS * NS_PER_MS
 THREAD_SLICE_NS: Final = 20 * NS_PER_MS
 """In a thread, only other queries wait for its end."""
+WAIT_S: Final = 0.01
+"""How often a query looks whether the derived index that it waits for has caught up."""
 TRIAL: Final = b'"trial"'
 """Pending writes with this `answer` are only tried: if the last one has a duplicate key, the read sees none of them."""
 
@@ -296,6 +298,9 @@ class Queries:
         while answer is None:
             if cancellation is not None:
                 cancellation.check()
+            if budget.is_waiting:
+                budget.is_waiting = False
+                await asyncio.sleep(WAIT_S)
             if not budget.on_loop:
                 self._slices_beside.value += 1
                 answer = await finished(self._beside.query(self._slice, steps, budget, deadline_ns))
@@ -324,7 +329,7 @@ class Queries:
                 now_ns = self._now_ns()
                 if now_ns >= deadline_ns:
                     raise DeadlineExceeded("the query took longer than its deadline allows")
-                if now_ns >= stop_ns or budget.on_loop is not begins_on_loop:
+                if now_ns >= stop_ns or budget.on_loop is not begins_on_loop or budget.is_waiting:
                     return None
         finally:
             budget.spent_ns += self._now_ns() - started_ns

@@ -58,6 +58,13 @@ class IndexKind(Protocol):
     def level(self) -> int:
         """The lowest cluster version that knows the kind."""
 
+    @property
+    def library(self) -> str | None:
+        """The library with which each node derives the index for itself (see `query.derived`). None: it has entries.
+
+        The key maker of a derived index makes no entries, but it can refuse a document.
+        """
+
     def claims(self, fields: Mapping[str, JsonValue]) -> bool:
         """Return whether the `fields` of a specification ask for this kind."""
 
@@ -127,6 +134,10 @@ class IndexDefinition(NamedTuple):
     @property
     def is_multikey(self) -> bool:
         return any(self.multikey_paths)
+
+    @property
+    def is_derived(self) -> bool:
+        return self.kind.library is not None and self.state != "failed"
 
     def key_maker(self) -> KeyMaker:
         """Return a new maker of the index's entries."""

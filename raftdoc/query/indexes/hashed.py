@@ -41,6 +41,7 @@ class HashedKind:
 
     option_names = frozenset({"sparse", "partial", "expire_after_s"})
     keys_are_values = False
+    library = None
     level = 3
 
     def claims(self, fields: Mapping[str, JsonValue]) -> bool:

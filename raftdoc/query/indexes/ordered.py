@@ -43,6 +43,7 @@ class OrderedKind:
     option_names = frozenset({"unique", "prepare_unique", "sparse", "partial", "expire_after_s"})
     keys_are_values = True
     level = 1
+    library = None
 
     def claims(self, fields: Mapping[str, JsonValue]) -> bool:
         return True

@@ -60,6 +60,7 @@ class WildcardKind:
 
     option_names = frozenset({"partial", "projection"})
     keys_are_values = False
+    library = None
     level = 3
 
     def claims(self, fields: Mapping[str, JsonValue]) -> bool:

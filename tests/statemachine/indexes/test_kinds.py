@@ -53,6 +53,7 @@ class LowerKind:
     option_names = frozenset({"length"})
     keys_are_values = False
     level = 3
+    library = None
 
     def claims(self, fields: Mapping[str, JsonValue]) -> bool:
         return "lower" in fields.values()

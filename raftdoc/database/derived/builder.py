@@ -1,0 +1,157 @@
+"""The jobs of one derived index. A job is a generator, and one thread runs the steps of all jobs.
+
+- A *repair* compares the segments on disk with the documents. It is the first job after a start, an installed snapshot,
+  a restore, and the creation of the index, which has no segments yet.
+- A *flush* makes a segment of the pending documents.
+- A *merge* makes one segment of several. It can take minutes, so flushes go on between its steps.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Generator, Sequence
+from heapq import merge
+from typing import Final, Literal, TypeAlias
+
+from raftdoc.document.json_writer import encode_json
+from raftdoc.limits import MIB, NS_PER_MS
+from raftdoc.query.derived.generation import Generation, Segment, repaired
+from raftdoc.query.derived.library import Library
+from raftdoc.query.derived.marks import Mark
+from raftdoc.query.derived.merging import SEGMENT_ROWS_MAX, to_merge
+from raftdoc.query.derived.rows import SegmentRows
+from raftdoc.query.derived.view import DerivedIndex
+from raftdoc.statemachine.indexes.records import CollectionIndex
+from raftdoc.statemachine.reader import CollectionReader
+from raftdoc.storage.segments import Sealed, SegmentStore
+
+JobKind: TypeAlias = Literal["repair", "flush", "merge"]
+Steps: TypeAlias = Generator[None, None, None]
+
+FLUSH_ROWS: Final = 256
+FLUSH_AFTER_NS: Final = 500 * NS_PER_MS
+"""A shorter delta becomes a segment after this time."""
+IDLE_AFTER_NS: Final = 2000 * NS_PER_MS
+STEP_ROWS: Final = 256
+STEP_BYTES: Final = 1 * MIB
+
+
+class Builder:
+    """`next_job` runs on the event loop while no step runs. At most one merge and one other job may be unfinished."""
+
+    def __init__(
+        self, index: DerivedIndex, stored: CollectionIndex, name: str, library: Library, store: SegmentStore
+    ) -> None:
+        """`name` is that of the folder of the index."""
+        self.index = index
+        self._definition = stored.definition
+        self._name = name
+        self._library = library
+        self._store = store
+        made_for = [library.format, sys.byteorder, stored.created_ms, stored.definition.specification()]
+        self._fingerprint = encode_json(made_for)
+        self._lagging_since_ns: int | None = None
+        self._flushed_ns = 0
+        self._abandoned: list[str] = []
+
+    def next_job(self, mark: Mark, running: Sequence[JobKind], now_ns: int) -> JobKind | None:
+        """Return the job that is due beside the running ones, if the collection is at `mark`."""
+        generation = self.index.generation
+        if generation is None:
+            return None if running else "repair"
+        lag = self.index.lag(mark)
+        if lag and "flush" not in running:
+            if self._lagging_since_ns is None:
+                self._lagging_since_ns = now_ns
+            if lag >= FLUSH_ROWS or now_ns - self._lagging_since_ns >= FLUSH_AFTER_NS:
+                self._lagging_since_ns, self._flushed_ns = None, now_ns
+                return "flush"
+        if "merge" not in running and to_merge(generation.segments, is_idle=self._is_idle(now_ns)):
+            return "merge"
+        return None
+
+    def _is_idle(self, now_ns: int) -> bool:
+        return now_ns - self._flushed_ns >= IDLE_AFTER_NS
+
+    def job(self, kind: JobKind, documents: CollectionReader, mark: Mark, now_ns: int) -> Steps:
+        """Return the steps of a job over the snapshot of a mark. The first must run before any job of a later mark.
+
+        A step raises OSError if a file cannot be written. The index is still right then.
+        """
+        if kind == "repair":
+            return self._repair(documents, mark)
+        if kind == "flush":
+            return self._flush(documents, mark)
+        return self._merge(documents, mark, is_idle=self._is_idle(now_ns))
+
+    def _repair(self, documents: CollectionReader, mark: Mark) -> Steps:
+        segments = []
+        for sealed in self._store.load(self._name, self._fingerprint):
+            segments.append(self._open(sealed))
+            yield
+        self._publish((yield from repaired(mark, segments, documents.revisions())))
+
+    def _flush(self, documents: CollectionReader, mark: Mark) -> Steps:
+        yield from self._build(documents, mark, self._advance(mark).pending[:SEGMENT_ROWS_MAX], replaced=())
+
+    def _merge(self, documents: CollectionReader, mark: Mark, *, is_idle: bool) -> Steps:
+        if sources := to_merge(self._advance(mark).segments, is_idle=is_idle):
+            id_keys = list(merge(*[each.live_ids() for each in sources]))
+            yield from self._build(documents, mark, id_keys, replaced=[each.segment.folder for each in sources])
+
+    def _advance(self, mark: Mark) -> Generation:
+        return self._publish(self._generation().advanced(mark))
+
+    def _build(
+        self, documents: CollectionReader, mark: Mark, id_keys: Sequence[bytes], replaced: Sequence[str]
+    ) -> Steps:
+        while self._abandoned:
+            self._store.remove(self._abandoned.pop())
+        folder, segment = self._store.create(self._name), None
+        try:
+            rows = yield from self._write(folder, documents, id_keys)
+            segment = self._open(self._store.seal(folder, self._fingerprint, rows.encode()))
+        finally:
+            # A job is closed on the event loop, which must not wait for the disk.
+            if segment is None:
+                self._abandoned.append(folder)
+        self._publish(self._generation().with_segment(segment, mark, id_keys, replaced))
+
+    def _write(
+        self, folder: str, documents: CollectionReader, id_keys: Sequence[bytes]
+    ) -> Generator[None, None, SegmentRows]:
+        writer = self._library.create(self._definition, folder)
+        found: list[bytes] = []
+        revisions: list[int] = []
+        bodies: list[bytes] = []
+        byte_count = 0
+        for number, id_key in enumerate(id_keys, 1):
+            if (stored := documents.stored(id_key)) is not None:
+                found.append(id_key)
+                revisions.append(stored.revision)
+                bodies.append(stored.body)
+                byte_count += len(stored.body)
+            if not number % STEP_ROWS or byte_count >= STEP_BYTES or number == len(id_keys):
+                writer.add(bodies)
+                bodies, byte_count = [], 0
+                self._store.check_room()
+                yield
+        writer.finish()
+        return SegmentRows.of(found, revisions)
+
+    def _open(self, sealed: Sealed) -> Segment:
+        searcher = self._library.open(self._definition, sealed.folder)
+        return Segment(sealed.folder, SegmentRows.decode(sealed.rows), searcher, sealed.byte_count)
+
+    def _generation(self) -> Generation:
+        assert self.index.generation is not None, self._name
+        return self.index.generation
+
+    def _publish(self, generation: Generation) -> Generation:
+        """Make a generation the one that reads see, and delete the files that it does not need."""
+        before = () if self.index.generation is None else self.index.generation.segments
+        self.index.generation = pruned = generation.pruned()
+        kept = {each.segment.folder for each in pruned.segments}
+        for folder in sorted({each.segment.folder for each in (*before, *generation.segments)} - kept):
+            self._store.remove(folder)
+        return pruned

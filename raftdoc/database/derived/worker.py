@@ -1,0 +1,207 @@
+"""Keeps the derived indexes of all replicas of this node current. It is the only user of the store of segments."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from raftdoc.database.derived.builder import Builder, JobKind, Steps
+from raftdoc.ids import GroupId
+from raftdoc.limits import NS_PER_S
+from raftdoc.node.background_tasks import BackgroundTasks
+from raftdoc.node.node import Node
+from raftdoc.node.replica import Replica
+from raftdoc.query.derived.library import Library
+from raftdoc.query.derived.marks import Mark
+from raftdoc.query.derived.view import DerivedIndex
+from raftdoc.statemachine.collection import Collection
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.indexes.records import CollectionIndex
+from raftdoc.statemachine.reader import DatabaseReader
+from raftdoc.storage.segments import SegmentStore
+from raftdoc.threads import finished
+
+log = logging.getLogger("raftdoc.database")
+
+WORK: Final = "building a search index"
+ROUND_INTERVAL_S: Final = 0.25
+CORE_SHARE: Final = 0.5
+"""The builds take this share of the time while clients write and no read waits for them."""
+REST_S_MAX: Final = 0.25
+RETRY_AFTER_NS: Final = 5 * NS_PER_S
+REPLAY_NS: Final = 60 * NS_PER_S
+"""After a start, unknown files stay this long: their index may be in the part of the log that is applied again."""
+
+
+class Found(NamedTuple):
+    """A derived index as apply has left it."""
+
+    group: GroupId
+    machine: DatabaseMachine
+    collection: Collection
+    stored: CollectionIndex
+    mark: Mark
+
+    @property
+    def folder_name(self) -> str:
+        # Without the incarnation: most rows are still right after a snapshot was installed.
+        return f"{self.group}-{self.collection.id}-{self.stored.definition.id}"
+
+
+class Job(NamedTuple):
+    steps: Steps
+    reader: DatabaseReader
+
+    def close(self) -> None:
+        self.steps.close()
+        self.reader.close()
+
+
+@dataclass(slots=True)
+class Building:
+    builder: Builder
+    jobs: dict[JobKind, Job] = field(default_factory=dict)
+    retry_at_ns: int = 0
+
+    def close(self) -> None:
+        while self.jobs:
+            self.jobs.popitem()[1].close()
+
+
+class DerivedWorker:
+    def __init__(
+        self,
+        node: Node,
+        libraries: Mapping[str, Library],
+        store: SegmentStore | None,
+        background_tasks: BackgroundTasks,
+    ) -> None:
+        self._node = node
+        self._now_ns = node.clock.now_ns
+        self._libraries = libraries
+        self._store = store
+        self._background_tasks = background_tasks
+        self._building: dict[DerivedIndex, Building] = {}
+        self._has_leftovers = True
+        self._tidy_from_ns = self._now_ns() + REPLAY_NS
+        self._known: Mapping[DerivedIndex, Found] = {}
+        self._has_news = asyncio.Event()
+        self._has_writes = False
+
+    def applied(self, replica: Replica) -> None:
+        """Look for work at once if a replica has a new derived index: a client is about to use it."""
+        machine = replica.machine
+        if isinstance(machine, DatabaseMachine) and machine.has_derived:
+            self._has_writes = True
+            if any(index not in self._known for index, _ in _derived_of(replica)):
+                self._has_news.set()
+
+    async def run(self) -> None:
+        """Give each job one step in each round; runs until cancelled."""
+        try:
+            while True:
+                self._has_news.clear()
+                if not await self._round():
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(ROUND_INTERVAL_S):
+                            await self._has_news.wait()
+        finally:
+            for building in self._building.values():
+                building.close()
+
+    async def _round(self) -> bool:
+        """Return whether there was work."""
+        before, self._known = self._known, dict(self._all_derived())
+        for index in [index for index in before if index not in self._known]:
+            self._forget(index)
+        await self._tidy()
+        has_worked = False
+        for index, found in self._known.items():
+            building = self._building.get(index) or self._begin(index, found)
+            if building is not None and building.retry_at_ns <= self._now_ns():
+                has_worked |= await self._attempt(building, found)
+        return has_worked
+
+    def _all_derived(self) -> Iterator[tuple[DerivedIndex, Found]]:
+        for replica in self._node.replicas.values():
+            yield from _derived_of(replica)
+
+    def _forget(self, index: DerivedIndex) -> None:
+        """End the work for an index that was dropped, or whose replica has left or was replaced by a snapshot."""
+        if (building := self._building.pop(index, None)) is not None:
+            building.close()
+        index.generation, index.failure = None, "the index was dropped or has moved: try again"
+        self._has_leftovers = True
+
+    async def _tidy(self) -> None:
+        """Delete the files of the indexes that this node does not have."""
+        if self._store is None or not self._has_leftovers or self._now_ns() < self._tidy_from_ns:
+            return
+        self._has_leftovers = False
+        names = {found.folder_name for found in self._known.values()}
+        try:
+            await finished(self._node.executors.derive(self._store.keep_only, names))
+        except OSError as error:
+            log.warning("could not delete the files of a dropped search index reason=%s", error)
+
+    def _begin(self, index: DerivedIndex, found: Found) -> Building | None:
+        library = self._libraries.get(found.stored.definition.kind.library or "")
+        if library is None or self._store is None:
+            index.failure = f"node {self._node.node} lacks the library of this index: install raftdoc[search] there"
+            return None
+        index.failure = ""
+        self._building[index] = Building(Builder(index, found.stored, found.folder_name, library, self._store))
+        return self._building[index]
+
+    async def _attempt(self, building: Building, found: Found) -> bool:
+        """Take a turn of an index, and return whether it had work. After a failure, the index rests for a while."""
+        index, failure = building.builder.index, "a bug: see the log of the node"
+        with self._background_tasks.attempt(WORK, found.group):
+            try:
+                return await self._turn(building, found)
+            except OSError as error:
+                failure = str(error)
+                if not index.failure:
+                    log.warning("could not build a search index group=%d reason=%s", found.group, error)
+        building.close()
+        building.retry_at_ns = self._now_ns() + RETRY_AFTER_NS
+        index.failure = f"node {self._node.node} cannot build this index: {failure}"
+        return False
+
+    async def _turn(self, building: Building, found: Found) -> bool:
+        builder, jobs = building.builder, building.jobs
+        # Safety: apply has gone on during earlier steps. A mark must be taken together with its snapshot.
+        now = dict(_derived_of(self._node.replicas.get(found.group))).get(builder.index)
+        if now is not None and (kind := builder.next_job(now.mark, list(jobs), self._now_ns())) is not None:
+            reader = now.machine.reader()
+            jobs[kind] = Job(builder.job(kind, reader.whole(now.collection.name), now.mark, self._now_ns()), reader)
+        if not jobs:
+            return False
+        for kind, job in list(jobs.items()):
+            if await self._step(job.steps, is_awaited=builder.index.is_awaited):
+                jobs.pop(kind).close()
+                builder.index.is_awaited = False
+                builder.index.failure = ""
+        return True
+
+    async def _step(self, steps: Steps, *, is_awaited: bool) -> bool:
+        """Run one step, and return whether it was the last."""
+        started_ns, self._has_writes = self._now_ns(), False
+        is_last = await finished(self._node.executors.derive(next, steps, True))
+        if self._has_writes and not is_awaited:
+            await asyncio.sleep(min((self._now_ns() - started_ns) / NS_PER_S * (1 / CORE_SHARE - 1), REST_S_MAX))
+        return bool(is_last)
+
+
+def _derived_of(replica: Replica | None) -> Iterator[tuple[DerivedIndex, Found]]:
+    if replica is None or not isinstance(machine := replica.machine, DatabaseMachine) or not machine.has_derived:
+        return
+    for collection in machine.derived_collections():
+        assert collection.derived is not None, collection.name
+        for stored in collection.indexes:
+            if (index := collection.derived.indexes.get(stored.definition.id)) is not None:
+                yield index, Found(replica.group, machine, collection, stored, collection.derived.mark)

@@ -1,0 +1,37 @@
+"""The ids that apply has written in a collection, as a list that is linked from the old to the new.
+
+A *mark* is one point in the history of a collection. Whatever holds a mark can reach all later ones, so an id is
+forgotten exactly when no reader and no index needs it any more.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+
+class Mark:
+    __slots__ = ("_id_keys", "_next", "position")
+
+    def __init__(self, position: int = 0, id_keys: Sequence[bytes] = ()) -> None:
+        self.position = position
+        """The number of ids that were noted up to here."""
+        self._id_keys = id_keys
+        self._next: Mark | None = None
+
+    def after(self, id_keys: Sequence[bytes]) -> Mark:
+        """Return the mark after one more batch. Only the newest mark takes one."""
+        assert self._next is None, self.position
+        if not id_keys:
+            return self
+        self._next = Mark(self.position + len(id_keys), id_keys)
+        return self._next
+
+    def ids_between(self, other: Mark) -> set[bytes]:
+        """Return the ids that were written between two marks, whichever is the earlier one. Any thread may call it."""
+        mark, last = (self, other) if self.position <= other.position else (other, self)
+        id_keys: set[bytes] = set()
+        while mark is not last:
+            assert mark._next is not None, (self.position, other.position)
+            mark = mark._next
+            id_keys.update(mark._id_keys)
+        return id_keys

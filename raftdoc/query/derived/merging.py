@@ -1,0 +1,34 @@
+"""Chooses the segments to merge. A merge derives their live rows again, so a library needs no merge of its own."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from raftdoc.query.derived.generation import LiveSegment
+
+SEGMENT_ROWS_MAX: Final = 250_000
+"""This bounds the memory and the time of one build."""
+SMALL_ROWS: Final = 500
+"""A search pays for each segment, however small. So smaller ones count as having this many rows."""
+GROWTH_BUSY: Final = 6.0
+GROWTH_IDLE: Final = 1.5
+"""A merge must make a segment this many times as large as its largest source. So a row is derived again only a few
+times while clients write, and few segments remain when they stop."""
+
+
+def to_merge(segments: Sequence[LiveSegment], *, is_idle: bool) -> list[LiveSegment]:
+    """Return the segments that become one next. Empty: none do."""
+    growth = GROWTH_IDLE if is_idle else GROWTH_BUSY
+    sized = sorted([(each.live_count, number) for number, each in enumerate(segments)])
+    chosen_count = total = weight = 0
+    for taken, (live_count, _) in enumerate(sized, 1):
+        total += live_count
+        weight += max(live_count, SMALL_ROWS)
+        if total > SEGMENT_ROWS_MAX:
+            break
+        if weight >= growth * max(live_count, SMALL_ROWS):
+            chosen_count = taken
+    if chosen_count:
+        return [segments[number] for _, number in sized[:chosen_count]]
+    return [segments[number] for live_count, number in sized if 2 * live_count < len(segments[number].live)][:1]

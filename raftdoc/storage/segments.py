@@ -1,0 +1,117 @@
+"""The folders of the segments of derived indexes. Deleting any of them loses nothing.
+
+    derived/
+      GROUP-COLLECTION-INDEX/
+        NUMBER/          the files of a library
+          seal           checksum (16 B) | the rows of the segment
+
+The checksum covers the files, the rows, and a fingerprint of what the segment was made for. Nothing is synced, and
+there is no list of segments: what a crash has left unfinished or damaged fails its checksum, and is deleted.
+One thread uses a store.
+"""
+
+from __future__ import annotations
+
+import errno
+import shutil
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import xxhash
+
+from raftdoc.limits import MIB
+
+SEAL: Final = "seal"
+CHECKSUM_BYTES: Final = 16
+
+
+class Sealed(NamedTuple):
+    folder: str
+    rows: bytes
+    byte_count: int
+
+
+class SegmentStore:
+    """Every method raises OSError if the disk fails or is full."""
+
+    def __init__(self, root: Path, *, reserve_bytes: int = 0) -> None:
+        """`root` is created when it is first needed. Segments leave `reserve_bytes` of the disk free."""
+        self._root = root
+        self._reserve_bytes = reserve_bytes
+
+    def load(self, index: str, fingerprint: bytes) -> Iterator[Sealed]:
+        """Yield the intact segments of an index, and delete the others."""
+        for folder in _entries(self._root / index):
+            sealed = _intact(folder, fingerprint)
+            if sealed is None:
+                _remove(folder)
+            else:
+                yield sealed
+
+    def create(self, index: str) -> str:
+        """Return a new, empty folder."""
+        parent = self._root / index
+        parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.check_room()
+        last = max([int(each.name) for each in _entries(parent) if each.name.isdecimal()], default=0)
+        folder = parent / str(last + 1)
+        folder.mkdir()
+        return str(folder)
+
+    def check_room(self) -> None:
+        """Raise OSError if a build must stop, so that the log and the state keep their space."""
+        if shutil.disk_usage(self._root).free < self._reserve_bytes:
+            raise OSError(errno.ENOSPC, "the disk has only its reserve left")
+
+    def seal(self, folder: str, fingerprint: bytes, rows: bytes) -> Sealed:
+        """Mark the files of a folder as complete."""
+        checksum, byte_count = _checksum(Path(folder), fingerprint, rows)
+        Path(folder, SEAL).write_bytes(checksum + rows)
+        return Sealed(folder, rows, byte_count)
+
+    def remove(self, folder: str) -> None:
+        _remove(Path(folder))
+
+    def keep_only(self, indexes: Collection[str]) -> None:
+        """Delete the segments of all other indexes."""
+        for folder in _entries(self._root):
+            if folder.name not in indexes:
+                _remove(folder)
+
+
+def _entries(folder: Path) -> list[Path]:
+    return sorted(folder.iterdir()) if folder.is_dir() else []
+
+
+def _remove(path: Path) -> None:
+    if path.is_dir():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
+
+
+def _intact(folder: Path, fingerprint: bytes) -> Sealed | None:
+    try:
+        seal = (folder / SEAL).read_bytes()
+        rows = seal[CHECKSUM_BYTES:]
+        checksum, byte_count = _checksum(folder, fingerprint, rows)
+    except OSError:
+        # A file that cannot be read is as useless as a damaged one.
+        return None
+    return Sealed(str(folder), rows, byte_count) if checksum == seal[:CHECKSUM_BYTES] else None
+
+
+def _checksum(folder: Path, fingerprint: bytes, rows: bytes) -> tuple[bytes, int]:
+    """Return the checksum of a segment, and its size."""
+    checksum, byte_count = xxhash.xxh3_128(fingerprint), len(rows)
+    checksum.update(rows)
+    for path in _entries(folder):
+        # Libraries create and delete empty files as locks, also when they only read.
+        if path.name != SEAL and (size := path.stat().st_size):
+            checksum.update(f"{path.name}/{size}/".encode())
+            byte_count += size
+            with path.open("rb") as file:
+                while block := file.read(MIB):
+                    checksum.update(block)
+    return checksum.digest(), byte_count
