@@ -14,7 +14,7 @@ from raftdoc.errors import Unavailable
 from raftdoc.query.context import Budget
 from raftdoc.query.derived import view
 from raftdoc.query.indexes import kinds
-from raftdoc.query.indexes.definition import IndexEntries
+from raftdoc.query.indexes.entries import IndexEntries
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
