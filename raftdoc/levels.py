@@ -147,6 +147,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "updates: `$inc`, `$mul` and `$bit` keep longs, may give NaN, and give a double 15 digits in a decimal",
                 "indexes: a document may have long keys, and as many entries as a long array has elements",
                 "indexes: the kinds hashed and wildcard, and the options hidden and prepare_unique",
+                "indexes: the kind text; peers: queries and updates with `$text` and `$meta`",
                 "indexes: the commands CREATE_INDEXES and SET_INDEX; ALIGN has cohorts, and changes options in place",
                 "peers: a query can ask what its joins have read",
                 "names: databases, collections and indexes may have those of MongoDB, also in grants and roles",

@@ -62,8 +62,8 @@ class Platform:
     spill: SpillStore = field(default_factory=MemorySpillStore)
     segments: SegmentStore | None = None
     """The files of derived indexes. None: the node builds none."""
-    libraries: Mapping[str, Library] = field(default_factory=dict)
-    """The libraries of derived indexes that are installed, by the names in `IndexKind.library`."""
+    libraries: Mapping[str, Callable[[], Library]] = field(default_factory=dict)
+    """What loads each installed library of derived indexes, by the names in `IndexKind.library`."""
     reaches: Callable[[str], Awaitable[bool]] = reaches
     """Returns whether something accepts connections at `host:port`."""
     resident_bytes: Callable[[], int] = lambda: 0

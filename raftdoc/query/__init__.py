@@ -27,9 +27,10 @@ From the top down; each module imports only those below it:
     accumulators    the state of a group
     spec_size       the size limits of a specification
     context         the time, the variables and the budget of a request
+    metadata        what a search knows of a document, such as its score
     joined_reads    the documents on which the joins of a request depend
     spill           the interface of temporary files
-    values          numbers, order, type names and regular expressions
+    values          numbers, order, type names, languages and regular expressions
 
 The caller's duties:
 1. Pass only specifications and documents that `document.parse_json` accepts: no NaN, no integer outside int64, no depth

@@ -29,6 +29,7 @@ from raftdoc.query.stages.densify import build_densify
 from raftdoc.query.stages.facet import NOT_IN_FACET, build_facet
 from raftdoc.query.stages.graph_lookup import build_graph_lookup
 from raftdoc.query.stages.joins import build_lookup, build_union_with
+from raftdoc.query.stages.metadata import WITH_NEW_DOCUMENTS, carrying_metadata
 from raftdoc.query.stages.plain import Match
 from raftdoc.query.stages.redact import build_redact
 from raftdoc.query.stages.rewrite import needed, rewritten, with_limits
@@ -184,12 +185,32 @@ def _parse(spec: Value, pointer: str, setting: Setting) -> Pipeline:
         raise fault(f"a pipeline must be an array of stages, not {type_name(spec)}", pointer, TYPE_MISMATCH)
     if len(spec) > PIPELINE_STAGES_MAX:
         raise fault(f"a pipeline can have at most {PIPELINE_STAGES_MAX} stages, not {len(spec)}", pointer, 7749501)
-    stages = [
-        _parse_stage(stage, f"{pointer}/{position}", replace(setting, is_first=position == 0))
-        for position, stage in enumerate(spec)
-    ]
+    stages = _parse_stages(spec, pointer, setting)
     # The shards of a database have to agree on the order of the outermost stages, so the reader rewrites these.
     return Pipeline(rewritten(stages) if setting.inside else with_limits(stages))
+
+
+def _parse_stages(specs: list[Value], pointer: str, setting: Setting) -> list[Stage]:
+    reading, stages, reader_count = setting.reading, [], 0
+    outer = reading.metadata, reading.metadata_read_count
+    if setting.inside != "$facet":
+        reading.metadata = frozenset()
+    has_metadata = bool(reading.metadata)
+    for position, spec in enumerate(specs):
+        before = reading.metadata, reading.metadata_read_count
+        stages.append(_parse_stage(spec, f"{pointer}/{position}", replace(setting, is_first=position == 0)))
+        if reading.metadata:
+            has_metadata = True
+            # A `$match` gives metadata only if a later stage reads it.
+            is_given = reading.metadata != before[0] and not isinstance(stages[-1], Match)
+            if is_given or reading.metadata_read_count > before[1]:
+                reader_count = position + 1
+            if not WITH_NEW_DOCUMENTS.isdisjoint(spec):
+                reading.metadata = frozenset()
+    reading.metadata = outer[0]
+    if setting.inside != "$facet":
+        reading.metadata_read_count = outer[1]
+    return carrying_metadata(stages, specs, reader_count) if has_metadata else stages
 
 
 def _parse_stage(spec: Value, pointer: str, setting: Setting) -> Stage:

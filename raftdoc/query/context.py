@@ -8,7 +8,7 @@ every replica and every retry computes the same.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
@@ -110,6 +110,12 @@ class Budget:
 
     measured: dict[int, tuple[Any, int]] = field(default_factory=dict)
     """The last large values of computed fields and their bytes, by `id`. After an `$unwind`, documents share them."""
+
+    def leave_loop(self) -> Iterator[None]:
+        """Yield the pause after which a step may be long."""
+        if self.on_loop:
+            self.on_loop = False
+            yield None
 
     def rest(self) -> bool:
         """Give the next document its own number of steps before a pause. Return whether a pause is due before it."""

@@ -18,8 +18,10 @@ from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, shown
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
+from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.allowance import REACHED_TESTS, Allowance
 from raftdoc.query.indexes.keys import EMPTY_ARRAY_KEY, EMPTY_ARRAY_KEY_DESCENDING
+from raftdoc.query.metadata import METADATA, SORTABLE
 from raftdoc.query.values.collation import Collation, Reach, reach_of, with_texts
 from raftdoc.query.values.literals import child_pointer, is_number, number_of
 from raftdoc.query.values.type_names import type_name
@@ -112,8 +114,10 @@ def _reach_of(fields: tuple[SortField, ...]) -> Reach:
     return reach_of([field.path for field in fields])
 
 
-def parse_sort(spec: JsonValue, pointer: str, collation: Collation | None = None) -> Sort:
-    """Return the sort for an object of paths to 1 or -1.
+def parse_sort(
+    spec: JsonValue, pointer: str, collation: Collation | None = None, reading: Reading | None = None
+) -> Sort:
+    """Return the sort for an object of paths to 1 or -1, or to metadata that `reading` has.
 
     Raises:
         InvalidQuery: the specification is not an object, has too many paths, or has a wrong path or direction.
@@ -130,7 +134,7 @@ def parse_sort(spec: JsonValue, pointer: str, collation: Collation | None = None
         )
     if spec.keys() == {NATURAL}:
         return Sort((_parse_field("_id", spec[NATURAL], child_pointer(pointer, NATURAL)),), is_natural=True)
-    fields = tuple([_parse_field(name, value, child_pointer(pointer, name)) for name, value in spec.items()])
+    fields = tuple([_parse_field(name, value, child_pointer(pointer, name), reading) for name, value in spec.items()])
     return Sort(fields, collation=collation)
 
 
@@ -139,9 +143,9 @@ def by_id_if_natural(spec: JsonValue) -> JsonValue:
     return {"_id": spec[NATURAL]} if isinstance(spec, dict) and spec.keys() == {NATURAL} else spec
 
 
-def _parse_field(name: str, value: JsonValue, pointer: str) -> SortField:
+def _parse_field(name: str, value: JsonValue, pointer: str, reading: Reading | None = None) -> SortField:
     if isinstance(value, dict) and "$meta" in value:
-        _refuse_meta(value, pointer)
+        return _by_metadata(value, pointer, reading or Reading())
     if not is_number(value):
         raise InvalidQuery(
             f"the direction of a sort must be 1 or -1, not {shown(value)}", pointer=pointer, mongo_code=15974
@@ -153,13 +157,14 @@ def _parse_field(name: str, value: JsonValue, pointer: str) -> SortField:
     return SortField(parse_path(name, pointer), is_descending=int(number) < 0)
 
 
-def _refuse_meta(value: dict[str, JsonValue], pointer: str) -> None:
+def _by_metadata(value: dict[str, JsonValue], pointer: str, reading: Reading) -> SortField:
+    name = value["$meta"]
     if len(value) > 1:
         raise InvalidQuery("$meta cannot be combined with other members", pointer=pointer, mongo_code=FAILED_TO_PARSE)
-    code = 40218 if value["$meta"] in ("textScore", "geoNearDistance") else 31138
-    raise InvalidQuery(
-        "this query has no score to sort by: $meta cannot be used here", pointer=pointer, mongo_code=code
-    )
+    if not isinstance(name, str) or name not in SORTABLE:
+        raise InvalidQuery(f"there is no metadata {shown(name)} to sort by", pointer=pointer, mongo_code=31138)
+    reading.read_metadata(name, pointer)
+    return SortField((METADATA, name), is_descending=True)
 
 
 def _is_scalar(value: Any) -> bool:

@@ -42,6 +42,7 @@ from raftdoc.node.clock import Clock, FileClock, SystemClock
 from raftdoc.node.gauges import watch_disk, watch_node
 from raftdoc.node.log_writer import LogWriter
 from raftdoc.node.node import Node
+from raftdoc.search.installed import installed_libraries
 from raftdoc.server.backups.scheduler import ScheduledBackups
 from raftdoc.server.certificates import Certificates
 from raftdoc.server.joining import ask_to_join
@@ -136,6 +137,7 @@ class Runtime:
             registry=self._registry,
             spill=_open_spill(settings, data, self._registry),
             segments=SegmentStore(data.path / "derived", reserve_bytes=_reserve_bytes(settings)),
+            libraries=installed_libraries(),
             resident_bytes=resident_bytes,
             object_count=sys.getallocatedblocks,
         )

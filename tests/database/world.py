@@ -31,12 +31,14 @@ from raftdoc.query.spill import MemorySpillStore
 from raftdoc.routing.callers import Callers
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
+from raftdoc.search.installed import installed_libraries
 from raftdoc.statemachine.catalog.machine import NodeRecord
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.storage.data_directory import FORMAT_MIN
 from raftdoc.storage.log.log import SharedLog
 from raftdoc.storage.log.memory_files import MemoryFiles
 from raftdoc.storage.memory import MemoryEngine
+from raftdoc.storage.segments import SegmentStore
 from raftdoc.transport.memory import MemoryHub
 from tests.database.virtual_time import SteadyLoop, WorkClock
 
@@ -134,6 +136,8 @@ class Member:
     old_level: int = LEVEL_MIN
     """The highest level that this older release knows."""
 
+    segments: Path | None = None
+    """The folder of its derived indexes. None: it has no libraries for them."""
     is_full: bool = False
     memory_samples: Iterator[int] = field(default_factory=lambda: repeat(MIB))
 
@@ -155,11 +159,14 @@ class World:
         old: Collection[str] = (),
         old_level: int = LEVEL_MIN,
         late: Collection[str] = (),
+        segments: Path | None = None,
     ) -> None:
-        """`late`: those of the first nodes that a test starts itself."""
+        """`late`: those of the first nodes that a test starts itself. `segments`: a folder for derived indexes."""
         self.hub = MemoryHub(asyncio.get_running_loop().call_soon)
         self.ids = [NodeId(f"n{number}") for number in range(1, count + 1)]
         self.members = {id: Member(id, Random(id), is_old=id in old, old_level=old_level) for id in self.ids}
+        for member in self.members.values():
+            member.segments = segments and segments / member.id
         self.founders = list(self.ids)
         self.processes: dict[NodeId, Process] = {}
         self._late = late
@@ -342,6 +349,8 @@ class Process:
             reaches=_reachable,
             resident_bytes=lambda: next(member.memory_samples),
             release=own,
+            segments=None if member.segments is None else SegmentStore(member.segments),
+            libraries={} if member.segments is None else installed_libraries(),
         )
         settings = NodeSettings(
             cluster_id=CLUSTER,

@@ -320,7 +320,9 @@ def _since(value: dict[str, Any]) -> TransactionCheck:
         if name in value:
             raise InvalidRequest(f"a check with since is for many documents: it cannot have {name}", pointer=f"/{name}")
     condition = value.get("filter", {})
-    is_whole = is_portable(parse_filter(condition, "/filter").checked().root) and fits(condition, SHORT)
+    is_whole = is_portable(parse_filter(condition, "/filter", may_search=True).checked().root) and fits(
+        condition, SHORT
+    )
     portable = condition if is_whole else portable_part(condition)
     # If one read visited a group twice, a document may have changed in between: take the older index.
     indexes = indexes_of("since", token.encode(), min)

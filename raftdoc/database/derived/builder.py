@@ -44,6 +44,7 @@ class Builder:
     ) -> None:
         """`name` is that of the folder of the index."""
         self.index = index
+        index.library = library
         self._definition = stored.definition
         self._name = name
         self._library = library

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftdoc.database.derived.builder import Builder, JobKind, Steps
-from raftdoc.ids import GroupId
+from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.node import Node
@@ -64,8 +64,16 @@ class Job(NamedTuple):
 @dataclass(slots=True)
 class Building:
     builder: Builder
+    replay_index: Index
+    """The end of the log when the index was found."""
     jobs: dict[JobKind, Job] = field(default_factory=dict)
     retry_at_ns: int = 0
+
+    def waits_for_replay(self, replica: Replica) -> bool:
+        """Return whether a repair would now drop rows that the rest of the log is about to make right again."""
+        index = self.builder.index
+        is_replayed = replica.machine.applied_index >= min(self.replay_index, replica.core.last_index)
+        return index.generation is None and not (is_replayed or index.is_awaited or self.jobs)
 
     def close(self) -> None:
         while self.jobs:
@@ -76,13 +84,14 @@ class DerivedWorker:
     def __init__(
         self,
         node: Node,
-        libraries: Mapping[str, Library],
+        libraries: Mapping[str, Callable[[], Library]],
         store: SegmentStore | None,
         background_tasks: BackgroundTasks,
     ) -> None:
         self._node = node
         self._now_ns = node.clock.now_ns
         self._libraries = libraries
+        self._loaded: dict[str, Library] = {}
         self._store = store
         self._background_tasks = background_tasks
         self._building: dict[DerivedIndex, Building] = {}
@@ -93,11 +102,11 @@ class DerivedWorker:
         self._has_writes = False
 
     def applied(self, replica: Replica) -> None:
-        """Look for work at once if a replica has a new derived index: a client is about to use it."""
+        """Look for work at once if a derived index waits for its repair: a client is about to use it."""
         machine = replica.machine
         if isinstance(machine, DatabaseMachine) and machine.has_derived:
             self._has_writes = True
-            if any(index not in self._known for index, _ in _derived_of(replica)):
+            if any(index.generation is None and not index.failure for index, _ in _derived_of(replica)):
                 self._has_news.set()
 
     async def run(self) -> None:
@@ -121,7 +130,7 @@ class DerivedWorker:
         await self._tidy()
         has_worked = False
         for index, found in self._known.items():
-            building = self._building.get(index) or self._begin(index, found)
+            building = self._building.get(index) or await self._begin(index, found)
             if building is not None and building.retry_at_ns <= self._now_ns():
                 has_worked |= await self._attempt(building, found)
         return has_worked
@@ -148,13 +157,24 @@ class DerivedWorker:
         except OSError as error:
             log.warning("could not delete the files of a dropped search index reason=%s", error)
 
-    def _begin(self, index: DerivedIndex, found: Found) -> Building | None:
-        library = self._libraries.get(found.stored.definition.kind.library or "")
+    async def _library(self, name: str) -> Library | None:
+        if name in self._libraries and name not in self._loaded:
+            try:
+                self._loaded[name] = await finished(self._node.executors.derive(self._libraries[name]))
+            except ImportError as error:
+                log.error("could not load a search library name=%s reason=%s", name, error)
+                self._libraries = {other: load for other, load in self._libraries.items() if other != name}
+        return self._loaded.get(name)
+
+    async def _begin(self, index: DerivedIndex, found: Found) -> Building | None:
+        library = await self._library(found.stored.definition.kind.library or "")
         if library is None or self._store is None:
             index.failure = f"node {self._node.node} lacks the library of this index: install raftdoc[search] there"
             return None
         index.failure = ""
-        self._building[index] = Building(Builder(index, found.stored, found.folder_name, library, self._store))
+        replica = self._node.replicas.get(found.group)
+        builder = Builder(index, found.stored, found.folder_name, library, self._store)
+        self._building[index] = Building(builder, Index(0) if replica is None else replica.core.last_index)
         return self._building[index]
 
     async def _attempt(self, building: Building, found: Found) -> bool:
@@ -174,8 +194,11 @@ class DerivedWorker:
 
     async def _turn(self, building: Building, found: Found) -> bool:
         builder, jobs = building.builder, building.jobs
+        replica = self._node.replicas.get(found.group)
+        if replica is not None and building.waits_for_replay(replica):
+            return False
         # Safety: apply has gone on during earlier steps. A mark must be taken together with its snapshot.
-        now = dict(_derived_of(self._node.replicas.get(found.group))).get(builder.index)
+        now = dict(_derived_of(replica)).get(builder.index)
         if now is not None and (kind := builder.next_job(now.mark, list(jobs), self._now_ns())) is not None:
             reader = now.machine.reader()
             jobs[kind] = Job(builder.job(kind, reader.whole(now.collection.name), now.mark, self._now_ns()), reader)

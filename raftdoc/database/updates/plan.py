@@ -13,6 +13,7 @@ also runs here.
 
 from __future__ import annotations
 
+from collections.abc import Generator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -29,15 +30,18 @@ from raftdoc.errors import InvalidQuery, RaftdocError, UpgradeUnfinished
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import DOCUMENT_BYTES_MAX
-from raftdoc.query.context import PAUSE_STEPS, Context
+from raftdoc.query.context import PAUSE_STEPS, Budget, Context
 from raftdoc.query.expressions.calendar import tagged_now
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.ast import And, Compare, Node
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.filters.named import named_id, only_names_id
 from raftdoc.query.filters.portable import is_portable
+from raftdoc.query.filters.text import TEXT_METADATA
 from raftdoc.query.plans.inline_cost import is_brief
 from raftdoc.query.projections.projection import Projection, parse_projection
+from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.text_search import with_text_test
 from raftdoc.query.sort import Sort, parse_sort
 from raftdoc.query.spec_size import PORTABLE, fits
 from raftdoc.query.updates.tree import DOLLAR_NAME
@@ -168,7 +172,13 @@ class Plan:
         self._own_filter = own
         self._placing = own or self.filter
         """The filter that gives the positional `$` its element. Grants have no part in that."""
-        self.sort: Sort | None = None if spec.sort is None else parse_sort(spec.sort, "/sort", collation)
+        reading = Reading(collation)
+        if self.filter.text is not None:
+            reading.metadata = TEXT_METADATA
+        self.sort: Sort | None = None if spec.sort is None else parse_sort(spec.sort, "/sort", collation, reading)
+        self._sorts_by_score = bool(reading.metadata_read_count)
+        if self._sorts_by_score:
+            self.filter = self.filter.scored()
         self._projection: Projection | None = None
         if spec.projection is not None:
             self._projection = parse_projection(spec.projection, "/projection", reading=Reading(collation))
@@ -239,13 +249,26 @@ class Plan:
         """Return whether a document matches; call `rest` before the next one.
 
         `was_found`: a query by the filter has just returned this version of it. If the filter draws with `$rand`, that
-        draw counts: the document would need luck twice.
+        draw counts: the document would need luck twice. Without the text index, nothing else is known of `$text`.
         """
+        if self._lacks_text_index:
+            return was_found
         seed = self.context.seed
         return self.filter.matches(document, self.context) or (was_found and self.context.seed != seed)
 
+    @property
+    def _lacks_text_index(self) -> bool:
+        return self.filter.text is not None and self.filter.text.test is None
+
+    def take_text_index(self, reader: DocumentReader, budget: Budget) -> Generator[None, None, None]:
+        """Let a filter with `$text` test documents as the index of a collection does. Yields pauses."""
+        if self.filter.text is not None:
+            self.filter = yield from with_text_test(self.filter, reader, budget)
+
     def has_moved_back(self, document: dict[str, JsonValue], queried: bytes) -> bool:
-        """Return whether a document sorts behind the version of it that a query has returned as the first."""
+        """Return whether a document may sort behind the version of it that a query has returned as the first."""
+        if self._sorts_by_score:
+            return True
         return self.sort is not None and self.sort.key(document) > self.sort.key(orjson.loads(queried))
 
     def shown(self, document: bytes, *, before: dict[str, JsonValue] | None = None) -> bytes:
@@ -310,7 +333,7 @@ class Plan:
 
     def is_rival_for(self, document: dict[str, JsonValue]) -> bool:
         """Return whether the filter matches a document, if the loop can find that out at once."""
-        return self.is_brief and self.filter.matches(document)
+        return self.is_brief and self.filter.text is None and self.filter.matches(document)
 
     def by_id_step(self) -> Step | None:
         """Return the step that does everything at apply, if the filter has the id and all of it can be checked
@@ -444,7 +467,8 @@ class Plan:
 
 
 def _filter_of(spec: JsonValue, collation: Collation | None) -> Filter:
-    return parse_filter(spec, "/filter", reading=None if collation is None else Reading(collation)).checked()
+    reading = None if collation is None else Reading(collation)
+    return parse_filter(spec, "/filter", reading=reading, may_search=True).checked()
 
 
 def _parse_update(spec: UpdateSpec, text: bytes, level: int, collation: Collation | None) -> Update:

@@ -27,7 +27,7 @@ from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import Answer, Work
-from raftdoc.query.reads.find import FindQuery, choose, ordered_rows, projected
+from raftdoc.query.reads.find import FindQuery, choose, ordered_rows
 from raftdoc.query.reads.selection import Selection, rows_of
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.pacing import SLICE_BYTES
@@ -140,10 +140,13 @@ class Search:
         """Yield None as pauses, and then the first match. Unlike a page, it reads nothing behind that."""
         # What is found is matched again by the plan. A document that is due only since then would be found for ever.
         context.now = self._plan.context.now
+        yield from self._plan.take_text_index(reader, context.budget)
         query = FindQuery(filter=self._plan.filter, sort=self._plan.sort, limit=1)
         _, rows = ordered_rows(choose(query, reader), query, reader, context, Counters(budget=context.budget))
         for row in rows:
-            yield None if row is None else _Match(row.position.id_key, projected(row, query, context))
+            yield (
+                None if row is None else _Match(row.position.id_key, row.body or reader.get(row.position.id_key) or b"")
+            )
         yield _Match(None, b"")
 
     async def next_batch(self, after: bytes | None, bounds: Bounds) -> tuple[list[Found], bytes | None]:
@@ -299,6 +302,7 @@ class Search:
         self.epoch = reader.epoch
         context.now, seed = self._plan.context.now, context.seed
         self._counters = Counters(budget=context.budget)
+        yield from self._plan.take_text_index(reader, context.budget)
         plan, rows = rows_of(Selection(filter=self._plan.filter), reader, context, self._counters)
         if plan.is_full_scan:
             yield _Ids(None, reader.document_count)

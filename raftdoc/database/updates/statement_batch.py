@@ -118,6 +118,8 @@ def decide(
         for plan in offered:
             if plan.sort is not None or plan.filter.uses_expressions or plan.spec.collation is not None:
                 break
+            if plan.filter.text is not None:
+                break
             plans.append(plan)
             yield None
     decided: list[Decided] = []

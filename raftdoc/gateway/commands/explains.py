@@ -15,6 +15,7 @@ from raftdoc.cluster.diagnostics.slow import hidden
 from raftdoc.database.database import Database
 from raftdoc.errors import NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
+from raftdoc.gateway.options.text_indexes import shown_key
 from raftdoc.gateway.protocol.failures import NOT_SUPPORTED, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.protocol.versions import VERSION
@@ -125,7 +126,7 @@ class Explains:
             found = await self._database.list_indexes(command.step(), command.database, collection)
         except NotFound:
             return {}
-        return {status.info.definition.name: dict(status.info.definition.fields) for status in found}
+        return {status.info.definition.name: shown_key(status.info.definition.fields) for status in found}
 
     async def _run_whole(self, command: Command, body: Body) -> tuple[int, list[Stats]]:
         """Run a find, a count or a distinct. Return the number of its results, and what each of its queries cost."""

@@ -42,6 +42,7 @@ from raftdoc.limits import INDEXES_MAX
 from raftdoc.query.collections.options import needs_whole
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.query.indexes.text import TEXT, are_both_text
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.outcome import Outcome
@@ -129,6 +130,8 @@ class Indexes:
             found, is_new, options = [], True, {}
         if "time_series" in options and any(map(_is_unique, specifications)):
             raise CommandRefused("a time series cannot have a unique index", INVALID_OPTIONS)
+        if "time_series" in options and any(definition.kind is TEXT for _, definition in wanted):
+            raise CommandRefused("a time series cannot have a text index", INVALID_OPTIONS)
         before = _count(found, options)
         if (transaction := self._transactions.around(command)) is not None:
             missing = _missing(specifications, found)
@@ -319,10 +322,16 @@ def _check_conflicts(wanted: IndexDefinition, known: Sequence[IndexDefinition]) 
         has_same_entries = other.has_same_entries(wanted)
         if other.name == wanted.name:
             if not is_same or not other.has_same_switches(wanted):
-                code = INDEX_OPTIONS_CONFLICT if has_same_entries else INDEX_KEY_SPECS_CONFLICT
+                code = (
+                    INDEX_OPTIONS_CONFLICT
+                    if has_same_entries or are_both_text(other, wanted)
+                    else INDEX_KEY_SPECS_CONFLICT
+                )
                 raise _other_options(other.name, code)
         elif is_same:
             raise CommandRefused(f"Index already exists with another name: {other.name}", INDEX_OPTIONS_CONFLICT)
+        elif are_both_text(other, wanted):
+            raise CommandRefused(f"a collection can have only one text index: {other.name}", INDEX_OPTIONS_CONFLICT)
         elif has_same_entries and None not in (other.expire_after_s, wanted.expire_after_s):
             # Safety: the shorter time would delete the documents that the longer one is meant to keep.
             raise _other_options(other.name)

@@ -10,6 +10,7 @@ collations   the collations of drivers
 variables    substitutes the variables of `let`
 index_names  the index names that drivers derive from fields
 index_specifications  the options and keys of indexes, in both directions
+text_indexes          the same for what only text indexes have
 index_bounds          what a hint, `min` and `max` leave out, as conditions
 drivers      workarounds for particular drivers
 """

@@ -15,6 +15,7 @@ from raftdoc.gateway.codec.values import bson_of, json_of
 from raftdoc.gateway.options.collations import collation_of, shown_collation
 from raftdoc.gateway.options.field_types import OBJECT, STRING, TRUTH, Kind, check_types, number_in, shown_bson
 from raftdoc.gateway.options.index_names import shown_name, with_stored_name
+from raftdoc.gateway.options.text_indexes import TEXT_OPTIONS, shown_key, shown_text_options, text_specification
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, INDEX_FIELDS_MAX
@@ -22,6 +23,7 @@ from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, Ind
 from raftdoc.query.indexes.hashed import HASHED_WORD
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.indexes.partial_filters import with_earlier_numbers
+from raftdoc.query.indexes.text import TEXT, TEXT_WORD
 from raftdoc.query.indexes.wildcard import WILDCARD_NAME, is_wildcard
 from raftdoc.query.values.collation import is_simple
 
@@ -47,6 +49,7 @@ KINDS: Final[Mapping[str, Kind]] = {
     "hidden": Kind((bool,), "true or false"),
     "name": STRING,
     "v": TRUTH._replace(words="a number"),
+    **TEXT_OPTIONS,
 }
 ONLY_OF_OTHERS: Final = ("partial", "expire_after_s", "projection", "hidden", "prepare_unique")
 """The options that the `_id` index cannot have."""
@@ -54,7 +57,7 @@ LEFT_ASIDE: Final = frozenset({"v", "ns", "background", "dropDups"})
 """Ignored options: they describe how an index is stored or built, and change no result."""
 OF_OTHER_KINDS: Final = frozenset(
     {
-        "weights", "default_language", "language_override", "textIndexVersion", "2dsphereIndexVersion", "bits", "min",
+        "2dsphereIndexVersion", "bits", "min",
         "max", "bucketSize", "clustered", "storageEngine",
     }
 )  # fmt: skip
@@ -73,7 +76,10 @@ def specification_of(given: Any, *, ignores_unknown: bool = False) -> dict[str, 
     _check_types(given)
     fields = _fields(given["key"])
     specification = _options(given, ignores_unknown=ignores_unknown)
-    if fields.keys() == {"_id"} and fields["_id"] != HASHED_WORD:
+    is_text = TEXT_WORD in fields.values()
+    if not is_text and (named := [name for name in TEXT_OPTIONS if name in given]):
+        raise CommandRefused(f"only a text index can have the option {named[0]}", CANNOT_CREATE_INDEX)
+    if fields.keys() == {"_id"} and not isinstance(fields["_id"], str):
         _check_of_id(fields, specification)
         return None
     if "v" in given and number_in(given["v"]) not in ((2,) if any(map(is_wildcard, fields)) else (1, 2)):
@@ -85,11 +91,14 @@ def specification_of(given: Any, *, ignores_unknown: bool = False) -> dict[str, 
     if specification.get("unique") and HASHED_WORD in fields.values():
         raise CommandRefused("a hashed index cannot be unique", UNIQUE_HASH)
     specification |= {"fields": fields, **({"name": given["name"]} if "name" in given else {})}
+    if is_text:
+        specification |= text_specification(given, fields)
     # A restore or a copy sends the definition as a body of HTTP.
     if is_too_deep(specification, encode_json(specification)):
         detail = f"a partial filter or a projection can have at most {DOCUMENT_DEPTH_MAX - 1} levels"
         raise CommandRefused(detail, CANNOT_CREATE_INDEX)
-    return with_stored_name(specification)
+    # The order of the text fields is not kept, so the name of a text index cannot be derived from them again.
+    return specification if is_text else with_stored_name(specification)
 
 
 def definition_of(specification: dict[str, Any]) -> IndexDefinition:
@@ -119,7 +128,7 @@ def _check_types(given: Any) -> None:
 def _options(given: Body, *, ignores_unknown: bool) -> dict[str, Any]:
     options: dict[str, Any] = {}
     for name, value in given.items():
-        if name in LEFT_ASIDE or name in ("key", "name"):
+        if name in LEFT_ASIDE or name in TEXT_OPTIONS or name in ("key", "name"):
             continue
         if name in FLAGS:
             options |= {INDEX_MEMBERS[name]: True} if value is True or number_in(value) else {}
@@ -198,7 +207,7 @@ def _fields(key: Body) -> dict[str, int | str]:
         raise CommandRefused(f"an index can have at most {INDEX_FIELDS_MAX} fields, not {len(key)}", TOO_MANY_FIELDS)
     fields: dict[str, int | str] = {}
     for path, direction in key.items():
-        if type(direction) is str and direction != HASHED_WORD:
+        if type(direction) is str and direction not in (HASHED_WORD, TEXT_WORD):
             code = WILDCARD_AS_WORD if direction == "wildcard" else CANNOT_CREATE_INDEX
             raise CommandRefused(f"there are no {direction} indexes, as on {path}", code)
         number = number_in(direction)
@@ -216,7 +225,7 @@ def _fields(key: Body) -> dict[str, int | str]:
 
 def is_key_of(fields: IndexFields, key: Body) -> bool:
     """Return whether the key in a hint or in a command names these fields. A number can have any type."""
-    return fields == tuple([(path, number_in(direction) or direction) for path, direction in key.items()])
+    return [*shown_key(fields).items()] == [(path, number_in(each) or each) for path, each in key.items()]
 
 
 def shown_index(definition: IndexDefinition) -> Body:
@@ -225,4 +234,6 @@ def shown_index(definition: IndexDefinition) -> Body:
     options = {name: bson_of(own[member]) for name, member in INDEX_MEMBERS.items() if member in own}
     if definition.collation is not None:
         options["collation"] = shown_collation(definition.collation)
-    return {"v": 2, "key": dict(definition.fields), "name": shown_name(definition), **options}
+    if definition.kind is TEXT:
+        options |= shown_text_options(definition)
+    return {"v": 2, "key": shown_key(definition.fields), "name": shown_name(definition), **options}

@@ -137,7 +137,7 @@ class HeldWrites:
     ) -> list[bytes] | None:
         """Return the target document if the filter names its id, or None if a query is needed."""
         filter_ = plan.spec.filter
-        id = plan.spec.only_id
+        id = plan.spec.only_id if plan.filter.text is None else None
         got = None if id is None or not plan.is_brief else await self._pending.get(transaction, request, collection, id)
         if id is None or got is None:
             return None

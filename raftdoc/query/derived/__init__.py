@@ -14,7 +14,7 @@ documents that are the same in its snapshot, and evaluates the others, the *delt
     generation   the segments of an index at one mark
     marks        the ids that apply has written, in their order
     rows         the id and the revision of each row of a segment
-    library      the interface of the libraries
+    library      the interface of the libraries; `text` adds what `$text` needs
 
 `statemachine.indexes.derived` notes the ids, and `database.derived` builds the segments.
 

@@ -6,7 +6,7 @@ Three flat arrays hold them: a million rows take 25 MB, and the garbage collecto
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
 
@@ -45,6 +45,10 @@ class SegmentRows:
     def id_keys(self) -> Iterator[bytes]:
         joined = self._id_keys
         return (joined[start:stop] for start, stop in pairwise(self._offsets))
+
+    def row_after(self, id_key: bytes) -> int:
+        """Return the first row whose id is above a key; the number of rows if there is none."""
+        return bisect_right(range(len(self)), id_key, key=self.id_key)
 
     def rows_of(self, id_keys: Sequence[bytes]) -> Iterator[int]:
         """Yield the rows of those ascending id keys that the segment has."""

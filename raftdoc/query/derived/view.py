@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from raftdoc.errors import Unavailable
 from raftdoc.query.context import Budget
 from raftdoc.query.derived.generation import Generation, LiveSegment
+from raftdoc.query.derived.library import Library
 from raftdoc.query.derived.marks import Mark
 
 DELTA_MAX: Final = 5000
@@ -23,6 +24,8 @@ class DerivedIndex:
 
     generation: Generation | None = None
     """None: the segments have not been compared with the documents yet."""
+    library: Library | None = None
+    """None: it is not loaded yet. It is there before the first generation."""
     failure: str = ""
     """Why the builder cannot go on, with the remedy. Empty: it can."""
     is_awaited: bool = False
@@ -61,10 +64,18 @@ class DerivedView(NamedTuple):
                 raise Unavailable(self.shared.failure)
             self.shared.is_awaited = budget.is_waiting = True
             yield None
-        if budget.on_loop and _lag(generation, self.mark) + len(self.uncommitted) > BRIEF_DELTA_MAX:
-            budget.on_loop = False
-            yield None
+        if _lag(generation, self.mark) + len(self.uncommitted) > BRIEF_DELTA_MAX:
+            yield from budget.leave_loop()
         return self._split(generation)
+
+    def library(self, budget: Budget) -> Generator[None, None, Library]:
+        """Return the library of the index. Yield until it is loaded. Raises as `split` does."""
+        while self.shared.library is None:
+            if self.shared.failure:
+                raise Unavailable(self.shared.failure)
+            budget.is_waiting = True
+            yield None
+        return self.shared.library
 
     def _must_wait(self, generation: Generation) -> bool:
         # Once the builder has passed the snapshot, it only moves further away from it.

@@ -24,6 +24,7 @@ from raftdoc.query.expressions.scope import (
     Value,
     constant,
 )
+from raftdoc.query.metadata import without_metadata
 from raftdoc.query.values.literals import fault
 from raftdoc.tags import TAGS
 
@@ -164,6 +165,8 @@ def _compile_variable(text: str, scope: Scope, pointer: str) -> Code:
         return _path_from_slot(scope.slots[name], path, scope)
     if name in ("ROOT", "CURRENT"):
         scope.size.reads_root = True
+        if not path and scope.reading.metadata:
+            return Code(lambda frame: without_metadata(frame[ROOT_SLOT]))
         return _path_from_root(path, scope) if path else _path_from_slot(ROOT_SLOT, path, scope)
     if name in scope.outer:
         return _path_from_context(name, path, scope)

@@ -10,13 +10,13 @@ from raftdoc.errors import shown
 from raftdoc.query.accumulators.ends import merge_objects
 from raftdoc.query.expressions.compile import check_not_type_name, compile_operand
 from raftdoc.query.expressions.operands import check_count, check_members, compile_operands, is_nullish, nary
-from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value
+from raftdoc.query.expressions.scope import CONTEXT_SLOT, ROOT_SLOT, Builder, Code, Frame, Scope, Value
+from raftdoc.query.metadata import METADATA, NAMES
 from raftdoc.query.values.bson_size import bson_size
 from raftdoc.query.values.extent import check_extent
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.type_names import type_name
 
-_METADATA: Final = frozenset({"textScore", "indexKey", "geoNearDistance", "geoNearPoint", "randVal", "searchScore"})
 _SIZED_PER_STEP: Final = 2
 """The members and elements that `$bsonSize` measures in one step."""
 
@@ -130,10 +130,13 @@ def _build_bson_size(spec: Value, scope: Scope, pointer: str) -> Code:
 
 
 def _build_meta(spec: Value, scope: Scope, pointer: str) -> Code:
-    """Refuse `$meta`: documents have no metadata here."""
     if not isinstance(spec, str):
         raise fault(f"$meta needs a string, not {type_name(spec)}", pointer, 17307)
-    raise fault(f"there is no metadata {shown(spec)}", pointer, 40218 if spec in _METADATA else 17308)
+    if spec not in NAMES:
+        raise fault(f"there is no metadata {shown(spec)}", pointer, 17308)
+    scope.reading.read_metadata(spec, pointer)
+    scope.size.reads_root = True
+    return Code(lambda frame: frame[ROOT_SLOT].get(METADATA, {}).get(spec, MISSING))
 
 
 OPERATORS: Final[Mapping[str, Builder]] = {

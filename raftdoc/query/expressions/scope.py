@@ -76,7 +76,7 @@ class FrameSize:
 class Reading:
     """State that all expressions of one specification share while it is parsed."""
 
-    __slots__ = ("_folding", "collation", "draw_count", "part_count")
+    __slots__ = ("_folding", "collation", "draw_count", "metadata", "metadata_read_count", "part_count")
 
     def __init__(self, collation: Collation | None = None) -> None:
         self.collation = collation
@@ -86,6 +86,16 @@ class Reading:
         """The size of the expressions that were parsed so far."""
         self.draw_count = 0
         """The number of `$rand` and `$sample` that were parsed so far."""
+        self.metadata: frozenset[str] = frozenset()
+        """The names of the metadata that documents have at this point: see `query.metadata`."""
+        self.metadata_read_count = 0
+        """The number of `$meta` that were parsed so far."""
+
+    def read_metadata(self, name: str, pointer: str) -> None:
+        """Note a `$meta`. Raises InvalidQuery if the documents do not have this metadata here."""
+        if name not in self.metadata:
+            raise fault(f"the documents have no {name} here: only a search gives them metadata", pointer, 40218)
+        self.metadata_read_count += 1
 
     @property
     def folding(self) -> Context:

@@ -6,7 +6,7 @@ A path is a tuple of names. The empty path is the value itself, inside `$elemMat
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
@@ -18,6 +18,7 @@ from raftdoc.document.types import RANK_ARRAY, RANK_BINARY, RANK_OBJECT
 from raftdoc.document.value import JsonValue
 from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.filters.schema import Schema
+from raftdoc.query.filters.text import TextSearch
 from raftdoc.query.values.branch_index import BRANCHES_MIN, BranchIndex
 from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.order import member_key
@@ -200,6 +201,19 @@ class SchemaMatch:
     schema: Schema
     weight: int = 1
     """The number of keywords and values in the schema."""
+    hides_metadata: bool = False
+    """Whether documents may have metadata, which is not one of their members."""
+
+
+@dataclass(frozen=True, slots=True)
+class Text:
+    """`$text`. A filter has at most one, and only below And and Or."""
+
+    search: TextSearch
+    is_scored: bool = False
+    """Whether the request reads the score, so that each document gets it as metadata."""
+    test: Callable[[dict[str, JsonValue]], bool] | None = None
+    """It depends on the text index, so `reads.text_search` sets it."""
 
 
 Node: TypeAlias = (
@@ -221,7 +235,15 @@ Node: TypeAlias = (
     | Bits
     | ExprMatch
     | SchemaMatch
+    | Text
 )
+
+
+def text_in(node: Node) -> Text | None:
+    """Return the `$text` of a filter."""
+    if type(node) is And or type(node) is Or:
+        return next(filter(None, map(text_in, node.children)), None)
+    return node if type(node) is Text else None
 
 
 def _index_of(branches: tuple[Node, ...]) -> BranchIndex[Path] | None:

@@ -22,6 +22,7 @@ from raftdoc.query.filters.ast import (
     Or,
     Regex,
     SchemaMatch,
+    Text,
 )
 from raftdoc.query.values.collation import Collation, has_text
 
@@ -54,7 +55,7 @@ def for_folded(root: Node, collation: Collation) -> Node | None:
             return node.folded if node.collation == collation and node.path[:1] != ("_id",) else None
         if isinstance(node, Compare | In):
             return None if has_text(node.value if isinstance(node, Compare) else node.values) else node
-        return None if isinstance(node, Regex | ExprMatch | SchemaMatch) else node
+        return None if isinstance(node, Regex | ExprMatch | SchemaMatch | Text) else node
 
     return _with_leaves(root, of_leaf)
 

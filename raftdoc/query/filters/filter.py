@@ -7,6 +7,8 @@ filter.position({"_id": 1, "grades": [70, 87]}, ("grades",))          1, what th
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from raftdoc.document.path import Path
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
@@ -14,7 +16,7 @@ from raftdoc.limits import FILTER_TESTS_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.allowance import Allowance, condition_count
-from raftdoc.query.filters.ast import Always, And, ExprMatch, Node, Nor, Not, Or
+from raftdoc.query.filters.ast import Always, And, ExprMatch, Node, Nor, Not, Or, Text, text_in
 from raftdoc.query.filters.collated import collated
 from raftdoc.query.filters.matcher import Predicate, compile_filter
 from raftdoc.query.filters.parser import FilterParser
@@ -29,17 +31,18 @@ def parse_filter(
     variables: frozenset[str] = frozenset(),
     reading: Reading | None = None,
     limits: SizeLimits = LONG,
+    may_search: bool = False,
 ) -> Filter:
     """Return the filter of a specification. `variables` are the names that `$expr` may use as `$$name`.
 
     `reading` has the collation, and belongs to the request. Apply and the loop must name lower `limits`. The tests
-    of such a filter are counted as in every release.
+    of such a filter are counted as in every release. `may_search` allows `$text`, which only a plan can evaluate.
 
     Raises:
         InvalidQuery: it is not a valid filter. The pointer is below `pointer`.
     """
     check_spec_size(spec, pointer, limits)
-    parser = FilterParser(variables, reading, limits.listed_count)
+    parser = FilterParser(variables, reading, limits.listed_count, may_search=may_search)
     root = collated(parser.parse(spec, pointer), None if reading is None else reading.collation)
     return Filter(root, parser.fault, is_at_apply=limits is not LONG)
 
@@ -47,7 +50,16 @@ def parse_filter(
 class Filter:
     """A parsed filter. `root` is its AST. Several threads may use it at the same time."""
 
-    __slots__ = ("_fault", "_idle", "_is_at_apply", "_position_root", "condition_count", "root", "uses_expressions")
+    __slots__ = (
+        "_fault",
+        "_idle",
+        "_is_at_apply",
+        "_position_root",
+        "condition_count",
+        "root",
+        "text",
+        "uses_expressions",
+    )
 
     def __init__(
         self,
@@ -64,6 +76,7 @@ class Filter:
         self._is_at_apply = is_at_apply
         self.condition_count = condition_count(root)
         self.uses_expressions = _uses_expressions(root)
+        self.text = text_in(root)
         self._idle: list[tuple[Predicate, Allowance]] = []
         """Compiled, and not in use: an allowance counts the tests of one document at a time."""
 
@@ -125,6 +138,15 @@ class Filter:
             outer.root if self.is_everything else And((outer.root, self.root)), position_root=self._position_root
         )
 
+    def with_text(self, node: Node) -> Filter:
+        """Return the filter with a node in the place of its `$text`."""
+        return Filter(_with_text(self.root, node), position_root=self._position_root)
+
+    def scored(self) -> Filter:
+        """Return the filter whose `$text` gives each document its score."""
+        assert self.text is not None, self.root
+        return self.with_text(replace(self.text, is_scored=True))
+
     @property
     def own(self) -> Node:
         """The conditions without those that `within` has added."""
@@ -134,6 +156,12 @@ class Filter:
     def is_everything(self) -> bool:
         """Whether it matches every document."""
         return self.root == Always(True)
+
+
+def _with_text(root: Node, node: Node) -> Node:
+    if isinstance(root, And | Or) and text_in(root) is not None:
+        return type(root)(tuple([_with_text(child, node) for child in root.children]))
+    return node if isinstance(root, Text) else root
 
 
 def _ignored(_count: int) -> None:

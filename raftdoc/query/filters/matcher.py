@@ -7,10 +7,12 @@ With the empty path, it tests the subject itself.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, cast
 
 from raftdoc.document.path import MISSING, Path, Reached, is_object, values_at
 from raftdoc.document.value import JsonValue
+from raftdoc.errors import InvalidQuery
+from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.limits import FILTER_TESTS_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.expression import Expression, evaluate
@@ -41,6 +43,7 @@ from raftdoc.query.filters.ast import (
     Regex,
     SchemaMatch,
     Size,
+    Text,
     TypeIs,
 )
 from raftdoc.query.filters.predicates import (
@@ -56,6 +59,7 @@ from raftdoc.query.filters.predicates import (
 )
 from raftdoc.query.filters.schema import Schema
 from raftdoc.query.filters.schema_match import schema_test
+from raftdoc.query.metadata import without_metadata
 from raftdoc.query.values.order import is_true, member_key
 
 Predicate: TypeAlias = Callable[[JsonValue], bool]
@@ -132,10 +136,19 @@ def compile_node(node: Node, context: Context | None, allowance: Allowance) -> P
             return _all_of([compile_node(child, context, allowance) for child in children])
         case ExprMatch(expression):
             return _expression_predicate(expression, context)
+        case SchemaMatch(schema, weight, True):
+            of_members = compile_node(SchemaMatch(schema, weight), context, allowance)
+            return lambda subject: of_members(without_metadata(cast(dict[str, JsonValue], subject)))
+        case Text(test=test):
+            return cast(Predicate, test or _without_text_index)
         case SchemaMatch(schema, weight):
             return schema_test(schema) if weight <= UNCOUNTED_WEIGHT else _bounded_schema(schema, weight, allowance)
         case _:
             return _leaf(node, context, allowance)
+
+
+def _without_text_index(_subject: JsonValue) -> bool:
+    raise InvalidQuery("$text needs a text index, and cannot be used here", pointer="", mongo_code=BAD_VALUE)
 
 
 def _all_of(predicates: list[Predicate]) -> Predicate:

@@ -15,10 +15,11 @@ from raftdoc.limits import FILTER_DEPTH_MAX
 from raftdoc.query.expressions.expression import parse_expression
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.allowance import value_count
-from raftdoc.query.filters.ast import Always, And, ExprMatch, In, Node, Nor, Or, SchemaMatch
+from raftdoc.query.filters.ast import Always, And, ExprMatch, In, Node, Nor, Or, SchemaMatch, Text, text_in
 from raftdoc.query.filters.equalities import equalities
 from raftdoc.query.filters.operators import FieldReader, fail, is_operators
 from raftdoc.query.filters.schema import parse_schema
+from raftdoc.query.filters.text import parse_text_search
 from raftdoc.query.values.literals import child_pointer
 from raftdoc.query.values.numbers import comparable, is_number
 from raftdoc.query.values.type_names import type_name
@@ -30,7 +31,11 @@ _SERVER_CODE: Final = frozenset({"$where", "$function", "$accumulator"})
 class FilterParser:
     """Parses one filter. `variables` are the names that `$expr` may use as `$$name`."""
 
-    def __init__(self, variables: frozenset[str], reading: Reading | None, listed_max: int) -> None:
+    def __init__(
+        self, variables: frozenset[str], reading: Reading | None, listed_max: int, *, may_search: bool
+    ) -> None:
+        self._may_search = may_search
+        self._has_text = False
         self._variables = variables
         self._reading = reading
         self._field = FieldReader(
@@ -78,14 +83,26 @@ class FilterParser:
         if name == "$comment":
             return None
         if name == "$jsonSchema":
-            return SchemaMatch(parse_schema(value, pointer), value_count(value))
+            return SchemaMatch(
+                parse_schema(value, pointer), value_count(value), bool(self._reading and self._reading.metadata)
+            )
         if name == "$expr":
             return self._expression(value, pointer, is_root=is_root)
         if name == "$sampleRate":
             return self._sample(value, pointer, is_root=is_root)
+        if name == "$text":
+            return self._text(value, pointer, is_root=is_root)
         if name in _SERVER_CODE:
             fail(f"raftdoc does not support {name}: it never runs code of its users", pointer)
         return fail(f"there is no operator {shown(name)} at the top level of a filter", pointer)
+
+    def _text(self, value: JsonValue, pointer: str, *, is_root: bool) -> Node:
+        if not self._may_search or not is_root:
+            fail("$text can only be at the top level of the filter of a query, an update or a deletion", pointer)
+        if self._has_text:
+            fail("a filter can have only one $text", pointer)
+        self._has_text = True
+        return Text(parse_text_search(value, pointer))
 
     def _sample(self, rate: JsonValue, pointer: str, *, is_root: bool) -> Node:
         if not is_root:
@@ -114,4 +131,6 @@ class FilterParser:
             if not isinstance(spec, dict):
                 fail(f"a filter must be an object, not {type_name(spec)}", at)
             children.append(self.parse(spec, at, depth + 1, is_root=is_root))
+        if make is Nor and self._has_text and any(map(text_in, children)):
+            fail("$text cannot be in a $nor: put a minus before the words instead", pointer)
         return make(tuple(children))

@@ -32,6 +32,7 @@ from raftdoc.query.filters.ast import (
     Regex,
     SchemaMatch,
     Size,
+    Text,
     TypeIs,
 )
 from raftdoc.query.filters.equalities import equalities
@@ -46,7 +47,7 @@ TRIED_CONDITIONS_MAX: Final = 16
 
 def is_portable(node: Node) -> bool:
     """Return whether a filter consists of comparisons and logic only."""
-    if isinstance(node, Regex | ExprMatch | SchemaMatch | Collated):
+    if isinstance(node, Regex | ExprMatch | SchemaMatch | Collated | Text):
         return False
     if isinstance(node, Bits):
         # Apply takes the last bit of a number for these, also in binary data.
@@ -63,10 +64,10 @@ def is_portable(node: Node) -> bool:
 def portable_part(filter: JsonValue) -> JsonValue:
     """Return the conditions of a filter that every replica evaluates alike: a document that matches the filter matches
     them too. None: it has no such conditions. Conditions that would make the result too long for apply are left out."""
-    if filter and fits(filter, SHORT) and is_portable(parse_filter(filter).root):
+    if filter and fits(filter, SHORT) and _is_portable_spec(filter):
         return filter
     conditions = _short(list(islice(_conditions(filter), SHORT.part_count)))
-    judged: list[JsonValue] = [condition for condition in conditions if is_portable(parse_filter(condition).root)]
+    judged: list[JsonValue] = [condition for condition in conditions if _is_portable_spec(condition)]
     implied: list[JsonValue] = [
         {path: {"$in": values}}
         for condition in conditions
@@ -76,6 +77,10 @@ def portable_part(filter: JsonValue) -> JsonValue:
     if implied and fits({"$and": judged + implied}, PORTABLE):
         judged += implied
     return {"$and": judged} if judged else None
+
+
+def _is_portable_spec(filter: JsonValue) -> bool:
+    return is_portable(parse_filter(filter, may_search=True).root)
 
 
 def _short(conditions: list[dict[str, Any]]) -> list[dict[str, JsonValue]]:

@@ -34,6 +34,7 @@ from raftdoc.query.filters.ast import (
     Regex,
     SchemaMatch,
     Size,
+    Text,
     TypeIs,
 )
 from raftdoc.query.filters.matcher import element_finder, leaf_test
@@ -87,7 +88,7 @@ def _visit(node: Node, search: _Search) -> None:
             values = [child.value for child in children if isinstance(child, Compare) and _is_equal(child, path)]
             if len(values) == len(children):
                 _visit(In(path, tuple(values)), search)
-        case Always() | Or() | Nor() | Not() | ExprMatch() | SchemaMatch() | Size():
+        case Always() | Or() | Nor() | Not() | ExprMatch() | SchemaMatch() | Size() | Text():
             return
         case _:
             _note(_position(node, search), search.array_positions)

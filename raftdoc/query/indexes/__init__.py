@@ -7,6 +7,7 @@
     columns          its fast path for many documents
     hashed           the kind that stores the hash of one field
     wildcard         the kind that stores all values under their paths; `coverage` says which
+    text             the kind that has the words of strings, and which strings of a document these are
     searches         what the planner and these two tell each other
     partial_filters  reads the filter of a partial index
     membership       the partial filter, and fields that cannot have arrays

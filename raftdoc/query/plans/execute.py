@@ -73,6 +73,8 @@ class Skip:
 
     left: int = 0
     last_id_key: bytes | None = None
+    last_row: Row | None = None
+    """The last one that was fetched. It may have metadata, which the stored document lacks."""
 
     def entries(self, chunks: Chunks) -> Chunks:
         """Yield the entries that are not skipped."""
@@ -88,7 +90,7 @@ class Skip:
             if row is None or not self.left:
                 yield row
             else:
-                self.left, self.last_id_key = self.left - 1, row.position.id_key
+                self.left, self.last_id_key, self.last_row = self.left - 1, row.position.id_key, row
 
 
 def run_plan(

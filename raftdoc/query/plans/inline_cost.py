@@ -24,6 +24,7 @@ BRIEF_OPERATORS: Final = frozenset(
         "$and", "$or", "$nor", "$not", "$elemMatch", "$slice",
         "$match", "$project", "$set", "$addFields", "$unset", "$limit", "$skip", "$count", "$sort", "$group",
         "$sum", "$avg", "$min", "$max", "$first", "$last",
+        "$text", "$search", "$language", "$caseSensitive", "$diacriticSensitive", "$meta",
         *(TAGS - {PATTERN}), "$numberInt", "$uuid",
     }
 )  # fmt: skip

@@ -13,6 +13,7 @@ from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
 from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.key_filter import KeyFilter
 from raftdoc.query.plans.orders import ID_FIELDS, Field, Order, fields_of
+from raftdoc.query.sort import Sort
 
 SortKind = Literal["none", "index", "ids", "memory"]
 """Not needed; given by the order of reading; the same, but with equal documents sorted by id; or sorted in memory."""
@@ -62,6 +63,8 @@ class Plan:
     """If the index computes its keys: the paths whose conditions narrow the ranges."""
     insertions: Literal["forward", "backward"] | None = None
     """The direction in which its documents are put in the order of their inserts: see `insertion_order`."""
+    presorted: Sort | None = None
+    """The first fields of the sort, if the rows come in their order. A sort in memory then stops early."""
 
     @property
     def name(self) -> str:

@@ -14,6 +14,7 @@ from raftdoc.errors.mongo_codes import OVERFLOW, UNKNOWN_OPERATOR
 from raftdoc.query.expressions.expression import parse_expression
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.metadata import METADATA
 from raftdoc.query.projections.tree import (
     Branch,
     Computed,
@@ -45,6 +46,7 @@ class ProjectionParser:
         self._is_stage = is_stage
         self._positional_at: str | None = None
         self._has_elem_match = False
+        self._has_metadata = False
         self._mode: Mode | None = None
         self._root = Branch()
 
@@ -59,11 +61,14 @@ class ProjectionParser:
         if not spec and self._is_stage:
             _fail("a projection must have at least one field", pointer, 51272)
         self._members(spec, (), pointer)
-        return self._mode or self._default_mode(spec), self._root
+        mode = self._mode or self._default_mode(spec)
+        if self._is_stage and mode == "include" and self._reading.metadata:
+            self._root.members[METADATA] = Keep()
+        return mode, self._root
 
     def _default_mode(self, spec: dict[str, JsonValue]) -> Mode:
-        """The mode if only `_id`, slices or matches are named."""
-        if self._positional_at is not None:
+        """The mode if only `_id`, slices, matches or metadata are named."""
+        if self._positional_at is not None or (self._has_metadata and self._is_stage):
             return "include"
         if self._has_elem_match and not any(isinstance(leaf, SliceOf) for _, leaf in self._root.leaves()):
             return "include"
@@ -134,6 +139,10 @@ class ProjectionParser:
             self._elem_match(path, inner, at)
         elif name == "$slice" and not self._is_stage and (cut := _slice_of(inner)) is not None:
             self._put(path, cut, pointer)
+        elif name == "$meta":
+            # Unlike other expressions, it can be added to a projection that excludes fields.
+            self._has_metadata = True
+            self._put(path, Computed(parse_expression(value, pointer, reading=self._reading)), pointer)
         else:
             self._computed(path, value, pointer, exclusion_code=31252)
 

@@ -10,7 +10,7 @@ the order of the projection. The document itself never changes, but the result m
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple, assert_never
+from typing import Final, NamedTuple, assert_never
 
 from raftdoc.document.path import MISSING, Missing, Path
 from raftdoc.document.tagged import tag_of
@@ -21,6 +21,7 @@ from raftdoc.query.context import Context
 from raftdoc.query.expressions.computed import Elements, computed
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import Filter
+from raftdoc.query.metadata import METADATA
 from raftdoc.query.projections.parser import ProjectionParser
 from raftdoc.query.projections.tree import (
     Branch,
@@ -103,6 +104,12 @@ class Projection:
         if not all(isinstance(leaf, Keep | Drop) for _, leaf in leaves):
             return None
         return tuple(path for path, leaf in leaves if isinstance(leaf, Keep))
+
+    def without_metadata(self) -> Projection:
+        """Return the projection of a find whose documents have metadata."""
+        if self.mode == "include":
+            return self
+        return Projection(self.mode, Branch({**self._root.members, METADATA: Drop()}), self._pointer)
 
     def keeps(self, name: str) -> bool:
         """Return whether a member at the top of a document stays as it is."""
@@ -236,6 +243,9 @@ class Projection:
 
     def _no_position(self, detail: str, mongo_code: int) -> InvalidQuery:
         return InvalidQuery(f"positional projection: {detail}", pointer=self._pointer, mongo_code=mongo_code)
+
+
+WITHOUT_METADATA: Final = Projection("exclude", Branch({METADATA: Drop()}), "")
 
 
 def _cut(value: list[JsonValue], cut: SliceOf) -> list[JsonValue]:

@@ -78,7 +78,7 @@ def advise(wanted: PlanRequirements, reader: DocumentReader, examined: int) -> G
 
     `examined` is the number of documents that the query has examined.
     """
-    tried = list(_worth_trying(wanted))
+    tried = [] if wanted.filter.text is not None else list(_worth_trying(wanted))
     if examined < EXAMINED_MIN or not tried:
         return None
     documents = yield from _sample(reader)

@@ -48,7 +48,7 @@ class ByIndex:
         # Other conditions of a pipeline may give the fields of an index before the path. Only its runs show that.
         if sum([count for ranged, count in self._scanned.items() if path not in ranged]) > self._reader.document_count:
             return None
-        paths = [field.path for index in self._reader.indexes for field in fields_of(index)]
+        paths = [field.path for index in self._reader.indexes if not index.is_derived for field in fields_of(index)]
         return 0 if path == ID_PATH or path in paths or self._is_searched(path) else None
 
     def _is_searched(self, path: Path) -> bool:

@@ -41,6 +41,10 @@ def counted(
     plan, total = plans.chosen, 0
     if query.filter.is_everything:
         return reader.document_count
+    if plans.search is not None:
+        counters.begin(plan)
+        if (known := (yield from plans.search.count(reader, context, counters))) is not None:
+            return known
     steps: Iterator[int]
     if plan.is_exact and not plan.branches and plan.has_one_entry_per_document:
         steps = _key_counts(plan, reader, counters)

@@ -210,7 +210,7 @@ def ordered_rows(
     check_origin(query.after, reader.epoch)
     if plans.chosen.sort == "memory":
         run = Run(plans, query, reader, context, counters)
-        rows = sorted_rows(run.rows(None), query, reader, context)
+        rows = sorted_rows(run.rows(None), query, reader, context, plans.chosen.presorted)
         return run, skip.rows(rows) if skip is not None and skip.left else rows
     run = Run(plans, query, reader, context, counters, row_count=query.limit + (0 if skip is None else skip.left))
     return run, run.rows(query.after, skip)

@@ -201,7 +201,7 @@ class HeadRun:
             return self._run.rows(None, skip)
         rows = Run(self.plans, self._query, *reading).rows(None)
         page = _Page(self._head.sort, self.wanted.row_count or INTEGER_MAX)
-        return skip.rows(sorted_rows(rows, page, self._reader, self._context))
+        return skip.rows(sorted_rows(rows, page, self._reader, self._context, self.plans.chosen.presorted))
 
     def _counted(self, constant: Document, names: list[str]) -> Rows:
         count = yield from self.count()

@@ -17,6 +17,7 @@ from raftdoc.query.plans.orders import ID_PATH
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.head import head_of
 from raftdoc.query.reads.requests import AggregateQuery, ReadRequest
+from raftdoc.query.reads.selection import Selection
 from raftdoc.query.sort import Sort, SortField
 from raftdoc.query.stages.plain import Match
 from raftdoc.query.stages.rewrite import rewritten
@@ -84,6 +85,8 @@ def prefix_of(read: ReadRequest[Any], limit: int | None) -> Prefix | None:
     `limit` is the most documents that the caller takes of a find or a count. A pipeline has its own.
     """
     query = read.query
+    if isinstance(selection := getattr(query, "selection", query), Selection) and selection.filter.text is not None:
+        return None
     if isinstance(query, AggregateQuery):
         return _of_pipeline(query)
     if limit is None:

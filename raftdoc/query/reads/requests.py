@@ -22,8 +22,9 @@ from raftdoc.limits import (
 from raftdoc.query.aggregate import Pipeline, parse_pipeline, split_writing
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.filters.text import TEXT_METADATA
 from raftdoc.query.plans.position_token import Position
-from raftdoc.query.projections.projection import Projection, parse_projection
+from raftdoc.query.projections.projection import WITHOUT_METADATA, Projection, parse_projection
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.selection import Selection
 from raftdoc.query.sort import Sort, parse_sort
@@ -117,16 +118,22 @@ def _find_query(body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: int = LI
     filter = _filter(body, collation)
     if body.get("exact_filter") is not None:
         filter = filter.within(parse_filter(body["exact_filter"], "/exact_filter").checked())
-    selection = _selection(body, filter)
+    selection, reading = _selection(body, filter), Reading(collation)
+    if filter.text is not None:
+        reading.metadata = TEXT_METADATA
     projection: Projection | None = None
     if body.get("projection") is not None:
-        projection = parse_projection(body["projection"], "/projection", reading=Reading(collation))
+        projection = parse_projection(body["projection"], "/projection", reading=reading)
         projection.check_filter(selection.filter)
-    sort, is_tailing = _sort(body, collation), _flag(body, "tail")
+    sort, is_tailing = _sort(body, reading), _flag(body, "tail")
+    if reading.metadata_read_count:
+        filter, projection = filter.scored(), WITHOUT_METADATA if projection is None else projection.without_metadata()
+    if is_tailing and filter.text is not None:
+        raise _wrong("the tail of a collection cannot be searched with $text", "/tail")
     if is_tailing and sort is not None and (not sort.is_natural or sort.fields[0].is_descending):
         raise _wrong("the tail of a collection is read in the order of the inserts, so it cannot be sorted", "/sort")
     return FindQuery(
-        filter=selection.filter,
+        filter=filter,
         hint=selection.hint,
         require_index=selection.require_index,
         documents_max=selection.documents_max,
@@ -248,14 +255,14 @@ def collation_in(body: Body) -> Collation | None:
 def _filter(body: Body, collation: Collation | None) -> Filter:
     spec = body.get("filter")
     reading = None if collation is None else Reading(collation)
-    return parse_filter({} if spec is None else spec, "/filter", reading=reading).checked()
+    return parse_filter({} if spec is None else spec, "/filter", reading=reading, may_search=True).checked()
 
 
-def _sort(body: Body, collation: Collation | None) -> Sort | None:
+def _sort(body: Body, reading: Reading) -> Sort | None:
     spec = body.get("sort")
     if spec is None:
         return None
-    sort = parse_sort(spec, "/sort", collation)
+    sort = parse_sort(spec, "/sort", reading.collation, reading)
     return sort if sort.fields else None
 
 

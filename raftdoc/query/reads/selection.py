@@ -20,6 +20,8 @@ from raftdoc.query.plans.position_token import KINDS_OF_INDEXES, Position
 from raftdoc.query.plans.race import race
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.derived_search import DerivedSearch
+from raftdoc.query.reads.text_search import text_plan
 
 TEXT_IDS: Final = encode_key(""), encode_key([])
 """The range of the ids that are strings or objects."""
@@ -46,6 +48,8 @@ def seen(query: Query, reader: DocumentReader) -> Query:
 class Plans(NamedTuple):
     chosen: Plan
     rejected: tuple[Plan, ...]
+    search: DerivedSearch | None = None
+    """What gives the rows, if the chosen plan reads a derived index."""
 
 
 def plans_for(
@@ -64,6 +68,9 @@ def plans_for(
         IndexRequired: it would read the whole collection, although the request does not allow that.
         InvalidQuery: the hint names no index that can answer the request.
     """
+    if wanted.filter.text is not None:
+        plan, search = text_plan(wanted, reader)
+        return Plans(plan, (), search)
     is_natural = wanted.is_ordered and (wanted.sort is None or wanted.sort.is_natural)
     if is_natural and reader.insertion_order is not None:
         plan = plans_for(query, reader, wanted._replace(sort=None, row_count=None, is_ordered=False)).chosen
@@ -101,6 +108,8 @@ class Run:
     ) -> None:
         """`row_count` is the number of rows that the caller needs, with those that it skips. None: all."""
         self._plan = plan = plans.chosen
+        self._search = plans.search
+        self._context = context
         self._reader = reader
         self._counters = counters
         self._row_count = row_count
@@ -108,7 +117,8 @@ class Run:
         may_race = plans.rejected and row_count is not None and query.documents_max is None
         self._contention = _contention(plans) if may_race else None
         may_scan = self._contention or (plan.insertions and not query.filter.is_everything)
-        self._predicate = query.filter.bind(context) if plan.needs_predicate or may_scan else None
+        tests = plan.needs_predicate or may_scan
+        self._predicate = query.filter.bind(context) if tests and plans.search is None else None
 
     @property
     def plan(self) -> Plan:
@@ -120,7 +130,10 @@ class Run:
         reading = self._reader, self._predicate, self._counters, after
         skip = skip or Skip()
         is_of_index = after is not None and after.kind in KINDS_OF_INDEXES
-        if self._plan.insertions:
+        if self._search is not None:
+            self._counters.begin(self._plan)
+            rows = self._search.rows(self._reader, self._context, self._counters, after)
+        elif self._plan.insertions:
             rows = in_insertion_order(self._plan, *reading)
         elif self._contention is not None and self._row_count is not None and not is_of_index:
             scan, index = self._contention

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import takewhile
 from typing import Final, Protocol
 
 from raftdoc.document.members import decode_members
@@ -38,8 +39,10 @@ class Ordered(Protocol):
     def after(self) -> Position | None: ...
 
 
-def sorted_rows(rows: Rows, query: Ordered, reader: DocumentReader, context: Context) -> Rows:
-    """Yield the rows in the requested order, beginning after the cursor's position."""
+def sorted_rows(
+    rows: Rows, query: Ordered, reader: DocumentReader, context: Context, presorted: Sort | None = None
+) -> Rows:
+    """Yield the rows in the requested order, beginning after the cursor's position. See `Plan.presorted`."""
     assert query.sort is not None
     after = None if query.after is None else query.after.first + query.after.id_key
     # One more row than the page holds shows whether there is another page.
@@ -49,6 +52,8 @@ def sorted_rows(rows: Rows, query: Ordered, reader: DocumentReader, context: Con
     is_long = query.limit > LIST_LIMIT_MAX and context.budget.spill is not None
     body_bytes_max = BODY_BYTES_MAX if is_long else SORT_BYTES_MAX // 4 // row_count
     takes, add = sorter.takes, sorter.add
+    if presorted is not None:
+        rows = takewhile(lambda row: row is None or takes(presorted.key(row.decoded())), rows)
     for batch in _keyed(rows, query.sort):
         if batch is None:
             yield None
@@ -56,7 +61,7 @@ def sorted_rows(rows: Rows, query: Ordered, reader: DocumentReader, context: Con
         for sort_key, (position, body, document) in batch:
             key = sort_key + position.id_key
             if takes(key) and (after is None or key > after):
-                # Without a body, it was made from the entry of an index, and is small.
+                # Without a body, it was made from the entry of an index, or has metadata.
                 kept = encode_result(document) if body is None else body if len(body) <= body_bytes_max else b""
                 if add(key, (len(sort_key), kept), len(kept)):
                     yield from sorter.settle()

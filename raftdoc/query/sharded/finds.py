@@ -141,7 +141,7 @@ def find_share(
             is_full = row_count >= selected.limit or (byte_count >= share_bytes and not sends_all)
             if is_full:
                 break
-        passed_to = b"" if skip.last_id_key is None else _merge_key_of_id(skip.last_id_key, query, reader)
+        passed_to = b"" if skip.last_id_key is None else _merge_key_of_skipped(skip, query, reader)
         sent = Sent(row_count, counters.documents_examined, passed - skip.left, passed_to, reader.epoch, sends_all)
         # Documents that are examined from here on do not count for the query.
         counters.documents_max = None
@@ -161,9 +161,13 @@ def _merge_key(row: Found, query: FindQuery) -> tuple[bytes, bytes]:
     return b"" if query.sort is None else query.sort.key(row.decoded()), position.id_key
 
 
-def _merge_key_of_id(id_key: bytes, query: FindQuery, reader: DocumentReader) -> bytes:
-    """Return the merge key of a document that was skipped, and perhaps not fetched."""
-    return b"".join(_merge_key(Found(Position("p", 0, b"", id_key), reader.get(id_key), None), query))
+def _merge_key_of_skipped(skip: Skip, query: FindQuery, reader: DocumentReader) -> bytes:
+    """Return the merge key of the last document that was skipped, and perhaps not fetched."""
+    row, id_key = skip.last_row, skip.last_id_key
+    assert id_key is not None, skip
+    if row is None or row.position.id_key != id_key:
+        row = Found(Position("p", 0, b"", id_key), reader.get(id_key), None)
+    return b"".join(_merge_key(row, query))
 
 
 def _merge(query: FindQuery, paging: Paging | None, answers: Answers, context: Context) -> Steps[FindAnswer | Again]:

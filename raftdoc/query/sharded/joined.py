@@ -19,6 +19,8 @@ from raftdoc.limits import INTEGER_MAX, KIB, MIB
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.text import TEXT_METADATA
+from raftdoc.query.metadata import with_metadata
 from raftdoc.query.reads.head import head_of
 from raftdoc.query.sharded.rows import check_memory, merged, rows_of
 from raftdoc.query.sharded.share import Needed, ShareAnswer, total
@@ -101,6 +103,10 @@ class _InShards:
         return None if self._scan_count else COST_OF_REQUEST
 
     def run(self, pipeline: Runnable, context: Context, equality: Equality | None = None) -> Items:
+        first = next(iter(pipeline.stages), None)
+        if isinstance(first, Match) and first.filter.text is not None:
+            found = self._counted(self._searched(first, equality, context), context)
+            return pipeline.split()[1].run(found if equality is None else with_any(found, *equality), context)
         head = head_of(pipeline.stages)
         specs = [each.spec for each in pipeline.stages[: head.filter_count] if isinstance(each, Match)]
         stages, is_whole = _request([*_specs_of(equality), *[bound(spec, context) for spec in specs]])
@@ -111,6 +117,21 @@ class _InShards:
             stages.append({"$limit": min(head.skip + head.limit, INTEGER_MAX)})
         documents = self._counted(self.documents(stages), context)
         return pipeline.run(documents if equality is None else with_any(documents, *equality), context)
+
+    def _searched(self, match: Match, equality: Equality | None, context: Context) -> Items:
+        """Yield the documents of a `$match` with `$text`. Only the shards can evaluate it."""
+        assert match.filter.text is not None, match.pointer
+        specs = [spec for spec in _specs_of(equality) if spec is not None and fits(spec, SHORT)]
+        wrapped: JsonValue = {"document": "$$ROOT", "values": {name: {"$meta": name} for name in sorted(TEXT_METADATA)}}
+        answers = yield from self._answers(
+            [{"$match": {"$and": [*specs, bound(match.spec, context)]}}, {"$replaceWith": wrapped}]
+        )
+        for row in merged(map(rows_of, answers)):
+            if row is None:
+                yield None
+                continue
+            document, values = orjson.loads(row[1]).values()
+            yield with_metadata(document, values) if match.filter.text.is_scored else document
 
     def equal(
         self, equality: Equality, context: Context, pipeline: Runnable | None = None, count_max: int | None = None

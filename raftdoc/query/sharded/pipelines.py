@@ -275,7 +275,7 @@ def _planned(
     """Return the rows of a shard whose only stages before the turn are filters. None: the plan does not do the turn."""
     turn = rest[0] if rest else None
     if form in ("all", "first"):
-        return (None if row is None else [row.position.id_key, row.body] for row in run.rows(SkippedRows()))
+        return (None if row is None else [row.position.id_key, row.text()] for row in run.rows(SkippedRows()))
     if head.sort is not None:
         return _in_sorted_order(run.rows(SkippedRows()), head.sort)
     if isinstance(turn, Count):
@@ -286,7 +286,7 @@ def _planned(
 
 def _in_sorted_order(rows: Rows, sort: Sort) -> Iterator[Row | None]:
     for row in rows:
-        yield None if row is None else [sort.key(row.decoded()) + row.position.id_key, row.body]
+        yield None if row is None else [sort.key(row.decoded()) + row.position.id_key, row.text()]
 
 
 def _number(run: HeadRun) -> Iterator[Row | None]:

@@ -13,6 +13,7 @@ from raftdoc.query.context import Context
 from raftdoc.query.expressions.computed import Elements, computed
 from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.expressions.scope import Value
+from raftdoc.query.metadata import METADATA, with_metadata
 from raftdoc.query.stages.plain import Project, stage_projection
 from raftdoc.query.stages.stage import Document, Items, Setting, StageBuilder, frame_of
 from raftdoc.query.values.literals import fault
@@ -130,6 +131,7 @@ def build_unset(spec: Value, pointer: str, setting: Setting) -> Project:
 class Replace:
     expression: Expression
     pointer: str
+    keeps_metadata: bool = False
 
     def run(self, documents: Iterable[Document | None], context: Context) -> Items:
         run, frame = self.expression.run, frame_of(context, self.expression)
@@ -142,7 +144,7 @@ class Replace:
             frame[0] = None
             if not is_object(made):
                 raise fault(f"a document must be an object, not {type_name(made)}", self.pointer, 40228)
-            return made
+            return with_metadata(made, document[METADATA]) if self.keeps_metadata and METADATA in document else made
 
         return map(changed, documents)
 
@@ -152,7 +154,7 @@ def build_replace_with(spec: Value, pointer: str, setting: Setting) -> Replace:
     expression = setting.expression(spec, pointer)
     if expression.is_constant and not is_object(expression.constant):
         raise fault(f"a document must be an object, not {type_name(expression.constant)}", pointer, 40228)
-    return Replace(expression, pointer)
+    return Replace(expression, pointer, bool(setting.reading.metadata))
 
 
 def build_replace_root(spec: Value, pointer: str, setting: Setting) -> Replace:

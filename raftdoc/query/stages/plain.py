@@ -15,6 +15,7 @@ from raftdoc.query.expressions.scope import Value
 from raftdoc.query.external_sort import ExternalSorter
 from raftdoc.query.filters.fields import fields_of_filter
 from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.filters.text import TEXT_METADATA
 from raftdoc.query.projections.projection import Projection, parse_projection
 from raftdoc.query.stages.sort import add_document, sorted_documents
 from raftdoc.query.stages.stage import Document, Items, Setting, StageBuilder, paced
@@ -42,7 +43,13 @@ def build_match(spec: Value, pointer: str, setting: Setting) -> Match:
     """Raise InvalidQuery unless it is a filter."""
     if not is_object(spec):
         raise fault(f"$match needs a filter (an object), not {type_name(spec)}", pointer, 15959)
-    matches = parse_filter(spec, pointer, variables=setting.variables, reading=setting.reading)
+    matches = parse_filter(spec, pointer, variables=setting.variables, reading=setting.reading, may_search=True)
+    if matches.text is not None:
+        if setting.inside == "$facet":
+            raise fault("$text cannot be used in a $facet", pointer, 40218)
+        if not setting.is_first:
+            raise fault("a $match with $text must be the first stage of a pipeline", pointer, 17313)
+        setting.reading.metadata = TEXT_METADATA
     return Match(matches.checked(), spec, pointer, fields_of_filter(matches.root))
 
 

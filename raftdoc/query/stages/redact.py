@@ -10,6 +10,7 @@ from raftdoc.document.path import MISSING, is_object
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.expression import Expression, compile_in, new_scope
 from raftdoc.query.expressions.scope import Frame, Value
+from raftdoc.query.metadata import METADATA, with_metadata, without_metadata
 from raftdoc.query.stages.stage import Document, Items, Setting
 from raftdoc.query.values.literals import fault
 
@@ -22,15 +23,18 @@ class Redact:
     slot: int
     """The slot of `$$CURRENT`."""
     pointer: str
+    keeps_metadata: bool = False
 
     def run(self, documents: Iterable[Document | None], context: Context) -> Items:
         for document in documents:
             if document is None:
                 yield None
                 continue
-            kept = self._object(document, [document, context, *self.expression.slots])
+            has_metadata = self.keeps_metadata and METADATA in document
+            members = without_metadata(document) if has_metadata else document
+            kept = self._object(members, [document, context, *self.expression.slots])
             if kept is not MISSING:
-                yield kept
+                yield with_metadata(kept, document[METADATA]) if has_metadata else kept
 
     def _object(self, value: Document, frame: Frame) -> Value:
         frame[self.slot] = value
@@ -54,4 +58,4 @@ class Redact:
 def build_redact(spec: Value, pointer: str, setting: Setting) -> Redact:
     """Raise InvalidQuery unless it is an expression."""
     scope, (slot,) = new_scope(setting.variables, constants=VERDICTS, reading=setting.reading).bind("CURRENT")
-    return Redact(compile_in(scope, spec, pointer), slot, pointer)
+    return Redact(compile_in(scope, spec, pointer), slot, pointer, bool(setting.reading.metadata))

@@ -114,9 +114,9 @@ def implied_conditions(stages: Sequence[Stage]) -> Iterator[Node]:
                 # An expression could raise an error at a document that never comes to it.
                 for node in whole.implied if isinstance(whole, ExprMatch) else (whole,):
                     fields = fields_of_filter(node)
-                    if not _has_expression(node) and all(_keeps(before, fields) for before in stages[:position]):
+                    if not _has_expression(node) and all(keeps(before, fields) for before in stages[:position]):
                         yield node
-        elif not _keeps(stage, frozenset()):
+        elif not keeps(stage, frozenset()):
             return
 
 
@@ -134,15 +134,15 @@ def _may_pass(stage: Stage, before: Stage, *, projects_first: bool) -> bool:
     if isinstance(stage, Limit | Skip):
         return is_one_for_one
     if isinstance(stage, SortStage):
-        return is_one_for_one and _keeps(before, frozenset([field.path[0] for field in stage.sort.fields]))
+        return is_one_for_one and keeps(before, frozenset([field.path[0] for field in stage.sort.fields]))
     if isinstance(stage, Match):
         # An expression could raise an error at a document that the stage before it leaves out.
         sees_more = isinstance(before, Match | Unwind)
-        return not (sees_more and stage.filter.uses_expressions) and _keeps(before, stage.fields)
+        return not (sees_more and stage.filter.uses_expressions) and keeps(before, stage.fields)
     return False
 
 
-def _keeps(stage: Stage, names: frozenset[str] | None) -> bool:
+def keeps(stage: Stage, names: frozenset[str] | None) -> bool:
     """Return whether a stage works on each document alone, or only sorts, and leaves these members as they are.
 
     None: the whole document.
@@ -158,5 +158,5 @@ def _keeps(stage: Stage, names: frozenset[str] | None) -> bool:
     if isinstance(stage, GraphLookup):
         return stage.target[0] not in names
     if isinstance(stage, Lookup):
-        return stage.target[0] not in names and (stage.unwind is None or _keeps(stage.unwind, names))
+        return stage.target[0] not in names and (stage.unwind is None or keeps(stage.unwind, names))
     return isinstance(stage, Unwind) and names.isdisjoint([stage.path[0], *(stage.index_path or ())[:1]])

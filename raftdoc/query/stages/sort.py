@@ -54,7 +54,7 @@ def build_sort(spec: Value, pointer: str, setting: Setting) -> SortStage:
         raise fault(f"$sort needs an object, not {type_name(spec)}", pointer, 15973)
     if not spec:
         raise fault("$sort needs at least one path", pointer, 15976)
-    sort = parse_sort(spec, pointer, setting.collation)
+    sort = parse_sort(spec, pointer, setting.collation, setting.reading)
     if sort.is_natural and (not setting.is_first or setting.inside):
         raise fault("only the first stage of a pipeline can sort by $natural", pointer, 16410)
     # As in MongoDB, a sort by `_id` alone puts the groups of `["$year", "$month"]` in the order of both.

@@ -3,6 +3,7 @@
     numbers        arithmetic over integers, doubles and decimals
     order          the total order with MISSING in it, and hash keys
     collation      the order of strings in a language, and values folded to keys that have this order
+    languages      the languages of text indexes
     type_names     the names and numbers of types, from `document.types`
     literals       checks the literal values of a query
     extent         limits the size of a computed value

@@ -15,6 +15,7 @@ from raftdoc.errors import InvalidRequest
 from raftdoc.limits import INDEXES_MAX
 from raftdoc.query.indexes.definition import EXPIRY_INDEX_NAME, IndexDefinition
 from raftdoc.query.indexes.kinds import changed_definition, parse_index_definition
+from raftdoc.query.indexes.text import are_both_text
 from raftdoc.statemachine.changes.log import CREATE_INDEX, DROP_INDEX
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands.ops import Command
@@ -71,6 +72,8 @@ def conflict_of(wanted: IndexDefinition, others: Iterable[IndexDefinition]) -> s
                 return f"the index {other.name} exists with other fields or options"
         elif other.is_same_index(wanted):
             return f"the index {wanted.name} exists under the name {other.name}"
+        elif are_both_text(other, wanted):
+            return f"a collection can have only one text index, and this one has {other.name}"
         elif other.has_same_entries(wanted) and None not in (other.expire_after_s, wanted.expire_after_s):
             # Safety: the shorter time would delete the documents that the longer one is meant to keep.
             return f"the index {other.name} has the same fields as {wanted.name}, and another expiry time"

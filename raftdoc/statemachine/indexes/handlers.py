@@ -21,6 +21,7 @@ from raftdoc.document.types import KEY_DATE
 from raftdoc.limits import EXPIRE_BYTES_MAX, INDEXES_MAX
 from raftdoc.query.indexes.definition import EXPIRY_INDEX_NAME, IndexDefinition, IndexFields, IndexState
 from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.query.indexes.text import are_both_text
 from raftdoc.statemachine.changes.log import CREATE_INDEX, DROP_INDEX
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands.ops import Command
@@ -53,7 +54,8 @@ def create_index(target: DatabaseSlice, command: Command) -> Outcome:
     if known is not None and known.definition.state != "failed":
         is_same = known.definition.is_same_index(definition) and known.definition.has_same_switches(definition)
         return Outcome(OK if is_same else "conflict", time_ms=time_ms)
-    if any(index.definition.is_same_index(definition) for index in collection.indexes if index is not known):
+    others = [index.definition for index in collection.indexes if index is not known]
+    if any(other.is_same_index(definition) or are_both_text(other, definition) for other in others):
         return Outcome("conflict", time_ms=time_ms)
     if known is None and len(collection.indexes) >= INDEXES_MAX:
         return Outcome("limit_reached", time_ms=time_ms)

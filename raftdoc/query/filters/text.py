@@ -1,0 +1,90 @@
+"""Parses the operand of `$text`.
+
+    {"$search": 'coffee shop -cake "open late"', "$language": "en"}
+
+A document matches if it has one of the words and all phrases in quotes, and nothing that follows a minus. The text has
+no other syntax. What a word is depends on the language, so the library divides the pieces further.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+from raftdoc.document.path import is_object
+from raftdoc.document.value import JsonValue
+from raftdoc.errors import shown
+from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
+from raftdoc.query.metadata import SCORE, TEXT_SCORE
+from raftdoc.query.values.languages import LANGUAGES, language_of
+from raftdoc.query.values.literals import child_pointer, fault
+from raftdoc.query.values.type_names import type_name
+
+SEARCH_LENGTH_MAX: Final = 16_384
+PHRASES_MAX: Final = 100
+"""Each one is looked for in the whole text of a document."""
+TEXT_METADATA: Final = frozenset({TEXT_SCORE, SCORE})
+NO_SUCH_KEY: Final = 4
+
+_MEMBERS: Final = {"$search": str, "$language": str, "$caseSensitive": bool, "$diacriticSensitive": bool}
+_TOKEN: Final = re.compile(r'(\s*)(["-]|[^\s"-]+)', re.ASCII)
+
+
+class TextSearch(NamedTuple):
+    words: str
+    """Those of the phrases are among them."""
+    negated_words: str
+    phrases: tuple[str, ...]
+    negated_phrases: tuple[str, ...]
+    language: str | None
+    """None: that of the index."""
+    is_case_sensitive: bool
+    is_diacritic_sensitive: bool
+
+
+def parse_text_search(spec: JsonValue, pointer: str) -> TextSearch:
+    """Raise InvalidQuery unless it is a valid operand of `$text`."""
+    if not isinstance(spec, dict) or not is_object(spec):
+        raise fault(f'$text needs an object such as {{"$search": "cafe"}}, not {type_name(spec)}', pointer, BAD_VALUE)
+    if "$search" not in spec:
+        raise fault("$text needs the member $search", pointer, NO_SUCH_KEY)
+    for name, value in spec.items():
+        if name not in _MEMBERS:
+            raise fault(f"$text has no member {shown(name)}", child_pointer(pointer, name), BAD_VALUE)
+        if type(value) is not _MEMBERS[name]:
+            wanted = "a string" if _MEMBERS[name] is str else "true or false"
+            raise fault(f"{name} must be {wanted}, not {type_name(value)}", f"{pointer}/{name}", TYPE_MISMATCH)
+    named = str(spec.get("$language", ""))
+    if named and language_of(named) is None:
+        detail = f"$language must be one of {', '.join(LANGUAGES)}, not {shown(named)}"
+        raise fault(detail, f"{pointer}/$language", BAD_VALUE)
+    return TextSearch(
+        *_pieces(str(spec["$search"]), f"{pointer}/$search"),
+        language_of(named),
+        is_case_sensitive=spec.get("$caseSensitive") is True,
+        is_diacritic_sensitive=spec.get("$diacriticSensitive") is True,
+    )
+
+
+def _pieces(text: str, pointer: str) -> tuple[str, str, tuple[str, ...], tuple[str, ...]]:
+    """Return the words, the negated words, the phrases and the negated phrases."""
+    if len(text) > SEARCH_LENGTH_MAX:
+        raise fault(f"$search can have at most {SEARCH_LENGTH_MAX} characters, not {len(text)}", pointer, BAD_VALUE)
+    words: dict[bool, list[str]] = {False: [], True: []}
+    phrases: dict[bool, list[str]] = {False: [], True: []}
+    is_negated, phrase_start = False, None
+    for match in _TOKEN.finditer(text.rstrip()):
+        token, follows_space = match[2], bool(match[1]) or not match.start()
+        # A minus negates up to the next space, or the whole phrase that follows it. Within a word, it is a hyphen.
+        if phrase_start is None and follows_space:
+            is_negated = token == "-"
+        if token == '"' and phrase_start is None:
+            phrase_start = match.end()
+        elif token == '"':
+            phrases[is_negated].append(text[phrase_start : match.start(2)])
+            is_negated, phrase_start = False, None
+        elif token != "-" and not (is_negated and phrase_start is not None):
+            words[is_negated].append(token)
+    if len(phrases[False]) + len(phrases[True]) > PHRASES_MAX:
+        raise fault(f"$search can have at most {PHRASES_MAX} phrases", pointer, BAD_VALUE)
+    return " ".join(words[False]), " ".join(words[True]), tuple(phrases[False]), tuple(phrases[True])

@@ -1,0 +1,207 @@
+"""The text kind of index, for `$text`. Each node derives it for itself, so apply makes no entries.
+
+    {"fields": {"shop": 1, "title": "text", "body": "text"}, "weights": {"title": 5}, "default_language": "german"}
+
+`$**` stands for all strings. A query needs an equality on each field before the text fields. Apply refuses what MongoDB
+refuses: an unknown language in a document, and an array in a field that is not text.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import takewhile
+from typing import Any, Final, NamedTuple
+
+from raftdoc.document import JsonValue
+from raftdoc.document.path import Path, is_object, parse_path
+from raftdoc.errors import InvalidQuery, NotIndexable, escaped, shown
+from raftdoc.limits import INDEX_FIELDS_MAX
+from raftdoc.query.indexes.definition import IndexDefinition, IndexFields, invalid_index, parse_direction
+from raftdoc.query.indexes.entries import IndexEntries
+from raftdoc.query.indexes.membership import Membership, NoArrays, plain_values
+from raftdoc.query.indexes.searches import Restrictions, Search
+from raftdoc.query.indexes.wildcard import WILDCARD_NAME
+from raftdoc.query.indexes.work import DocumentWork
+from raftdoc.query.values.languages import ENGLISH, LANGUAGES, language_of
+
+TEXT_WORD: Final = "text"
+WEIGHT_MAX: Final = 99_999
+DEFAULTS: Final = {"default_language": ENGLISH, "language_override": "language"}
+
+LANGUAGE_NOT_STRING: Final = 17261
+LANGUAGE_UNKNOWN: Final = 17262
+NO_ARRAY_BESIDE_TEXT: Final = NoArrays("only the text fields of a text index can have", 201)
+
+
+class TextKind:
+    """See `IndexKind`. Equal indexes have equal definitions: the text fields are sorted, and defaults left out."""
+
+    option_names = frozenset({"weights", *DEFAULTS, "partial", "sparse"})
+    keys_are_values = False
+    library = "text"
+    level = 3
+
+    def claims(self, fields: Mapping[str, JsonValue]) -> bool:
+        return TEXT_WORD in fields.values()
+
+    def parse(self, specification: Mapping[str, Any], pointer: str) -> tuple[IndexFields, dict[str, JsonValue]]:
+        before: dict[str, int | str] = {}
+        after: dict[str, int | str] = {}
+        weights: dict[str, int] = {}
+        for path, direction in specification["fields"].items():
+            at = f"{pointer}/fields/{escaped(path)}"
+            if direction != TEXT_WORD:
+                parse_path(path, at)
+                (after if weights else before)[path] = parse_direction(direction, at)
+            elif after:
+                raise invalid_index("the text fields of an index must follow each other", at)
+            else:
+                weights[_text_path(path, at)] = 1
+        weights = dict(sorted((weights | _weights(specification.get("weights", {}), f"{pointer}/weights")).items()))
+        if not weights.keys().isdisjoint(before | after):
+            raise invalid_index("only a text field can have a weight", f"{pointer}/weights")
+        fields = before | dict.fromkeys(weights, TEXT_WORD) | after
+        if len(fields) > INDEX_FIELDS_MAX:
+            detail = f"an index can have at most {INDEX_FIELDS_MAX} fields, not {len(fields)}"
+            raise invalid_index(detail, f"{pointer}/weights")
+        other: dict[str, JsonValue] = {path: weight for path, weight in weights.items() if weight != 1}
+        return tuple(fields.items()), {**({"weights": other} if other else {}), **_languages(specification, pointer)}
+
+    def key_maker(self, index: IndexDefinition) -> TextFields:
+        return TextFields(index)
+
+    def searches(self, index: IndexDefinition, restrictions: Restrictions) -> list[Search]:
+        return []
+
+
+TEXT: Final = TextKind()
+
+
+def _text_path(path: str, pointer: str) -> str:
+    try:
+        if path != WILDCARD_NAME:
+            parse_path(path, pointer)
+    except InvalidQuery as error:
+        raise invalid_index(error.detail, pointer) from None
+    return path
+
+
+def _weights(given: JsonValue, pointer: str) -> dict[str, int]:
+    if not isinstance(given, dict):
+        raise invalid_index(f'weights must be an object such as {{"title": 5}}, not {shown(given)}', pointer)
+    weights = {}
+    for path, weight in given.items():
+        at = f"{pointer}/{escaped(path)}"
+        if isinstance(weight, bool) or not isinstance(weight, int | float) or not 1 <= weight < WEIGHT_MAX + 1:
+            raise invalid_index(f"a weight must be a number from 1 to {WEIGHT_MAX}, not {shown(weight)}", at)
+        weights[_text_path(path, at)] = int(weight)
+    return weights
+
+
+def _languages(specification: Mapping[str, Any], pointer: str) -> dict[str, JsonValue]:
+    options = {name: specification.get(name, default) for name, default in DEFAULTS.items()}
+    language, member = options.values()
+    if not isinstance(language, str) or language_of(language) is None:
+        detail = f"default_language must be one of {', '.join(LANGUAGES)}, not {shown(language)}"
+        raise invalid_index(detail, f"{pointer}/default_language")
+    if not isinstance(member, str) or member[:1] in ("", "$") or "." in member:
+        detail = f"language_override must be the name of a field, without '$' and '.', not {shown(member)}"
+        raise invalid_index(detail, f"{pointer}/language_override")
+    return {name: value for name, value in options.items() if value != DEFAULTS[name]}
+
+
+def are_both_text(one: IndexDefinition, other: IndexDefinition) -> bool:
+    """Return whether two indexes cannot exist together: `$text` does not name its index."""
+    return one.kind is TEXT and other.kind is TEXT and "failed" not in (one.state, other.state)
+
+
+def weights_of(index: IndexDefinition) -> dict[str, int]:
+    """Return the weight of each text field."""
+    given: Any = index.options.get("weights", {})
+    return {path: given.get(path, 1) for path, direction in index.fields if direction == TEXT_WORD}
+
+
+def prefix_paths(index: IndexDefinition) -> list[Path]:
+    """Return the fields before the text fields."""
+    return [tuple(path.split(".")) for path, _ in takewhile(lambda field: field[1] != TEXT_WORD, index.fields)]
+
+
+def default_language(index: IndexDefinition) -> str:
+    language = language_of(str(index.options.get("default_language", ENGLISH)))
+    assert language is not None, index.options
+    return language
+
+
+class IndexedText(NamedTuple):
+    text: str
+    weight: int
+    language: str
+
+
+class TextFields:
+    """Finds the strings of a document that a text index has. See also `KeyMaker`."""
+
+    def __init__(self, index: IndexDefinition) -> None:
+        self._name = index.name
+        self._weights = weights_of(index)
+        self._is_wildcard = self._weights.pop(WILDCARD_NAME, None) is not None
+        self._parents = {path[:at] for path in self._weights for at, letter in enumerate(path) if letter == "."}
+        self._language = default_language(index)
+        self._override = str((DEFAULTS | index.options)["language_override"])
+        self._others = [tuple(path.split(".")) for path, direction in index.fields if direction != TEXT_WORD]
+        self._membership = Membership.of(index)
+        self._none = IndexEntries({}, (False,) * len(index.fields))
+        names = frozenset([self._override, *[path.partition(".")[0] for path, _ in index.fields]])
+        self.members = None if self._is_wildcard or self._membership is not None else names
+
+    def entries(self, document: dict[str, JsonValue], work: DocumentWork | None = None) -> IndexEntries:
+        if self.has(document, work):
+            self.other_values(document)
+            if self._is_wildcard or self._parents or self._override in document:
+                for _ in self.strings(document):
+                    pass
+        return self._none
+
+    def has(self, document: dict[str, JsonValue], work: DocumentWork | None = None) -> bool:
+        """Return whether the partial filter takes a document."""
+        return self._membership is None or self._membership.has(document, work or DocumentWork(None))
+
+    def other_values(self, document: dict[str, JsonValue]) -> list[Any]:
+        """Return the value of each field that is not text, or MISSING. Raises NotIndexable for an array."""
+        return plain_values(document, self._others, self._name, NO_ARRAY_BESIDE_TEXT)
+
+    def strings(self, document: dict[str, JsonValue]) -> Iterator[IndexedText]:
+        """Yield the strings in the order of the document. Raises NotIndexable for an unknown language."""
+        return self._of_object(document, "", self._language)
+
+    def _of_object(self, members: dict[str, Any], prefix: str, language: str) -> Iterator[IndexedText]:
+        if self._override in members:
+            language = self._language_named(members[self._override])
+        for name, value in members.items():
+            path = prefix + name
+            is_wild = self._is_wildcard and name != self._override
+            if is_wild or (not self._is_wildcard and (path in self._weights or path in self._parents)):
+                yield from self._of_values(value if type(value) is list else [value], path, language)
+
+    def _of_values(self, values: list[Any], path: str, language: str) -> Iterator[IndexedText]:
+        weight = self._weights.get(path, int(self._is_wildcard))
+        for value in values:
+            if type(value) is str:
+                if weight:
+                    yield IndexedText(value, weight, language)
+            elif type(value) is list:
+                if self._is_wildcard:
+                    yield from self._of_values(value, path, language)
+            elif (self._is_wildcard or path in self._parents) and is_object(value):
+                yield from self._of_object(value, f"{path}.", language)
+
+    def _language_named(self, name: JsonValue) -> str:
+        language = language_of(name) if isinstance(name, str) else None
+        if language is None:
+            raise NotIndexable(
+                f"index {self._name}: the field {self._override} must name a language, such as english or none; "
+                "the option language_override chooses another field",
+                index=self._name,
+                mongo_code=LANGUAGE_UNKNOWN if isinstance(name, str) else LANGUAGE_NOT_STRING,
+            )
+        return language

@@ -1,0 +1,34 @@
+"""The metadata of a document in a query, such as its score: `{"$meta": "textScore"}` reads it.
+
+It travels as one hidden member, an object with a value for each name. So it passes sorts, temporary files and the
+merge of shards like any other member. No path can name that member, and `$$ROOT` leaves it out.
+
+To give documents metadata, the first stage of a pipeline:
+1. sets `Reading.metadata` to its names when it is built, and
+2. gives each document its values by `with_metadata`.
+`stages.metadata` removes the member after the last stage that reads it.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+METADATA: Final = "\0metadata"
+
+SCORE: Final = "score"
+"""Every search gives its score under this name too."""
+TEXT_SCORE: Final = "textScore"
+
+SORTABLE: Final = frozenset({SCORE, TEXT_SCORE, "searchScore", "vectorSearchScore", "geoNearDistance"})
+"""The numbers. A sort puts the highest first."""
+NAMES: Final = SORTABLE | {"geoNearPoint", "searchHighlights", "indexKey", "randVal"}
+
+
+def with_metadata(document: dict[str, Any], values: dict[str, Any]) -> dict[str, Any]:
+    return {**document, METADATA: values}
+
+
+def without_metadata(document: dict[str, Any]) -> dict[str, Any]:
+    if METADATA not in document:
+        return document
+    return {name: value for name, value in document.items() if name != METADATA}

@@ -1,0 +1,58 @@
+"""Carries the metadata of documents (see `query.metadata`) through a pipeline, as far as its stages read it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from raftdoc.query.expressions.scope import Value
+from raftdoc.query.metadata import METADATA, SORTABLE
+from raftdoc.query.projections.projection import WITHOUT_METADATA
+from raftdoc.query.stages.plain import Limit, Match, Project, Skip
+from raftdoc.query.stages.rewrite import keeps
+from raftdoc.query.stages.sort import SortStage
+from raftdoc.query.stages.stage import Stage
+
+WITH_NEW_DOCUMENTS: Final = frozenset(
+    {"$group", "$bucket", "$bucketAuto", "$sortByCount", "$count", "$facet", "$unionWith"}
+)
+"""No metadata can be read after these stages."""
+
+
+def carrying_metadata(stages: Sequence[Stage], specs: Sequence[Value], reader_count: int) -> list[Stage]:
+    """Return the stages of a pipeline whose documents can have metadata. Only the first `reader_count` may read it."""
+    made = list(stages)
+    first = made[0] if made else None
+    if isinstance(first, Match) and first.filter.text is not None:
+        if not reader_count:
+            return made
+        made[0] = replace(first, filter=first.filter.scored())
+    aliases: dict[str, str] = {}
+    for position, (stage, spec) in enumerate(zip(stages, specs, strict=True)):
+        if isinstance(stage, SortStage) and any(field.path[0] in aliases for field in stage.sort.fields):
+            made[position], reader_count = _by_metadata(stage, aliases), max(reader_count, position + 1)
+        elif not isinstance(stage, Limit | Skip):
+            aliases = {name: meant for name, meant in aliases.items() if keeps(stage, frozenset([name]))}
+            aliases |= _aliases_in(spec)
+    if not reader_count or WITH_NEW_DOCUMENTS.isdisjoint(specs[reader_count - 1]):
+        made.insert(reader_count, Project(WITHOUT_METADATA))
+    return made
+
+
+def _aliases_in(spec: dict[str, Value]) -> dict[str, str]:
+    """Return the members that a stage sets to a score, and the name of each score."""
+    ((name, members),) = spec.items()
+    if name not in ("$project", "$set", "$addFields"):
+        return {}
+    named = {path: value.get("$meta") for path, value in members.items() if isinstance(value, dict) and "." not in path}
+    return {path: meant for path, meant in named.items() if meant in SORTABLE}
+
+
+def _by_metadata(stage: SortStage, aliases: dict[str, str]) -> SortStage:
+    """Return a sort by the scores themselves. It can move before the stage that copies them, where an index does it."""
+    fields = [
+        field._replace(path=(METADATA, aliases[field.path[0]], *field.path[1:])) if field.path[0] in aliases else field
+        for field in stage.sort.fields
+    ]
+    return replace(stage, sort=stage.sort._replace(fields=tuple(fields)))

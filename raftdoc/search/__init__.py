@@ -1,0 +1,18 @@
+"""The libraries of derived indexes, which the extra `raftdoc[search]` installs. See `query.derived`.
+
+Only `installed` is imported when a node starts. It loads a library when the node first has an index of that kind.
+
+    installed     the table of the libraries, and which of them this node has
+    text_index    the segments of text indexes, and `$text` over them
+    text_match    `$text` and its score for one document
+    words         the words of a text, and their terms
+    stems         stems and stop words: the door to tantivy
+    postings      the rows that have each term
+    arrays        arrays in one file, which is mapped into memory
+
+To add a kind, write a module that implements `query.derived.library.Library`, and add its row to `installed`.
+
+Where it is decided:
+- what a word is: `words.Words`
+- the score of a word in a string: `text_match.term_score`
+"""

@@ -1,0 +1,58 @@
+"""Named arrays in one file: the length of a table (8 B) | the table, as msgpack | the arrays, each aligned.
+
+A large file is mapped, so the system decides how much of it is in memory. It stays readable when it is deleted.
+"""
+
+from __future__ import annotations
+
+import mmap
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+import msgpack
+import numpy as np
+
+from raftdoc.limits import KIB
+
+Array: TypeAlias = np.ndarray[Any, Any]
+
+ALIGNMENT: Final = 8
+MAPPED_BYTES_MIN: Final = 256 * KIB
+"""A smaller file is read instead, because a map needs a file descriptor."""
+
+
+def write_arrays(path: Path, arrays: Mapping[str, Array]) -> None:
+    """Write arrays of one dimension."""
+    table, offset = {}, 0
+    for name, array in arrays.items():
+        table[name] = array.dtype.str, len(array), offset
+        offset += _aligned(array.nbytes)
+    head = msgpack.packb(table)
+    with path.open("wb") as file:
+        file.write(len(head).to_bytes(ALIGNMENT, "big") + head.ljust(_aligned(len(head)), b"\0"))
+        for array in arrays.values():
+            file.write(np.ascontiguousarray(array).data)
+            file.write(bytes(_aligned(array.nbytes) - array.nbytes))
+
+
+class ArrayFile:
+    def __init__(self, path: Path) -> None:
+        with path.open("rb") as file:
+            is_large = path.stat().st_size >= MAPPED_BYTES_MIN
+            self.data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if is_large else file.read()
+        length = int.from_bytes(self.data[:ALIGNMENT], "big")
+        self._table = msgpack.unpackb(self.data[ALIGNMENT : ALIGNMENT + length])
+        self._start = ALIGNMENT + _aligned(length)
+
+    def array(self, name: str) -> Array:
+        dtype, count, _ = self._table[name]
+        return np.frombuffer(self.data, dtype, count, self.offset(name))
+
+    def offset(self, name: str) -> int:
+        """Return where an array begins in `data`."""
+        return int(self._start + self._table[name][2])
+
+
+def _aligned(byte_count: int) -> int:
+    return -(-byte_count // ALIGNMENT) * ALIGNMENT

@@ -1,0 +1,31 @@
+"""The libraries that this node has. Each is imported when it is first needed, because that takes long."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from importlib.util import find_spec
+from typing import Final, NamedTuple
+
+from raftdoc.query.derived.library import Library
+
+
+class Row(NamedTuple):
+    packages: tuple[str, ...]
+    load: Callable[[], Library]
+
+
+def _text() -> Library:
+    from raftdoc.search.text_index import TextIndexes
+
+    return TextIndexes()
+
+
+LIBRARIES: Final[Mapping[str, Row]] = {
+    "text": Row(("numpy", "tantivy"), _text),
+}
+"""By the names in `IndexKind.library`."""
+
+
+def installed_libraries() -> dict[str, Callable[[], Library]]:
+    """Return the function that loads each library whose packages are installed."""
+    return {name: row.load for name, row in LIBRARIES.items() if all(map(find_spec, row.packages))}

@@ -1,0 +1,167 @@
+"""An inverted index: for each term, the rows that have it, each with one number.
+
+A search engine scores with the statistics of its own files, in single precision, and does not show its postings. But a
+document must get the same score in any segment and in the delta. So the postings are plain arrays, which numpy sums.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import numpy as np
+
+from raftdoc.search.arrays import Array, ArrayFile
+
+SEPARATOR: Final = "\n"
+"""No term has it."""
+FIRST_CHUNK: Final = 32
+CHUNK_MAX: Final = 1024
+GROWTH: Final = 8
+DENSE_SHARE: Final = 16
+"""With postings for one in this many rows, a sum for every row is faster than a sort."""
+
+
+def terms_arrays(name: str, ascending: Sequence[str]) -> dict[str, Array]:
+    """Return the arrays of `Terms`."""
+    joined = np.frombuffer(SEPARATOR.join(["", *ascending, ""]).encode(), np.uint8)
+    return {name: joined, f"{name}.separators": np.flatnonzero(joined == ord(SEPARATOR))}
+
+
+class Terms:
+    """Sorted strings, each between two separators. A term is known by its position among them."""
+
+    def __init__(self, file: ArrayFile, name: str) -> None:
+        self._data, self._start = file.data, file.offset(name)
+        self._separators = file.array(f"{name}.separators").data
+        self.byte_count: int = self._separators[-1]
+
+    def __len__(self) -> int:
+        return len(self._separators) - 1
+
+    def __getitem__(self, number: int) -> bytes:
+        return self._data[self._start + self._separators[number] + 1 : self._start + self._separators[number + 1]]
+
+    def number_of(self, term: str) -> int | None:
+        wanted = term.encode()
+        number = bisect_left(self, wanted)
+        return number if number < len(self) and self[number] == wanted else None
+
+    def containing(self, piece: str) -> Iterator[int]:
+        """Yield the terms that have a piece. A separator at its beginning or end stands for that of the term."""
+        wanted, start, stop = piece.encode(), self._start, self._start + self.byte_count + 1
+        while (found := self._data.find(wanted, start, stop)) >= 0:
+            number = bisect_right(self._separators, found - self._start) - 1
+            yield number
+            start = self._start + self._separators[number + 1]
+
+
+class PostingsWriter:
+    def __init__(self) -> None:
+        self._numbers: dict[str, int] = {}
+        self._terms: list[Array] = [np.empty(0, np.uint32)]
+        self._rows: list[Array] = [np.empty(0, np.uint32)]
+        self._values: list[Array] = [np.empty(0, np.float64)]
+
+    def number_of(self, term: str) -> int:
+        """Return the number that a term has until `finish`."""
+        return self._numbers.setdefault(term, len(self._numbers))
+
+    def add(self, terms: Array, rows: Array, values: Array) -> None:
+        """Add postings of rows that follow all earlier ones. The values of one term and row are summed in order."""
+        pairs, pair_of = np.unique(terms.astype(np.int64) << 32 | rows, return_inverse=True)
+        self._terms.append((pairs >> 32).astype(np.uint32))
+        self._rows.append(pairs.astype(np.uint32))
+        self._values.append(np.bincount(pair_of, values, len(pairs)))
+
+    def finish(self) -> tuple[dict[str, Array], Array]:
+        """Return the arrays of `Postings`, and the final number of each term."""
+        ascending = sorted(self._numbers)
+        final = np.empty(len(ascending), np.uint32)
+        final[[*map(self._numbers.__getitem__, ascending)]] = np.arange(len(ascending))
+        terms = final[_joined(self._terms)]
+        starts = np.concatenate([[0], np.cumsum(np.bincount(terms, minlength=len(ascending)))])
+        order = np.argsort(terms.astype(np.min_scalar_type(len(ascending))), kind="stable")
+        arrays = {"starts": starts, "rows": _joined(self._rows)[order], "values": _joined(self._values)[order]}
+        return arrays | terms_arrays("terms", ascending), final
+
+
+def _joined(parts: list[Array]) -> Array:
+    """Return one array, and free the parts."""
+    joined = np.concatenate(parts)
+    parts.clear()
+    return joined
+
+
+class Postings:
+    def __init__(self, file: ArrayFile) -> None:
+        self.terms = Terms(file, "terms")
+        self._starts = file.array("starts").data
+        self._rows, self._values = file.array("rows"), file.array("values")
+
+    def at(self, number: int) -> Scores:
+        start, stop = self._starts[number], self._starts[number + 1]
+        return Scores(self._rows[start:stop], self._values[start:stop])
+
+    def of(self, terms: Sequence[str]) -> list[Scores]:
+        """Return the postings of those terms that some row has."""
+        return [self.at(number) for number in map(self.terms.number_of, terms) if number is not None]
+
+
+class Scores:
+    """Ascending rows, each with a number. See `query.derived.text.ScoredRows`."""
+
+    __slots__ = ("rows", "values")
+
+    def __init__(self, rows: Array, values: Array) -> None:
+        self.rows = rows
+        self.values = values
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def where(self, is_kept: Array) -> Scores:
+        return self if is_kept.all() else Scores(self.rows[is_kept], self.values[is_kept])
+
+    def by_row(self, start: int) -> Iterator[tuple[int, float]]:
+        first = int(self.rows.searchsorted(np.uint32(start)))
+        return _pairs(self.rows[first:], self.values[first:])
+
+    def by_score(self, score_max: float) -> Iterator[tuple[int, float]]:
+        left, count = self.where(self.values <= score_max), FIRST_CHUNK
+        while len(left):
+            lowest = np.partition(left.values, -count)[-count] if count < len(left) else -np.inf
+            best = left.where(left.values >= lowest)
+            order = np.argsort(-best.values, kind="stable")
+            yield from _pairs(best.rows[order], best.values[order])
+            left, count = left.where(left.values < lowest), count * GROWTH
+
+
+def _pairs(rows: Array, values: Array) -> Iterator[tuple[int, float]]:
+    start, count = 0, FIRST_CHUNK
+    while start < len(rows):
+        yield from zip(rows[start : start + count].tolist(), values[start : start + count].tolist(), strict=True)
+        start, count = start + count, min(count * GROWTH, CHUNK_MAX)
+
+
+def summed(parts: Sequence[Scores], row_count: int) -> Scores:
+    """Return the rows of any of the parts. The values of each are added in the order of the parts."""
+    if len(parts) == 1:
+        return parts[0]
+    if not parts:
+        return Scores(np.empty(0, np.uint32), np.empty(0))
+    rows, values = np.concatenate([each.rows for each in parts]), np.concatenate([each.values for each in parts])
+    if len(rows) * DENSE_SHARE < row_count:
+        distinct, position_of = np.unique(rows, return_inverse=True)
+        return Scores(distinct, np.bincount(position_of, values, len(distinct)))
+    distinct = np.flatnonzero(marked(parts, row_count))
+    return Scores(distinct, np.bincount(rows, values, row_count)[distinct])
+
+
+def marked(parts: Sequence[Scores], row_count: int) -> Array:
+    """Return for each row whether one of the parts has it."""
+    has = np.zeros(row_count, np.bool_)
+    for part in parts:
+        has[part.rows] = True
+    return has

@@ -1,0 +1,86 @@
+"""`$text` for one document, without an index. The delta is evaluated like this, and the segments must agree with it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import Any, Final, TypeAlias
+
+from raftdoc.document import JsonValue
+from raftdoc.query.filters.text import TextSearch
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.text import IndexedText, TextFields, default_language
+from raftdoc.search.words import Words, folded
+
+WordsOf: TypeAlias = Callable[[tuple[str, bool, bool]], Words]
+"""Returns the analyser of a language, and of whether it keeps case and diacritics."""
+
+WHOLE_STRING_FACTOR: Final = 1.1
+
+
+def term_score(weight: Any, count: Any, term_count: Any, factor: Any) -> Any:
+    """Return MongoDB's score for a term that is `count` of the terms of a string. It takes numbers, or arrays of them.
+
+    Each repetition counts half as much as the one before it.
+    """
+    return weight * (2 - 2 * 0.5**count) * (0.5 * count / term_count + 0.5) * factor
+
+
+def factor_of(text: str, term: str) -> float:
+    """Return the factor for a term of a string: it counts more if it is all of the string."""
+    return WHOLE_STRING_FACTOR if len(text) == len(term) and text.encode().lower() == term.encode() else 1.0
+
+
+class TextMatch:
+    def __init__(self, index: IndexDefinition, search: TextSearch, words_of: WordsOf) -> None:
+        self._fields = TextFields(index)
+        self._words_of = words_of
+        self._keeps = search.is_case_sensitive, search.is_diacritic_sensitive
+        self.is_sensitive = any(self._keeps)
+        language = search.language or default_language(index)
+        self.terms = sorted(set(words_of((language, False, False)).terms(search.words)))
+        """As the index has them. Their scores are added in this order."""
+        self._indexed = frozenset(self.terms)
+        words = words_of((language, *self._keeps))
+        self._wanted = frozenset(words.terms(search.words))
+        self.negated_terms = frozenset(words.terms(search.negated_words))
+        self._phrases = [*map(self._folded, search.phrases)]
+        self._negated_phrases = [*map(self._folded, search.negated_phrases)]
+        self.confirm = self._confirm if self.is_sensitive or search.phrases or search.negated_phrases else None
+
+    def score(self, document: dict[str, JsonValue]) -> float | None:
+        """Return the score of a document. None: it does not match."""
+        sums: dict[str, float] = {}
+        for text, weight, language in self._fields.strings(document) if self._fields.has(document) else ():
+            terms = self._words_of((language, False, False)).terms(text)
+            if not self.is_sensitive and not self.negated_terms.isdisjoint(terms):
+                return None
+            for term, count in Counter(filter(self._indexed.__contains__, terms)).items():
+                sums[term] = sums.get(term, 0.0) + term_score(weight, count, len(terms), factor_of(text, term))
+        if not sums or (self.confirm is not None and not self.confirm(document)):
+            return None
+        # Not `sum`: from Python 3.12 on, it rounds in another way than the segments do.
+        total = 0.0
+        for term in sorted(sums):
+            total += sums[term]
+        return total
+
+    def _confirm(self, document: dict[str, JsonValue]) -> bool:
+        strings = [*self._fields.strings(document)]
+        if self.is_sensitive and not self._has_exact_terms(strings):
+            return False
+        texts = [self._folded(each.text) for each in strings]
+        return all(_has(texts, phrase) for phrase in self._phrases) and not any(
+            _has(texts, phrase) for phrase in self._negated_phrases
+        )
+
+    def _has_exact_terms(self, strings: Iterable[IndexedText]) -> bool:
+        terms = {term for text, _, language in strings for term in self._words_of((language, *self._keeps)).terms(text)}
+        return not terms.isdisjoint(self._wanted) and terms.isdisjoint(self.negated_terms)
+
+    def _folded(self, text: str) -> str:
+        return folded(text, keeps_case=self._keeps[0], keeps_diacritics=self._keeps[1])
+
+
+def _has(texts: list[str], phrase: str) -> bool:
+    return any(phrase in text for text in texts)

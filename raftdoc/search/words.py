@@ -1,0 +1,123 @@
+"""The words of a text, and their terms, as MongoDB's text indexes of version 3 have them.
+
+Punctuation, symbols and white space divide words. A word becomes a *term* in lower case, as its stem, and without
+diacritics. A stop word has no term.
+"""
+
+from __future__ import annotations
+
+import unicodedata
+from collections.abc import Callable, Iterator
+from typing import Final, TypeVar
+
+from raftdoc.query.values.languages import ENGLISH
+from raftdoc.search.stems import Stemmer
+
+Key = TypeVar("Key")
+Value = TypeVar("Value")
+
+KEPT_MAX: Final = 65_536
+"""The characters or words whose results are kept."""
+KEPT_LENGTH_MAX: Final = 64
+PIECE_LENGTH: Final = 65_536
+"""A longer text is divided in pieces, between which other threads can run."""
+APOSTROPHE: Final = "'"
+"""Only English words can have it."""
+_SYMBOLS: Final = (
+    (0x21, 0x7E), (0xA1, 0xA7), (0xA9, 0xA9), (0xAB, 0xAC), (0xAE, 0xAE), (0xB0, 0xB1), (0xD7, 0xD7), (0xF7, 0xF7),
+    (0x2190, 0x245F), (0x2500, 0x2775), (0x2794, 0x2BFF),
+)  # fmt: skip
+"""The symbols in these ranges divide words. Source: Unicode Standard Annex 31, Pattern_Syntax."""
+_TURKISH_CAPITALS: Final = str.maketrans("Iİ", "ıi")
+
+
+class Memo(dict[Key, Value]):
+    """The results of a function. A hit runs no Python code, which matters for each word and character."""
+
+    def __init__(self, function: Callable[[Key], Value], *, is_bounded: bool = True) -> None:
+        super().__init__()
+        self._function = function
+        self._is_bounded = is_bounded
+
+    def __missing__(self, key: Key) -> Value:
+        value = self._function(key)
+        if self._is_bounded and len(self) >= KEPT_MAX:
+            self.clear()
+        if not (self._is_bounded and isinstance(key, str) and len(key) > KEPT_LENGTH_MAX):
+            self[key] = value
+        return value
+
+
+def is_delimiter(letter: str) -> bool:
+    kind = unicodedata.category(letter)
+    if kind[0] == "S":
+        return any(first <= ord(letter) <= last for first, last in _SYMBOLS)
+    return letter.isspace() or letter == "\0" or (kind[0] == "P" and kind != "Pc" and letter != "·")
+
+
+def _lower(code: int) -> str:
+    letter = chr(code)
+    return letter.casefold() if len(letter.casefold()) == 1 else letter.lower()[0]
+
+
+def _plain(code: int) -> str:
+    letter = chr(code)
+    parts = [part for part in unicodedata.normalize("NFD", letter) if not unicodedata.combining(part)]
+    # Safety: the search for a phrase relies on words that end at the same places with and without diacritics.
+    return letter if any(map(is_delimiter, [letter, *parts])) else unicodedata.normalize("NFC", "".join(parts))
+
+
+_LOWER: Final = Memo(_lower)
+_PLAIN: Final = Memo(_plain)
+_SPACED: Final = Memo[int, str](lambda code: " " if is_delimiter(chr(code)) else chr(code))
+_SPACED_ENGLISH: Final = Memo[int, str](lambda code: APOSTROPHE if chr(code) == APOSTROPHE else _SPACED[code])
+
+
+def folded(text: str, *, keeps_case: bool = False, keeps_diacritics: bool = False) -> str:
+    """Return a text in lower case and without diacritics. Each character is changed by itself."""
+    if text.isascii():
+        return text if keeps_case else text.lower()
+    text = text if keeps_case else text.translate(_LOWER)
+    return text if keeps_diacritics else text.translate(_PLAIN)
+
+
+def spaced(text: str) -> str:
+    """Return a text with a space in the place of each character that divides words in some language."""
+    return text.translate(_SPACED)
+
+
+class Words:
+    """Analyses the texts of one language. Several threads may use it."""
+
+    def __init__(self, language: str, *, keeps_case: bool = False, keeps_diacritics: bool = False) -> None:
+        self._language = language
+        self._keeps_case = keeps_case
+        self._keeps_diacritics = keeps_diacritics
+        self._stemmer = Stemmer(language)
+        self._spaced = _SPACED_ENGLISH if language == ENGLISH else _SPACED
+        self.term_of = Memo(self._term_of).__getitem__
+        """Returns the term of a word. Empty: it has none."""
+
+    def pieces(self, text: str) -> Iterator[list[str]]:
+        """Yield the words of a text, in lists."""
+        start = 0
+        while start < len(text):
+            stop = text.find(" ", start + PIECE_LENGTH) + 1 or len(text)
+            yield text[start:stop].translate(self._spaced).split()
+            start = stop
+
+    def terms(self, text: str) -> list[str]:
+        """Return the terms of a text, in their order."""
+        terms: list[str] = []
+        for words in self.pieces(text):
+            terms += filter(None, map(self.term_of, words))
+        return terms
+
+    def _term_of(self, word: str) -> str:
+        lower = folded(
+            word.translate(_TURKISH_CAPITALS) if self._language == "turkish" else word, keeps_diacritics=True
+        )
+        if self._stemmer.is_stop_word(lower):
+            return ""
+        stem = self._stemmer.stem(word if self._keeps_case else lower)
+        return folded(stem, keeps_case=True, keeps_diacritics=self._keeps_diacritics)

@@ -1,0 +1,106 @@
+"""A search on any node sees every acknowledged write: after a restart, an installed snapshot, and over shards."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import orjson
+import pytest
+
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.ids import NodeId
+from raftdoc.query.reads.prepared import KINDS, PreparedRead
+from tests.database.world import World
+
+SCORE = {"$meta": "textScore"}
+
+
+def text(search):
+    return {"$text": {"$search": search}}
+
+
+async def ask(world, node, kind, body, collection="places"):
+    parse, work = KINDS[kind]
+    read = PreparedRead.of(parse(body), work)
+    answer = await world.database(node).run_query(world.request(), "shop", collection, read, max_time_ms=None)
+    return [*map(orjson.loads, answer.documents)]
+
+
+async def found(world, node, search):
+    return [each["_id"] for each in await ask(world, node, "find", {"filter": text(search), "limit": 1000})]
+
+
+async def create(world, options, count=40):
+    database = world.database("n1")
+    await database.create_database(world.request(), "shop", options)
+    await database.create_index(world.request(), "shop", "places", {"fields": {"t": "text"}})
+    documents = [(n, orjson.dumps({"_id": n, "t": f"cafe w{n} " + "x " * (n % 7)})) for n in range(count)]
+    await database.create_documents(world.request(), "shop", "places", documents, atomic=False)
+
+
+async def update(world, node, filter, change, **options):
+    spec = replace(UpdateSpec(filter=filter, update=change), **options)
+    return await world.database(node).update_documents(world.request(), "shop", "places", spec)
+
+
+def derived_on(world, node):
+    (collection,) = world.processes[NodeId(node)].directory.replica("shop").machine.derived_collections()
+    (index,) = collection.derived.indexes.values()
+    return index, collection.derived.mark
+
+
+async def caught_up(world, node):
+    await found(world, node, "cafe")
+    await world.until("no lag", lambda: (each := derived_on(world, node))[0].lag(each[1]) == 0)
+
+
+@pytest.mark.parametrize("options", [{}, pytest.param({"parts": 3}, marks=pytest.mark.extended)])
+async def test_a_search_on_any_node_sees_the_write_before_it(tmp_path, options):
+    async with World(4, segments=tmp_path) as world:
+        await create(world, options)
+        for n, node in enumerate(world.ids):
+            await update(world, node, text(f"w{n}"), {"$set": {"t": "station"}})
+            assert await found(world, world.ids[n - 1], "stations") == [*range(n + 1)]
+        await update(world, "n2", text("station w9"), {"$set": {"t": "bakery"}}, multi=True)
+        assert await found(world, "n3", "bakery station") == [0, 1, 2, 3, 9]
+        await update(world, "n4", text("cafe"), {"$set": {"t": "best"}}, sort={"s": SCORE})
+        assert await found(world, "n1", "best") == [7]
+        best = [{"$match": text("cafe")}, {"$project": {"s": SCORE}}, {"$sort": {"s": -1, "_id": 1}}, {"$limit": 2}]
+        expected = [{"_id": 14, "s": 0.75}, {"_id": 21, "s": 0.75}]
+        assert await ask(world, "n2", "aggregate", {"pipeline": best}) == expected
+        body = {"filter": text("cafe"), "sort": {"s": SCORE}, "projection": {"t": 0}, "skip": 3, "limit": 2}
+        assert await ask(world, "n3", "find", body) == [{"_id": 35}, {"_id": 8}]
+        join = [{"$limit": 1}, {"$lookup": {"from": "places", "pipeline": best, "as": "best"}}]
+        assert (await ask(world, "n4", "aggregate", {"pipeline": join}))[0]["best"] == expected
+
+
+async def test_a_node_that_starts_again_keeps_its_segments(tmp_path):
+    async with World(3, segments=tmp_path) as world:
+        await create(world, {})
+        await caught_up(world, "n3")
+        before = {each.segment.folder for each in derived_on(world, "n3")[0].generation.segments}
+        await world.kill(NodeId("n3"))
+        await update(world, "n1", {"_id": 5}, {"$set": {"t": "station"}})
+        await world.start(NodeId("n3"))
+        assert await found(world, "n3", "station w5 w6") == [5, 6]
+        generation = derived_on(world, "n3")[0].generation
+        assert sum(each.live_count for each in generation.segments if each.segment.folder in before) >= 39
+
+
+@pytest.mark.extended
+async def test_a_search_sees_what_an_installed_snapshot_has_brought(tmp_path):
+    async with World(3, segments=tmp_path) as world:
+        await create(world, {})
+        await caught_up(world, "n3")
+        incarnation = world.processes[NodeId("n3")].directory.replica("shop").incarnation
+        await world.stop(NodeId("n3"))
+        await update(world, "n1", text("w5 w6"), {"$set": {"t": "station"}}, multi=True)
+        await world.leader()
+        for node in ("n1", "n2"):
+            await found(world, node, "station")
+            replica = world.processes[NodeId(node)].directory.replica("shop")
+            replica.core.compact(replica.machine.applied_index)
+        await world.start(NodeId("n3"))
+        assert await found(world, "n3", "station") == [5, 6]
+        assert await found(world, "n3", "w5 w7") == [7]
+        assert world.processes[NodeId("n3")].directory.replica("shop").incarnation != incarnation

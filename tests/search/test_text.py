@@ -1,0 +1,172 @@
+"""`$text` finds what the plain evaluation of each document finds, however far the index lags."""
+
+from __future__ import annotations
+
+from random import Random
+
+import orjson
+import pytest
+
+from raftdoc.errors import InvalidQuery
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.text import SEARCH_LENGTH_MAX, parse_text_search
+from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.search import arrays, postings
+from raftdoc.statemachine import commands
+from tests.search.lagging import Lagging
+
+SCORE = {"$meta": "textScore"}
+WORDS = ["run", "Running", "runner", "café", "CAFE", "the", "it's", "John's", "l'eau", "shop", "shops", "Häuser", "und"]
+INDEXES = [
+    {"fields": {"t": "text", "o.p": "text"}, "weights": {"t": 7}},
+    {"fields": {"k": 1, "$**": "text"}, "default_language": "de", "partial": {"k": {"$gt": 0}}},
+]
+TITLES = {"fields": {"t": "text"}}
+
+
+def text(search, **options):
+    return {"$text": {"$search": search, **options}}
+
+
+def _string(random):
+    return "".join(random.choice(WORDS) + random.choice(["", " ", " ", " ", ", "]) for _ in range(random.randint(1, 6)))
+
+
+def _document(random, id_):
+    inner = {"p": _string(random), "language": random.choice(["en", "de", "none"])}
+    return {"_id": id_, "k": random.randrange(3), "t": _string(random).strip(), "o": [inner, {"p": _string(random)}]}
+
+
+def _search(random):
+    forms = ["{}", "{}", "{}", "-{}", '"{}"', '-"{}"', '"{} {}"']
+    parts = [random.choice(forms).format(*random.sample(WORDS, 2)) for _ in range(random.randint(1, 3))]
+    flags = {name: random.random() < 0.2 for name in ("$caseSensitive", "$diacriticSensitive")}
+    return {"$search": " ".join(parts), **flags}
+
+
+@pytest.mark.usual_cases(2)
+@pytest.mark.parametrize("seed", range(12))
+def test_a_search_equals_the_plain_evaluation_while_the_index_lags(tmp_path, monkeypatch, seed):
+    monkeypatch.setattr(postings, "FIRST_CHUNK", 2)
+    monkeypatch.setattr(postings, "DENSE_SHARE", seed % 3)
+    monkeypatch.setattr(arrays, "MAPPED_BYTES_MIN", 2000)
+    random, world, stored = Random(seed), Lagging(tmp_path, INDEXES[seed % 2]), {}
+    for _ in range(25):
+        for id_ in random.sample(range(60), 6):
+            stored[id_] = _document(random, id_)
+            assert world.put(stored[id_]).is_ok
+        world.delete(stored.pop(random.choice([*stored]))["_id"])
+        if random.random() < 0.6:
+            world.build()
+        search = _search(random)
+        plain = world.library.query(world.definition, parse_text_search(search, ""))
+        filter = {"$text": search, **({"k": 1} if seed % 2 else {})}
+        scores = {
+            id_: plain.score(each) for id_, each in sorted(stored.items()) if each["k"] == filter.get("k", each["k"])
+        }
+        expected = [{"_id": id_, "s": score} for id_, score in scores.items() if score is not None]
+        body = {"filter": filter, "projection": {"_id": 1, "s": SCORE}, "limit": 7}
+        assert world.find(body) == expected
+        assert world.find(body | {"sort": {"s": SCORE}}) == sorted(expected, key=lambda each: -each["s"])
+        backwards = sorted(expected, key=lambda each: (-each["s"], -each["_id"]))
+        assert world.find(body | {"sort": {"s": SCORE, "_id": -1}}) == backwards
+        assert world.answer("count", {"filter": filter}).members == {"count": len(expected)}
+
+
+@pytest.mark.parametrize(
+    ("search", "scores"),
+    [
+        (text("shop"), {1: 0.75, 3: 1.1}),
+        (text('"coffee shop"'), {1: 0.75}),
+        (text("shops -xcoffee"), {3: 1.1}),
+        (text("Shop", **{"$caseSensitive": True}), {3: 1.1}),
+        (text("john EAU"), {4: 4 / 3}),
+        (text("tea cafe"), {2: 1.1, 5: 1.5}),
+        (text("café", **{"$diacriticSensitive": True}), {}),
+        (text("the"), {}),
+        (text("t:* OR (shop~2 AND [a TO z])^3"), {1: 0.75, 3: 1.1}),
+    ],
+)
+def test_matches_and_scores_are_those_of_mongodb(tmp_path, search, scores):
+    titles = ["xcoffee shops", [["shop"], "tea"], "Shop", "l’eau John's", "the cafe, the cafe"]
+    world = Lagging(tmp_path, TITLES, [{"_id": id_, "t": title} for id_, title in enumerate(titles, 1)])
+    found = world.find({"filter": search, "projection": {"s": SCORE}})
+    assert {each["_id"]: each["s"] for each in found} == scores
+
+
+@pytest.fixture
+def shops(tmp_path):
+    documents = [{"_id": n, "k": n % 2, "t": "shop " + "sign " * (n % 50)} for n in range(300)]
+    return Lagging(tmp_path, TITLES, documents)
+
+
+def test_the_best_documents_and_a_count_read_no_others(shops):
+    stages = [{"$match": text("shop")}, {"$project": {"s": SCORE}}, {"$sort": {"s": -1, "_id": 1}}, {"$limit": 3}]
+    answer = shops.answer("aggregate", {"pipeline": stages})
+    assert [*map(orjson.loads, answer.documents)] == [{"_id": n, "s": 1.0} for n in (0, 50, 100)]
+    assert answer.stats.documents_examined == 3
+    count = shops.answer("count", {"filter": text("shop -sign")})
+    assert (count.members, count.stats.documents_examined) == ({"count": 6}, 0)
+
+
+def test_a_row_filter_applies_before_ranks_limits_and_counts(shops):
+    odd = parse_filter({"k": 1})
+    best = shops.aggregate({"$match": text("shop")}, {"$sort": {"s": SCORE}}, {"$limit": 2}, row_filter=odd)
+    assert [each["_id"] for each in best] == [1, 51]
+    assert shops.answer("count", {"filter": text("shop")}, row_filter=odd).members == {"count": 150}
+
+
+def test_text_can_be_a_branch_of_an_or_whose_other_branches_have_indexes(shops):
+    found = shops.find({"filter": {"$or": [text("shop -sign"), {"_id": 7}]}, "projection": {"_id": 1, "s": SCORE}})
+    assert found[:3] == [{"_id": 0, "s": 1.0}, {"_id": 7}, {"_id": 50, "s": 1.0}]
+
+
+FIRST = {"_id": 0, "k": 0, "t": "shop "}
+
+
+@pytest.mark.parametrize(
+    ("stages", "expected"),
+    [
+        ([{"$sort": {"s": SCORE}}], FIRST),
+        ([{"$project": {"all": "$$ROOT", "s": SCORE}}], {"_id": 0, "all": FIRST, "s": 1.0}),
+        ([{"$replaceWith": {"a": [1]}}, {"$unwind": "$a"}, {"$set": {"s": SCORE}}], {"a": 1, "s": 1.0}),
+        ([{"$redact": {"$cond": ["$t", "$$DESCEND", "$$PRUNE"]}}, {"$project": {"_id": SCORE}}], {"_id": 1.0}),
+        ([{"$match": {"$jsonSchema": {"maxProperties": 3}}}, {"$project": {"_id": SCORE}}], {"_id": 1.0}),
+        ([{"$facet": {"a": [], "b": [{"$project": {"_id": SCORE}}]}}], {"a": [FIRST], "b": [{"_id": 1.0}]}),
+        ([{"$group": {"_id": SCORE, "all": {"$push": "$$ROOT"}}}], {"_id": 1.0, "all": [FIRST]}),
+    ],
+)
+def test_the_score_passes_stages_and_is_no_member_of_a_document(tmp_path, stages, expected):
+    assert Lagging(tmp_path, TITLES, [FIRST]).aggregate({"$match": text("shop")}, *stages) == [expected]
+
+
+@pytest.mark.parametrize(
+    ("stages", "code"),
+    [
+        ([{"$match": text("x" * (SEARCH_LENGTH_MAX + 1))}], 2),
+        ([{"$match": text('"a" ' * 101)}], 2),
+        ([{"$match": {"$nor": [text("a")]}}], 2),
+        ([{"$match": {"$or": [text("a"), {"k": 1}]}}], 291),
+        ([{"$limit": 1}, {"$match": text("a")}], 17313),
+        ([{"$match": text("a")}, {"$count": "n"}, {"$set": {"s": SCORE}}], 40218),
+    ],
+)
+def test_a_search_that_cannot_be_answered_is_refused(tmp_path, stages, code):
+    with pytest.raises(InvalidQuery) as refusal:
+        Lagging(tmp_path, TITLES).aggregate(*stages)
+    assert refusal.value.mongo_code == code
+
+
+@pytest.mark.parametrize("beside", [{}, {"k": 0}])
+def test_a_search_needs_the_first_fields_and_the_partial_filter_of_its_index(tmp_path, beside):
+    with pytest.raises(InvalidQuery) as refusal:
+        Lagging(tmp_path, INDEXES[1]).find({"filter": text("a") | beside})
+    assert refusal.value.mongo_code == 291
+
+
+def test_apply_refuses_unknown_languages_arrays_beside_the_text_and_a_second_text_index(tmp_path):
+    world = Lagging(tmp_path, {"fields": {"k": 1, "o.p": "text"}})
+    for members in ({"language": "xx"}, {"language": None}, {"o": [{"language": "xx"}]}, {"k": [1]}):
+        assert not world.put({"_id": 1, **members}).is_ok
+    assert world.put({"_id": 1, "language": "DE", "other": {"language": "xx"}}).is_ok
+    assert world.runner.one(commands.create_index("c", parse_index_definition(TITLES))).code == "conflict"
