@@ -25,6 +25,7 @@ nav:
       - guide/python.md
       - guide/from-mongodb.md
       - guide/transactions.md
+      - guide/search.md
       - guide/changes.md
       - guide/files.md
       - guide/import-export.md

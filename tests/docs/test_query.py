@@ -11,7 +11,7 @@ from raftdoc.query.stages.accumulators import ACCUMULATORS
 from .manual import section
 
 PAGE = "docs/reference/aggregation.md"
-REFUSED = {"$function", "$accumulator", "$meta"}
+REFUSED = {"$function", "$accumulator"}
 
 
 def _names(text: str) -> set[str]:

@@ -36,6 +36,9 @@ def carrying_metadata(stages: Sequence[Stage], specs: Sequence[Value], reader_co
             aliases = {name: meant for name, meant in aliases.items() if keeps(stage, frozenset([name]))}
             aliases |= _aliases_in(spec)
     if not reader_count or WITH_NEW_DOCUMENTS.isdisjoint(specs[reader_count - 1]):
+        # A sort has to see the limit that follows it.
+        while reader_count < len(made) and isinstance(made[reader_count], Limit | Skip):
+            reader_count += 1
         made.insert(reader_count, Project(WITHOUT_METADATA))
     return made
 

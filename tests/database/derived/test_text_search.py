@@ -40,7 +40,7 @@ async def create(world, options, count=40):
 
 async def update(world, node, filter, change, **options):
     spec = replace(UpdateSpec(filter=filter, update=change), **options)
-    return await world.database(node).update_documents(world.request(), "shop", "places", spec)
+    return await world.database(node).change_documents(world.request(), "shop", "places", spec)
 
 
 def derived_on(world, node):
