@@ -77,6 +77,8 @@ SPILL_MEMORY_BYTES: Final = 128 * MIB
 """How much of a node's temporary files stays in memory."""
 SPILL_BYTES_MAX: Final = 16 * 1024 * MIB
 """The default limit of a node's temporary files on disk."""
+SEARCH_BUILD_BYTES: Final = 512 * MIB
+"""The default memory of all builds of search indexes on a node."""
 DISTINCT_BYTES_MAX: Final = 16 * MIB
 SCAN_SLICE_BYTES: Final = 64 * KIB
 """A scan looks at the clock after this many bytes of documents, or 16 documents."""

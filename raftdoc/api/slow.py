@@ -11,7 +11,7 @@ from raftdoc.api.operation import EVENTS, Body
 from raftdoc.api.protocol.exchange import Call
 from raftdoc.cluster.diagnostics.slow import QUERY_BYTES_MAX, SlowLog
 
-QUERY: Final = ("filter", "sort", "projection", "limit", "skip", "pipeline", "hint")
+QUERY: Final = ("filter", "search", "sort", "projection", "limit", "skip", "pipeline", "hint")
 """The members of a body, or of a query string, that say what is read."""
 
 EXPLAINING: Final = "explain_query"

@@ -29,6 +29,7 @@ From a method to a request, and back:
     bulk             splits a bulk write into requests
     held_writes      the buffered writes of a transaction
     index_build      waits until an index is ready
+    text_search      a search for words as a find
     pymongo_names    errors that say what replaces a name of pymongo
     caller           what databases and collections need of a client
 

@@ -38,6 +38,7 @@ from raftdoc.client.exchange import Projection
 from raftdoc.client.files import AsyncDownload, Body, Content, FileInfo
 from raftdoc.client.options import CallOptions, ClientOptions, Session
 from raftdoc.client.pymongo_names import PymongoNames
+from raftdoc.client.text_search import search_arguments
 from raftdoc.client.transaction import AsyncTransaction, AsyncTransactionCollection, Isolation
 from raftdoc.client.values import Document, DocumentT
 from raftdoc.client.watch import AsyncWatch, Change
@@ -388,6 +389,10 @@ class Collection(PymongoNames, Generic[DocumentT]):
         )
         return Cursor(self._portal, found)
 
+    def search(self, text: str, filter: Filter | None = None, **options: Any) -> Cursor[DocumentT]:
+        """Return a cursor over the documents that have some words, the best first. See `AsyncCollection.search`."""
+        return self.find(**search_arguments(text, filter, options))
+
     def aggregate_pages(self, /, pipeline: Sequence[Mapping[str, Any]], **options: Any) -> Iterator[list[Document]]:
         """Return the result of a pipeline page by page, if it is too large for a list. The first read sends the
         request.
@@ -456,6 +461,10 @@ class TransactionCollection:
     def find(self, filter: Filter | None = None, projection: Any = None, **options: Any) -> Cursor[Document]:
         """Return a cursor over the documents that match."""
         return Cursor(self._portal, self._inner.find(filter, projection, **options))
+
+    def search(self, text: str, filter: Filter | None = None, **options: Any) -> Cursor[Document]:
+        """Return a cursor over the documents that have some words, the best first. See `AsyncCollection.search`."""
+        return self.find(**search_arguments(text, filter, options))
 
     get = _blocking(AsyncTransactionCollection.get)
     find_one = _blocking(AsyncTransactionCollection.find_one)

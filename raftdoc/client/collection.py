@@ -53,6 +53,7 @@ from raftdoc.client.index_build import (
 from raftdoc.client.operations import Operation, Request, Update, check_replacement, check_update, request_of
 from raftdoc.client.options import CallOptions
 from raftdoc.client.pymongo_names import PymongoNames
+from raftdoc.client.text_search import search_arguments
 from raftdoc.client.typed import read_typed
 from raftdoc.client.values import (
     BulkWriteResult,
@@ -415,12 +416,16 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         projection: Mapping[str, Any] | None = None,
         hidden: bool = False,
         collation: Collation | None = None,
+        weights: Mapping[str, int] | None = None,
+        default_language: str | None = None,
+        language_override: str | None = None,
         wait: bool = True,
         wait_timeout_s: float = 3600.0,
     ) -> str:
         """Create an index, wait until it is ready, and return its name.
 
         A field can be `"hashed"`, or end with the wildcard `$**`. `projection` limits the paths of that wildcard.
+        Fields with `"text"` make the text index for `search`, which can have `weights` and the two language options.
         With `wait=False`, the index is built in the background. Until `index` reports it as ready, it rejects no
         duplicates and serves no queries. `wait_timeout_s` limits the build; the timeout of the call limits each
         request.
@@ -438,6 +443,9 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
             "expire_after_s": expire_after_s,
             "projection": projection,
             "hidden": hidden or None,
+            "weights": weights,
+            "default_language": default_language,
+            "language_override": language_override,
             "collation": collation,
         }
         body = self._encode({member: value for member, value in members.items() if value is not None})
@@ -592,6 +600,13 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
             require_index=require_index,
         )
         return AsyncCursor(self._caller, self.database, self._path, self._options, query)
+
+    def search(self, text: str, filter: Filter | None = None, **options: Any) -> AsyncCursor[DocumentT]:
+        """Return a cursor over the documents that have any word of a text, the best first. It needs a text index.
+
+        A phrase in quotes must be there, and a word after a minus must not. `options` are those of `find`.
+        """
+        return self.find(**search_arguments(text, filter, options))
 
     async def find_one(
         self,

@@ -24,7 +24,9 @@ QUICK_SHARE: Final = 0.1
 
 Collation: TypeAlias = Mapping[str, Any]
 """How strings are compared, such as `{"locale": "en", "strength": 2}`."""
-Sort: TypeAlias = "str | Sequence[str | tuple[str, int]] | Mapping[str, int]"
+Direction: TypeAlias = "int | Mapping[str, str]"
+"""1, -1, or a score such as `{"$meta": "textScore"}`."""
+Sort: TypeAlias = "str | Sequence[str | tuple[str, Direction]] | Mapping[str, Direction]"
 """A field, or fields with 1 (ascending) or -1 (descending)."""
 
 
@@ -38,11 +40,11 @@ def check_count(name: str, count: object) -> None:
         raise InvalidUse(f"{name} must be a whole number, 0 or more, not {count!r:.60}")
 
 
-def optional_sort(sort: Sort | None) -> dict[str, int] | None:
+def optional_sort(sort: Sort | None) -> dict[str, Any] | None:
     return None if sort is None else sort_document(sort)
 
 
-def sort_document(sort: Sort, direction: int = 1) -> dict[str, int]:
+def sort_document(sort: Sort, direction: int = 1) -> dict[str, Any]:
     """Return a sort in the form of the API. A field without a direction of its own gets `direction`.
 
     Raises:
@@ -65,7 +67,7 @@ class QueryOptions:
 
     filter: dict[str, Any]
     projection: dict[str, Any] | None
-    sort: dict[str, int] | None
+    sort: dict[str, Any] | None
     limit: int
     skip: int
     collation: Collation | None
@@ -265,7 +267,7 @@ def separate_reads(cursor: AsyncCursor[Any], new_caller: Callable[[], Caller]) -
     cursor._new_caller = new_caller
 
 
-def _bounds(limit: int, skip: int) -> dict[str, int]:
+def _bounds(limit: int, skip: int) -> dict[str, Any]:
     bounds = {"limit": limit, "skip": skip}
     return {name: value for name, value in bounds.items() if value}
 

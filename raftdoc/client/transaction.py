@@ -51,6 +51,7 @@ from raftdoc.client.exchange import KEY_REUSED
 from raftdoc.client.held_writes import HeldWrites
 from raftdoc.client.operations import DeleteOne, InsertOne, Operation, ReplaceOne, Update, UpdateOne, request_of
 from raftdoc.client.options import CallOptions, indexes_of_documents
+from raftdoc.client.text_search import search_arguments
 from raftdoc.client.typed import read_typed
 from raftdoc.client.values import Document, DocumentId, Json, as_dict, encode
 from raftdoc.read_sets.dependencies import NARROWED_BYTES_MAX, Read, read_by
@@ -470,6 +471,10 @@ class AsyncTransactionCollection:
         # Safety: a second `first()` must see the writes since the first one.
         separate_reads(cursor, lambda: TransactionRead(self._run))
         return cursor
+
+    def search(self, text: str, filter: Filter | None = None, **options: Any) -> AsyncCursor[Document]:
+        """Return a cursor over the documents that have some words, the best first. See `AsyncCollection.search`."""
+        return self.find(**search_arguments(text, filter, options))
 
     async def find_one(
         self, /, filter: Filter | None = None, projection: Any = None, **options: Any

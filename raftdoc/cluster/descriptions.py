@@ -6,6 +6,7 @@ from typing import Literal, NamedTuple
 
 from raftdoc.ids import ClusterId, GroupId, Index, NodeId, StoreId, Term
 from raftdoc.levels import LEVEL_MIN
+from raftdoc.query.derived.view import DerivedInfo
 from raftdoc.sharding import Load, NodeState
 
 OperationState = Literal["running", "done", "failed"]
@@ -133,3 +134,5 @@ class ClusterStatus(NamedTuple):
     level: int
     upgrade: UpgradeStatus | None
     """None: the cluster is at the highest cluster version that this node knows."""
+    derived: DerivedInfo | None
+    """All derived indexes of this node together. None: it has none."""

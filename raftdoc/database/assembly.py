@@ -115,7 +115,7 @@ class Assembly:
         self.background_tasks = tasks = the.background_tasks
         readiness = Readiness(directory, node.clock.now_ns, the.dispatcher.own_request, self.database.stored_indexes)
         self._index_driver = IndexDriver(node, directory, tasks, readiness)
-        self._derived = DerivedWorker(node, platform.libraries, platform.segments, tasks)
+        self._derived = DerivedWorker(node, platform.libraries, platform.segments, tasks, settings.search_build_bytes)
         self.workers = (
             Janitor(
                 node,

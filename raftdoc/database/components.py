@@ -111,7 +111,9 @@ class Components:
         """Build what works on the catalog: nodes, databases and their replicas."""
         node, directory, router, status = self.node, self.directory, self.router, self.status
         groups_max = settings.node_groups_max
-        self.diagnostics = Diagnostics(node, directory, self.dispatcher, status, self.background_tasks, groups_max)
+        self.diagnostics = Diagnostics(
+            node, directory, self.dispatcher, status, self.background_tasks, groups_max, platform.libraries
+        )
         self.group_calls = group_calls = GroupCalls(node, leaders, self.random)
         self.views = views = ClusterView(directory, leaders, node.loads, status.answers, node.can_lead)
         self.catalog = Catalog(node, directory, router, views, leaders, settings.replica_count, groups_max)

@@ -12,7 +12,14 @@ from raftdoc.cluster.factory import MakeMachine, RaftTuning, load_machine
 from raftdoc.cluster.releases import THIS_RELEASE, Release, Store
 from raftdoc.errors import InvalidSettings
 from raftdoc.ids import BootId, ClusterId, NodeId
-from raftdoc.limits import ACCESS_GRACE_MS, FLUSH_APPLIED_BYTES, NODE_GROUPS_MAX, REPLICAS, SNAPSHOT_BYTES_PER_S
+from raftdoc.limits import (
+    ACCESS_GRACE_MS,
+    FLUSH_APPLIED_BYTES,
+    NODE_GROUPS_MAX,
+    REPLICAS,
+    SEARCH_BUILD_BYTES,
+    SNAPSHOT_BYTES_PER_S,
+)
 from raftdoc.node.clock import Clock
 from raftdoc.node.log_writer import Persister
 from raftdoc.node.node import Node
@@ -96,6 +103,8 @@ class NodeSettings:
     """The number of replicas of a new database."""
     node_groups_max: int = NODE_GROUPS_MAX
     """The number of groups on one node above which no sharded database is created."""
+    search_build_bytes: int = SEARCH_BUILD_BYTES
+    """See `DerivedWorker`."""
     memory_bytes_max: int = 0
     """See `MemoryBreaker`."""
     secret: bytes = b""

@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.limits import NS_PER_S
+from raftdoc.query.derived.view import DerivedInfo
 from raftdoc.routing.outcomes import NO_COLLECTION
 from raftdoc.sharding import Load
 from raftdoc.statemachine.indexes.records import IndexInfo
@@ -54,6 +55,8 @@ class IndexStatus(NamedTuple):
     operation: str
     documents_total: int
     """The number of documents that the collection has now."""
+    derived: DerivedInfo | None = None
+    """How far the replica that has answered is. None: the index is not derived."""
 
 
 class RequestStatus(NamedTuple):

@@ -38,6 +38,7 @@ from raftdoc.cluster.descriptions import OperationInfo
 from raftdoc.database.descriptions import IndexStatus, RequestStatus
 from raftdoc.document.value import id_value, stored_as_id
 from raftdoc.ids import GroupId, Index
+from raftdoc.query.derived.view import DerivedInfo
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.plans.position_token import decode_position
 from raftdoc.query.reads.answers import FindAnswer, Stats, ValuesAnswer
@@ -88,14 +89,15 @@ def _decode_found(value: Plain) -> FindAnswer | ValuesAnswer:
 def _encode_index(status: IndexStatus) -> Plain:
     definition = status.info.definition
     own = definition.specification(), definition.id, definition.state, definition.multikey_paths
-    return own, status.info[1:], status.operation, status.documents_total
+    derived = () if status.derived is None else (status.derived,)
+    return own, status.info[1:], status.operation, status.documents_total, *derived
 
 
 def _decode_index(value: Plain) -> IndexStatus:
-    (specification, id_, state, multikey_paths), info, operation, total = value
+    (specification, id_, state, multikey_paths), info, operation, total, *derived = value
     definition = parse_index_definition(with_lists(specification))
     definition = definition._replace(id=id_, state=state, multikey_paths=multikey_paths)
-    return IndexStatus(IndexInfo(definition, *info), operation, total)
+    return IndexStatus(IndexInfo(definition, *info), operation, total, DerivedInfo(*derived[0]) if derived else None)
 
 
 def _decode_collection(value: Plain) -> CollectionInfo:

@@ -37,6 +37,7 @@
     │   ├── IsView                      409  a view is written to, or read by id
     │   ├── PositionLost                409  a tailable cursor has fallen behind its capped collection
     │   ├── CollationTablesDiffer       409  the nodes would make different keys for an index
+    │   ├── LibraryMissing              409  a node cannot build this kind of index
     │   ├── Unfinished                  409  the database is being restored
     │   ├── UnfinishedOutput            409  an $out has broken off, or cannot be finished like this
     │   ├── PatchConflict               409  a JSON Patch whose test fails or whose path is missing
@@ -170,6 +171,7 @@ from raftdoc.errors.state import (
     KeyExpired,
     KeyReused,
     KeysFull,
+    LibraryMissing,
     LimitReached,
     MembershipRefused,
     NodeIdUsed,
@@ -229,6 +231,7 @@ __all__ = [
     "KeyReused",
     "KeysFull",
     "LastAdministrator",
+    "LibraryMissing",
     "LimitReached",
     "Locked",
     "LogCorrupt",

@@ -3,6 +3,7 @@ it."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import ClassVar, Final, Literal, get_args
 
 from raftdoc.errors.root import RaftdocError
@@ -84,6 +85,17 @@ class CollationTablesDiffer(Conflict):
 
     def __init__(self, which: str) -> None:
         super().__init__(f"{which}: try again when all nodes run the same version of ICU")
+
+
+class LibraryMissing(Conflict):
+    code = "library_missing"
+    title = "A node lacks the library of this kind of index"
+
+    def __init__(self, nodes: Sequence[str]) -> None:
+        super().__init__(
+            f"the library of this kind of index is missing on {', '.join(nodes)}: "
+            "run `pip install 'raftdoc[search]'` there, and restart the node"
+        )
 
 
 class Unfinished(Conflict):

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from functools import partial
 
+from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
+from raftdoc.query.derived.view import DerivedInfo
+from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.log.log import SharedLog
 from raftdoc.telemetry.metrics import Registry
@@ -77,10 +80,36 @@ def watch_node(registry: Registry, node: Node) -> None:
         lambda: max((r.machine.request_usage.kept_bytes for r in replicas.values()), default=0),
     )
     registry.gauge(
+        "raftdoc_search_index_bytes",
+        "Bytes of the search indexes that this node has built.",
+        lambda: sum(info.byte_count for _, info in derived_infos(node)),
+    )
+    registry.gauge(
+        "raftdoc_search_index_lag_documents",
+        "Documents that are not in the files of a search index yet, in the index that has most of them.",
+        lambda: max((info.lag for _, info in derived_infos(node)), default=0),
+    )
+    registry.gauge(
+        "raftdoc_search_indexes_failing",
+        "Search indexes that this node cannot build.",
+        lambda: sum(bool(info.failure) for _, info in derived_infos(node)),
+    )
+    registry.gauge(
         "raftdoc_proposals_waiting",
         "Writes that wait for their outcome.",
         lambda: sum(r.proposals.waiting_count for r in replicas.values()),
     )
+
+
+def derived_infos(node: Node) -> list[tuple[GroupId, DerivedInfo]]:
+    """Return how far a node is with each derived index of its replicas."""
+    return [
+        (replica.group, info)
+        for replica in node.replicas.values()
+        if isinstance(replica.machine, DatabaseMachine)
+        for collection in replica.machine.derived_collections()
+        for info in replica.machine.derived_infos(collection.name).values()
+    ]
 
 
 def _statistic(engine: Engine, name: str) -> int:

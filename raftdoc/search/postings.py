@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
+from heapq import merge
 from typing import Final
 
 import numpy as np
@@ -18,19 +19,24 @@ SEPARATOR: Final = "\n"
 """No term has it."""
 FIRST_CHUNK: Final = 32
 CHUNK_MAX: Final = 1024
+RUN_TERMS: Final = 8192
+POSTING_BYTES: Final = 40
+WORD_BYTES: Final = 350
+COPIES: Final = 6
+"""The memory of a writer at its end: for each posting, for each word, and for each letter of that."""
 GROWTH: Final = 8
 DENSE_SHARE: Final = 16
 """With postings for one in this many rows, a sum for every row is faster than a sort."""
 
 
-def terms_arrays(name: str, ascending: Sequence[str]) -> dict[str, Array]:
+def terms_arrays(name: str, terms: Sequence[str]) -> dict[str, Array]:
     """Return the arrays of `Terms`."""
-    joined = np.frombuffer(SEPARATOR.join(["", *ascending, ""]).encode(), np.uint8)
+    joined = np.frombuffer(SEPARATOR.join(["", *terms, ""]).encode(), np.uint8)
     return {name: joined, f"{name}.separators": np.flatnonzero(joined == ord(SEPARATOR))}
 
 
 class Terms:
-    """Sorted strings, each between two separators. A term is known by its position among them."""
+    """Strings, each between two separators. A term is known by its position. `number_of` needs them sorted."""
 
     def __init__(self, file: ArrayFile, name: str) -> None:
         self._data, self._start = file.data, file.offset(name)
@@ -59,6 +65,8 @@ class Terms:
 
 class PostingsWriter:
     def __init__(self) -> None:
+        self.held_bytes = 0
+        """See `SegmentWriter`."""
         self._numbers: dict[str, int] = {}
         self._terms: list[Array] = [np.empty(0, np.uint32)]
         self._rows: list[Array] = [np.empty(0, np.uint32)]
@@ -66,18 +74,23 @@ class PostingsWriter:
 
     def number_of(self, term: str) -> int:
         """Return the number that a term has until `finish`."""
+        # The caller keeps the word for which it asks.
+        self.held_bytes += WORD_BYTES + COPIES * len(term)
         return self._numbers.setdefault(term, len(self._numbers))
 
     def add(self, terms: Array, rows: Array, values: Array) -> None:
         """Add postings of rows that follow all earlier ones. The values of one term and row are summed in order."""
         pairs, pair_of = np.unique(terms.astype(np.int64) << 32 | rows, return_inverse=True)
+        self.held_bytes += POSTING_BYTES * len(pairs)
         self._terms.append((pairs >> 32).astype(np.uint32))
         self._rows.append(pairs.astype(np.uint32))
         self._values.append(np.bincount(pair_of, values, len(pairs)))
 
     def finish(self) -> tuple[dict[str, Array], Array]:
         """Return the arrays of `Postings`, and the final number of each term."""
-        ascending = sorted(self._numbers)
+        unsorted = [*self._numbers]
+        # One long sort would keep the other threads waiting.
+        ascending = [*merge(*[sorted(unsorted[at : at + RUN_TERMS]) for at in range(0, len(unsorted), RUN_TERMS)])]
         final = np.empty(len(ascending), np.uint32)
         final[[*map(self._numbers.__getitem__, ascending)]] = np.arange(len(ascending))
         terms = final[_joined(self._terms)]

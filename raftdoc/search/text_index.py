@@ -86,6 +86,10 @@ class TextWriter:
         """For each language, the number of the term of each word."""
         self._row_count = 0
 
+    @property
+    def held_bytes(self) -> int:
+        return self._postings.held_bytes
+
     def add(self, bodies: Sequence[bytes]) -> None:
         numbers: list[int] = []
         strings: list[tuple[int, int, int, float]] = []
@@ -123,7 +127,7 @@ class TextWriter:
 
     def finish(self) -> None:
         arrays, final = self._postings.finish()
-        forms = sorted({(folded(word), number) for known in self._numbers.values() for word, number in known.items()})
+        forms = {(folded(word), number): None for known in self._numbers.values() for word, number in known.items()}
         # The last element is the one at NO_TERM.
         numbers = np.append(final.astype(np.int32), np.int32(NO_TERM))[[number for _, number in forms]]
         write_arrays(self._path, arrays | terms_arrays("forms", [form for form, _ in forms]) | {"form_terms": numbers})

@@ -359,6 +359,12 @@ class Settings:
         BYTES,
         "disk space for the temporary files of long sorts, groups and results; above it, a query is refused",
     )
+    search_build_bytes: int = setting(
+        values.byte_count(16 * limits.MIB, 1024 * 1024 * limits.MIB),
+        limits.SEARCH_BUILD_BYTES,
+        BYTES,
+        "memory for building search indexes, at most; with less, an index has more files and is slower to search",
+    )
     block_cache_bytes: int = setting(
         values.byte_count(1 * limits.MIB, 1024 * 1024 * limits.MIB),
         limits.BLOCK_CACHE_BYTES,

@@ -17,6 +17,7 @@ from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import Fatal, IsView, Moved, NotFound
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.limits import APPLY_WORK_BYTES_MAX, ENTRY_BYTES_MAX, KIB, LONG_COMMAND_US
+from raftdoc.query.derived.view import DerivedInfo
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.raft.messages import Entry
 from raftdoc.statemachine.capped.order import ENTRIES_PER_DOCUMENT, ORDER_NAME
@@ -682,6 +683,11 @@ class DatabaseMachine:
     def derived_collections(self) -> list[Collection]:
         """Return the collections with a derived index. The caller must not change them. A closed database has none."""
         return [] if self.is_closed else [self._collections[name] for name in sorted(self._deriving)]
+
+    def derived_infos(self, collection: str) -> dict[int, DerivedInfo]:
+        """Return how far this node is with each derived index of a collection, by id. Raises as `indexes` does."""
+        found = self._collection(collection)
+        return {} if found.derived is None else found.derived.infos(found.document_count)
 
     @property
     def has_locks(self) -> bool:

@@ -21,7 +21,7 @@ import orjson
 from raftdoc.document import JsonValue
 from raftdoc.errors import IsView, Moved, NotFound, OnePartOnly
 from raftdoc.limits import SCAN_SLICE_BYTES
-from raftdoc.query.derived.view import DerivedView
+from raftdoc.query.derived.view import DerivedInfo, DerivedView
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.reader import IndexEntry
@@ -228,6 +228,11 @@ class CollectionReader:
         assert notes is not None, index.name
         written = snapshot.changed_keys(prefix, prefix_stop(prefix)) if isinstance(snapshot, OverlaidSnapshot) else ()
         return DerivedView(notes.indexes[index.id], notes.mark, [key[len(prefix) :] for key in written])
+
+    def derived_infos(self) -> dict[int, DerivedInfo]:
+        """Return how far this node is with each derived index, by id."""
+        notes = self._collection.derived
+        return {} if notes is None else notes.infos(self.document_count)
 
     def stored(self, id_key: bytes) -> StoredDocument | None:
         """Return a document with its revision."""

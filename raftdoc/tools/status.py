@@ -33,11 +33,21 @@ def describe(cluster: dict[str, Any], asked: Sequence[str] = ()) -> str:
             table(("NODE", "HTTP", "PEER", "HOST", "ALIVE", "VERSION", "REPLICAS", "LEADS", "BYTES", "LOAD"), nodes),
             "",
             table(("GROUP", "DATABASE", "BYTES", "LOAD", "LEADER", "TERM", "COMMITTED", "APPLIED"), groups),
+            *_search(cluster),
             *_busy(cluster["groups"]),
             *_old(cluster["groups"]),
             *_cut_off(cluster, asked),
         ]
     )
+
+
+def _search(cluster: dict[str, Any]) -> list[str]:
+    """Return a line if the node that answers has search indexes."""
+    derived = cluster.get("derived")
+    if derived is None:
+        return []
+    line = f"\nsearch indexes on {cluster['node']}: {derived['bytes']} bytes, {derived['lag']} documents to index"
+    return [f"{line}; {derived['failure']}" if derived["failure"] else line]
 
 
 def _cut_off(cluster: dict[str, Any], asked: Sequence[str]) -> list[str]:

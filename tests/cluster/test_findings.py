@@ -94,6 +94,12 @@ def test_a_cluster_that_is_well_has_no_findings() -> None:
             "work_fails",
             "shop has background work that failed on n1 in the last minutes: ending transactions.",
         ),
+        (
+            with_report(N1, derived=[(SHOP, 9000, "")]),
+            "warning",
+            "search_index_lags",
+            "shop has a search index that lacks 9,000 documents on n1.",
+        ),
         (with_report(N2, fsync_ms=80), "warning", "disk_slow", "n2 waits 80 ms for each write to its disk."),
         (with_report(N2, loop_lag_ms=200), "warning", "node_busy", "n2 is overloaded: its loop is 200 ms late."),
         (

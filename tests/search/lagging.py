@@ -5,6 +5,7 @@ from __future__ import annotations
 import orjson
 
 from raftdoc.database.derived.builder import Builder
+from raftdoc.limits import SEARCH_BUILD_BYTES
 from raftdoc.query.context import Context
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.reads.prepared import KINDS
@@ -25,7 +26,7 @@ class Lagging:
         (index,), (stored,) = collection.derived.indexes.values(), collection.indexes
         self.definition = stored.definition
         self.library = installed_libraries()[stored.definition.kind.library]()
-        self._builder = Builder(index, stored, "i", self.library, SegmentStore(folder))
+        self._builder = Builder(index, stored, "i", self.library, SegmentStore(folder), SEARCH_BUILD_BYTES)
         self.build()
         for document in documents:
             assert self.put(document).is_ok

@@ -13,6 +13,7 @@ from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.shapes import (
     ADDRESSES,
     COUNT,
+    DERIVED,
     LOAD,
     NODE,
     NODE_OR_NULL,
@@ -70,6 +71,8 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "groups": array_of(ref("Group")),
             "limits": {"type": "object", "additionalProperties": {"type": "integer"}},
             "level": COUNT | {"description": "The cluster version, which determines what the cluster writes and does."},
+            "derived": DERIVED
+            | {"type": ["object", "null"], "description": "The search indexes of this node, if any."},
             "upgrade": {
                 "type": ["object", "null"],
                 "description": "null: the cluster is at the highest cluster version that this node knows.",
@@ -122,6 +125,7 @@ class Cluster:
                 "limits": status.limits,
                 "level": status.level,
                 "upgrade": None if upgrade is None else upgrade._asdict(),
+                "derived": None if status.derived is None else status.derived.describe(),
             }
         )
 

@@ -16,6 +16,7 @@ from raftdoc.api.routes.shapes import (
     COLLATION,
     COUNT,
     COUNT_OR_NULL,
+    DERIVED,
     TEXT,
     TIME_MS,
     Parameter,
@@ -86,8 +87,9 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "operation": TEXT
             | {"description": "The id for `/v1/operations/{operation}`, which shows the progress of the build."},
             "failure": {"type": ["string", "null"], "description": "Why the build failed, with the documents' ids."},
+            "derived": DERIVED | {"description": "Of a search index: how far the replicas that answer are with it."},
         },
-        optional=tuple(name for name in _INDEX_OPTIONS if name not in ("name", "fields", "unique", "sparse")),
+        optional=(*(name for name in _INDEX_OPTIONS if name not in ("name", "fields", "unique", "sparse")), "derived"),
     ),
     "IndexesRequest": object_of({"indexes": array_of(ref("IndexRequest"))}),
     "IndexChanges": object_of(_CHANGES, optional=tuple(_CHANGES)),
@@ -233,6 +235,7 @@ def _shown(call: Call, status: IndexStatus) -> dict[str, Any]:
     info = status.info
     knows_all = reads_all(call.request, call.parameters[0], call.parameters[1])
     definition = info.definition
+    hidden = {} if knows_all else {"lag": None, "bytes": None}
     return {
         **definition.specification(),
         "unique": definition.unique,
@@ -243,4 +246,5 @@ def _shown(call: Call, status: IndexStatus) -> dict[str, Any]:
         "created_ms": info.created_ms,
         "operation": status.operation,
         "failure": info.failure or None,
+        **({} if status.derived is None else {"derived": status.derived.describe() | hidden}),
     }

@@ -165,6 +165,7 @@ def _answer(properties: Schema, optional: Schema | None = None) -> Schema:
 PARAMETERS: Final[dict[str, Parameter]] = {
     "sort": ("The order: names separated by commas, with `-` for descending ones; or a JSON object.", TEXT),
     "fields": ("The fields of each document: names separated by commas, or a projection as JSON.", TEXT),
+    "search": ("Words to find by the text index. Without `sort`, the best matches come first.", TEXT),
     "skip": ("The number of documents to skip at the start.", COUNT | {"maximum": limits.SKIP_MAX}),
 }
 
@@ -267,7 +268,7 @@ class Queries:
         summary="List documents in the order of their ids. A filter and a sort are possible.",
         access=Access.READ,
         needs=READ,
-        query=("filter", "sort", "fields", "limit", "cursor", "skip"),
+        query=("filter", "search", "sort", "fields", "limit", "cursor", "skip"),
         responses=(ResponseSpec(200, "One page.", "Page", media=(JSON, NDJSON), line="PageLine"),),
         errors=(409,),
     )

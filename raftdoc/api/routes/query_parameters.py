@@ -2,17 +2,20 @@
 
     ?filter={"qty":{"$gte":5}}&sort=-created,name&fields=name,qty&limit=20
 
-`sort` and `fields` are names with commas between them, or JSON objects as in the body.
+`sort` and `fields` are names with commas between them, or JSON objects as in the body. `search` is `$text`, with
+the best matches first unless there is a `sort`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Final
 
 from raftdoc.document import parse_json
 from raftdoc.errors import InvalidRequest, MalformedJson, shown
 from raftdoc.limits import LIST_LIMIT_MAX, SKIP_MAX
+
+BEST_FIRST: Final = {"score": {"$meta": "textScore"}}
 
 
 def find_body(query: Mapping[str, str]) -> dict[str, Any]:
@@ -24,6 +27,9 @@ def find_body(query: Mapping[str, str]) -> dict[str, Any]:
     body: dict[str, Any] = {}
     if "filter" in query:
         body["filter"] = _json("filter", query["filter"])
+    if "search" in query:
+        text = {"$text": {"$search": query["search"]}}
+        body |= {"filter": {"$and": [text, body["filter"]]} if "filter" in body else text, "sort": BEST_FIRST}
     if "sort" in query:
         body["sort"] = _object_or("sort", query["sort"], _sort)
     if "fields" in query:

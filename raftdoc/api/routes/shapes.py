@@ -188,3 +188,13 @@ def _member(schema: Schema) -> Schema:
         return schema
     words = f"{schema.get('description', '')} Default: {orjson.dumps(schema['default']).decode()}.".lstrip()
     return {keyword: value for keyword, value in schema.items() if keyword != "default"} | {"description": words}
+
+
+DERIVED: Final[Schema] = object_of(
+    {
+        "lag": COUNT_OR_NULL | {"description": "About how many documents are not in its files yet."},
+        "bytes": COUNT_OR_NULL | {"description": "The size of its files."},
+        "failure": {"type": ["string", "null"], "description": "Why a node cannot build it, and what helps."},
+    }
+)
+"""How far a node is with search indexes."""

@@ -10,6 +10,7 @@
     indexes       all indexes, with their sizes and their use, added up over shards
     index_uses    counts how often queries use each index
     tables        whether all nodes have the same tables for collations
+    libraries     whether all nodes have the library of a derived index
 
 Where it is decided:
 

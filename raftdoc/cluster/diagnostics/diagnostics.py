@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 from raftdoc.cluster.diagnostics.activity import CANCEL, REQUESTS, Activity
 from raftdoc.cluster.diagnostics.health import REPORT, ClusterHealth
 from raftdoc.cluster.diagnostics.indexes import INDEXES, IndexOverview
+from raftdoc.cluster.diagnostics.libraries import LIBRARIES
 from raftdoc.cluster.diagnostics.nodes import NodeReplies, Nodes, Topic
 from raftdoc.cluster.diagnostics.slow import SET, SLOW, SlowLog
 from raftdoc.cluster.diagnostics.tables import TABLES, tables_here
@@ -31,6 +33,7 @@ class Diagnostics:
         status: Status,
         background_tasks: BackgroundTasks,
         node_groups_max: int = NODE_GROUPS_MAX,
+        libraries: Collection[str] = (),
     ) -> None:
         self.nodes = Nodes(node.clock, directory, dispatcher)
         self.health = ClusterHealth(node, directory, self.nodes, status, background_tasks, node_groups_max)
@@ -47,6 +50,7 @@ class Diagnostics:
             INDEXES: Topic(self.indexes.indexes_here),
             SLOW: Topic(self.slow.slow_here),
             SET: Topic(self.slow.set_here),
+            LIBRARIES: Topic(lambda _request: sorted(libraries), is_same_for_all=True),
             TABLES: Topic(tables_here, is_same_for_all=True),
         }
 

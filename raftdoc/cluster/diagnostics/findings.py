@@ -355,6 +355,24 @@ def _clock_wrong(cluster: Cluster) -> Iterator[Finding]:
             )
 
 
+def _search_index_lags(cluster: Cluster) -> Iterator[Finding]:
+    groups = {group.id: group for group in cluster.groups}
+    for node, report in cluster.reports.items():
+        for id, lag, failure in report.derived:
+            if (group := groups.get(id)) is not None:
+                yield Finding(
+                    "warning",
+                    "search_index_lags",
+                    f"{group.name} has a search index that lacks {lag:,} documents on {node}.",
+                    f"Searches there are slow or fail: {failure}."
+                    if failure
+                    else "Searches there wait for it. If the number does not fall, write less at a time.",
+                    node,
+                    id,
+                    group.database,
+                )
+
+
 def _work_fails(cluster: Cluster) -> Iterator[Finding]:
     groups = {group.id: group for group in cluster.groups}
     for node, report in cluster.reports.items():
@@ -612,6 +630,7 @@ RULES: Final[tuple[Rule, ...]] = (
     _backup_late,
     _backup_unready,
     _work_fails,
+    _search_index_lags,
     _disk_slow,
     _node_busy,
     _many_groups,

@@ -110,12 +110,14 @@ def _weighed(reader: DatabaseReader, database: str, group: GroupId, caller: Call
 
 
 def _rows(reader: CollectionReader, database: str, collection: str, group: GroupId) -> Iterator[Row]:
+    derived = reader.derived_infos()
     for info in reader.index_infos():
         definition = info.definition
         sizes = []
         if definition.state == "ready":
             entries = islice(reader.scan_index(definition, b"", None), ENTRIES_WEIGHED)
             sizes = [sum(map(len, entry)) for entry in entries]
+        byte_count = sum(sizes) * info.entry_count // len(sizes) if sizes else 0
         yield {
             "database": database,
             "collection": collection,
@@ -126,5 +128,5 @@ def _rows(reader: CollectionReader, database: str, collection: str, group: Group
             "state": definition.state,
             "entry_count": info.entry_count,
             "of": [(group, reader.epoch)],
-            "bytes": sum(sizes) * info.entry_count // len(sizes) if sizes else 0,
+            "bytes": derived[definition.id].byte_count if definition.id in derived else byte_count,
         }

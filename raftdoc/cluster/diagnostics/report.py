@@ -9,8 +9,10 @@ from typing import Any, Final
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import IDEMPOTENCY_KEPT_BYTES_MAX
 from raftdoc.node.background_tasks import Failing
+from raftdoc.node.gauges import derived_infos
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
+from raftdoc.query.derived.view import DELTA_MAX
 from raftdoc.statemachine.database_machine import DatabaseMachine
 
 AHEAD_MS_MIN: Final = 10 * 60 * 1000
@@ -74,6 +76,8 @@ class Report(Vitals):
     """Of the groups that this node leads: the size of their documents."""
     failing: Sequence[Failing] = ()
     """Background work that has met a bug on this node recently."""
+    derived: Sequence[tuple[GroupId, int, str]] = ()
+    """Derived indexes that are behind, or that this node cannot build: the group, the lag and the failure."""
 
 
 def report(
@@ -109,6 +113,11 @@ def report(
         ],
         "document_bytes": [(replica.group, replica.machine.document_bytes) for replica in led],
         "failing": failing,
+        "derived": [
+            (group, info.lag, info.failure)
+            for group, info in derived_infos(node)
+            if info.failure or info.lag > DELTA_MAX
+        ],
     }
 
 

@@ -9,8 +9,10 @@ from raftdoc import limits
 from raftdoc.cluster.descriptions import ClusterStatus, GroupStatus, MemberStatus, ReplicaStatus, UpgradeStatus
 from raftdoc.cluster.releases import Releases
 from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Index, NodeId, Term
+from raftdoc.node.gauges import derived_infos
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
+from raftdoc.query.derived.view import DerivedInfo
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.leaders import Leaders
 from raftdoc.statemachine.catalog.machine import DatabaseRecord, GroupRecord
@@ -101,7 +103,11 @@ class Status:
             for group in sorted({*self._node.replicas, *records})
         )
         level = self._directory.level
-        return ClusterStatus(self.cluster_id, self._node.node, members, groups, self._limits, level, self.upgrade())
+        infos = [info for _, info in derived_infos(self._node)]
+        derived = DerivedInfo.total(infos) if infos else None
+        return ClusterStatus(
+            self.cluster_id, self._node.node, members, groups, self._limits, level, self.upgrade(), derived
+        )
 
     def version_of(self, node: NodeId) -> str | None:
         """Return the release of a node, if this node knows it."""

@@ -8,5 +8,6 @@ Every replica builds for itself, so a search needs no other node, and a new lead
 Where it is decided:
 
 - when the delta becomes a segment: `builder.Builder.next_job`
+- how much memory the builds take: `builder.Builder._write`, `worker.DerivedWorker._next_job`
 - how much of a core the builds take: `worker.DerivedWorker._step`
 """

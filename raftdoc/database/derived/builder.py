@@ -34,21 +34,34 @@ FLUSH_AFTER_NS: Final = 500 * NS_PER_MS
 IDLE_AFTER_NS: Final = 2000 * NS_PER_MS
 STEP_ROWS: Final = 256
 STEP_BYTES: Final = 1 * MIB
+ROW_BYTES: Final = 150
+"""The memory for the id and the revision of a row while its segment is written."""
+MERGED_SHARE: Final = 0.9
+"""A merge that does not fit into memory is lost. So it takes only this share of the rows that have last filled it."""
 
 
 class Builder:
     """`next_job` runs on the event loop while no step runs. At most one merge and one other job may be unfinished."""
 
     def __init__(
-        self, index: DerivedIndex, stored: CollectionIndex, name: str, library: Library, store: SegmentStore
+        self,
+        index: DerivedIndex,
+        stored: CollectionIndex,
+        name: str,
+        library: Library,
+        store: SegmentStore,
+        job_bytes_max: int,
     ) -> None:
-        """`name` is that of the folder of the index."""
+        """`name` is that of the folder of the index. `job_bytes_max` bounds the memory of a flush or a merge."""
         self.index = index
         index.library = library
         self._definition = stored.definition
         self._name = name
         self._library = library
         self._store = store
+        self._job_bytes_max = job_bytes_max
+        self._merged_rows_max = SEGMENT_ROWS_MAX
+        """It falls when a segment has reached the bound of memory."""
         made_for = [library.format, sys.byteorder, stored.created_ms, stored.definition.specification()]
         self._fingerprint = encode_json(made_for)
         self._lagging_since_ns: int | None = None
@@ -65,9 +78,10 @@ class Builder:
             if self._lagging_since_ns is None:
                 self._lagging_since_ns = now_ns
             if lag >= FLUSH_ROWS or now_ns - self._lagging_since_ns >= FLUSH_AFTER_NS:
-                self._lagging_since_ns, self._flushed_ns = None, now_ns
                 return "flush"
-        if "merge" not in running and to_merge(generation.segments, is_idle=self._is_idle(now_ns)):
+        if "merge" not in running and to_merge(
+            generation.segments, is_idle=self._is_idle(now_ns), rows_max=self._merged_rows_max
+        ):
             return "merge"
         return None
 
@@ -82,6 +96,7 @@ class Builder:
         if kind == "repair":
             return self._repair(documents, mark)
         if kind == "flush":
+            self._lagging_since_ns, self._flushed_ns = None, now_ns
             return self._flush(documents, mark)
         return self._merge(documents, mark, is_idle=self._is_idle(now_ns))
 
@@ -96,7 +111,7 @@ class Builder:
         yield from self._build(documents, mark, self._advance(mark).pending[:SEGMENT_ROWS_MAX], replaced=())
 
     def _merge(self, documents: CollectionReader, mark: Mark, *, is_idle: bool) -> Steps:
-        if sources := to_merge(self._advance(mark).segments, is_idle=is_idle):
+        if sources := to_merge(self._advance(mark).segments, is_idle=is_idle, rows_max=self._merged_rows_max):
             id_keys = list(merge(*[each.live_ids() for each in sources]))
             yield from self._build(documents, mark, id_keys, replaced=[each.segment.folder for each in sources])
 
@@ -110,22 +125,27 @@ class Builder:
             self._store.remove(self._abandoned.pop())
         folder, segment = self._store.create(self._name), None
         try:
-            rows = yield from self._write(folder, documents, id_keys)
+            rows, done_count = yield from self._write(folder, documents, id_keys)
+            if done_count < len(id_keys):
+                self._merged_rows_max = int(done_count * MERGED_SHARE)
+                if replaced:
+                    return
             segment = self._open(self._store.seal(folder, self._fingerprint, rows.encode()))
         finally:
             # A job is closed on the event loop, which must not wait for the disk.
             if segment is None:
                 self._abandoned.append(folder)
-        self._publish(self._generation().with_segment(segment, mark, id_keys, replaced))
+        self._publish(self._generation().with_segment(segment, mark, id_keys[:done_count], replaced))
 
     def _write(
         self, folder: str, documents: CollectionReader, id_keys: Sequence[bytes]
-    ) -> Generator[None, None, SegmentRows]:
+    ) -> Generator[None, None, tuple[SegmentRows, int]]:
+        """Write a segment of the first ids, as many as the memory allows. Return its rows, and how many they were."""
         writer = self._library.create(self._definition, folder)
         found: list[bytes] = []
         revisions: list[int] = []
         bodies: list[bytes] = []
-        byte_count = 0
+        byte_count = number = 0
         for number, id_key in enumerate(id_keys, 1):
             if (stored := documents.stored(id_key)) is not None:
                 found.append(id_key)
@@ -136,9 +156,11 @@ class Builder:
                 writer.add(bodies)
                 bodies, byte_count = [], 0
                 self._store.check_room()
+                if writer.held_bytes + ROW_BYTES * number >= self._job_bytes_max:
+                    break
                 yield
         writer.finish()
-        return SegmentRows.of(found, revisions)
+        return SegmentRows.of(found, revisions), number
 
     def _open(self, sealed: Sealed) -> Segment:
         searcher = self._library.open(self._definition, sealed.folder)

@@ -31,6 +31,9 @@ WORK: Final = "building a search index"
 ROUND_INTERVAL_S: Final = 0.25
 CORE_SHARE: Final = 0.5
 """The builds take this share of the time while clients write and no read waits for them."""
+JOBS_MAX: Final = 4
+MERGES_MAX: Final = 2
+"""Of the unfinished jobs of a node. Merges take long, and must leave room for flushes."""
 REST_S_MAX: Final = 0.25
 RETRY_AFTER_NS: Final = 5 * NS_PER_S
 REPLAY_NS: Final = 60 * NS_PER_S
@@ -87,7 +90,10 @@ class DerivedWorker:
         libraries: Mapping[str, Callable[[], Library]],
         store: SegmentStore | None,
         background_tasks: BackgroundTasks,
+        bytes_max: int,
     ) -> None:
+        """`bytes_max` bounds the memory of all jobs together."""
+        self._job_bytes_max = bytes_max // JOBS_MAX
         self._node = node
         self._now_ns = node.clock.now_ns
         self._libraries = libraries
@@ -173,7 +179,7 @@ class DerivedWorker:
             return None
         index.failure = ""
         replica = self._node.replicas.get(found.group)
-        builder = Builder(index, found.stored, found.folder_name, library, self._store)
+        builder = Builder(index, found.stored, found.folder_name, library, self._store, self._job_bytes_max)
         self._building[index] = Building(builder, Index(0) if replica is None else replica.core.last_index)
         return self._building[index]
 
@@ -199,7 +205,7 @@ class DerivedWorker:
             return False
         # Safety: apply has gone on during earlier steps. A mark must be taken together with its snapshot.
         now = dict(_derived_of(replica)).get(builder.index)
-        if now is not None and (kind := builder.next_job(now.mark, list(jobs), self._now_ns())) is not None:
+        if now is not None and (kind := self._next_job(building, now.mark)) is not None:
             reader = now.machine.reader()
             jobs[kind] = Job(builder.job(kind, reader.whole(now.collection.name), now.mark, self._now_ns()), reader)
         if not jobs:
@@ -210,6 +216,12 @@ class DerivedWorker:
                 builder.index.is_awaited = False
                 builder.index.failure = ""
         return True
+
+    def _next_job(self, building: Building, mark: Mark) -> JobKind | None:
+        kind = building.builder.next_job(mark, list(building.jobs), self._now_ns())
+        running = [] if kind is None else [other for each in self._building.values() for other in each.jobs]
+        is_full = len(running) >= JOBS_MAX or (kind == "merge" and running.count(kind) >= MERGES_MAX)
+        return None if is_full else kind
 
     async def _step(self, steps: Steps, *, is_awaited: bool) -> bool:
         """Run one step, and return whether it was the last."""

@@ -2,7 +2,7 @@
 
     indexes      create, list, drop, and the progress of a build
     changes      create several at once; change the options of one
-    collations   the collation and the tables of a new one
+    collations   the library, the collation and the tables of a new one
     driver       background work of a leader: proposes the steps of builds, and deletes expired documents (TTL)
     build_pace   how fast a build may go beside the writes of clients: pure
     readiness    whether an index is ready in all shards

@@ -1,4 +1,4 @@
-"""Gives a new index with a collation its tables: those that all nodes have."""
+"""Checks that all nodes can build a new index: they have its library, and the same tables for its collation."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+from raftdoc.cluster.diagnostics.libraries import check_library
 from raftdoc.cluster.diagnostics.nodes import Nodes
 from raftdoc.cluster.diagnostics.tables import common_tables
 from raftdoc.database.rpcs import INDEXES
@@ -31,10 +32,15 @@ class IndexCollations:
 
         Raises:
             CollationTablesDiffer: it has a collation, and the nodes would make different keys.
+            LibraryMissing: it is derived, and a node lacks its library.
         """
         # A restore and a copy send the tables of the original. The entries are made anew, with those of this cluster.
         asked = {name: value for name, value in specification.items() if name != "tables"}
         definition = parse_index_definition(asked, pointer)
+        if (library := definition.kind.library) is not None:
+            if self._directory.level < definition.level:
+                raise UpgradeUnfinished(definition.level, self._directory.level)
+            await check_library(self._nodes, request, library)
         if definition.collation is None:
             return definition._replace(is_simple_by_choice=False)
         if self._directory.level < COLLATIONS_SINCE:

@@ -19,6 +19,7 @@ from raftdoc.database.reads.documents import Reads
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import NotFound, UpgradeUnfinished
 from raftdoc.ids import GroupId
+from raftdoc.query.derived.view import DerivedInfo
 from raftdoc.query.indexes.definition import IndexDefinition, IndexFields, IndexState
 from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.outcomes import applied
@@ -64,7 +65,8 @@ class Indexes:
         machine = database_machine(replica)
         shown = machine.collection(collection)
         infos = [_permitted(request, database, collection, info) for info in machine.index_infos(collection)]
-        return [_status(replica.group, shown, info) for info in infos]
+        derived = machine.derived_infos(collection)
+        return [_status(replica.group, shown, info, derived.get(info.definition.id)) for info in infos]
 
     async def drop(
         self, request: Request, database: str, collection: str, name: str, fields: IndexFields = ()
@@ -157,9 +159,9 @@ def _permitted(request: Request, database: str, collection: str, info: IndexInfo
     return info if is_shown else info._replace(failure=HIDDEN_FAILURE)
 
 
-def _status(group: GroupId, collection: CollectionInfo, info: IndexInfo) -> IndexStatus:
+def _status(group: GroupId, collection: CollectionInfo, info: IndexInfo, derived: DerivedInfo | None) -> IndexStatus:
     operation = f"index-{group}-{collection.id}-{info.definition.id}"
-    return IndexStatus(info, operation, collection.document_count)
+    return IndexStatus(info, operation, collection.document_count, derived)
 
 
 def progress_of(id: str, database: str, collection: CollectionInfo, info: IndexInfo) -> OperationInfo:

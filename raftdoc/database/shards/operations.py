@@ -33,6 +33,7 @@ from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, id_key, is_same_json
 from raftdoc.errors import NOT_NOW, KeyExpired, Moved, NotFound, OnePartOnly, RaftdocError
 from raftdoc.ids import GroupId
+from raftdoc.query.derived.view import DerivedInfo
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import applied
@@ -420,7 +421,11 @@ def _built(on_primary: IndexStatus, in_shards: Sequence[IndexStatus | None]) -> 
         documents_done=sum(status.info.documents_done for status in there),
         failure=next((status.info.failure for status in there if status.info.failure), ""),
     )
-    return on_primary._replace(info=info, documents_total=sum(status.documents_total for status in there))
+    derived = [status.derived for status in there if status.derived is not None]
+    total = sum(status.documents_total for status in there)
+    return on_primary._replace(
+        info=info, documents_total=total, derived=DerivedInfo.total(derived) if derived else None
+    )
 
 
 def together_changed(answers: Sequence[Changed | BaseException], key: Idempotency | None) -> Changed:

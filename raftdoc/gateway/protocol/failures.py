@@ -33,6 +33,7 @@ from raftdoc.errors import (
     KeyReused,
     KeysFull,
     LastAdministrator,
+    LibraryMissing,
     LimitReached,
     LoginRequired,
     LoginSlowed,
@@ -49,7 +50,7 @@ from raftdoc.errors import (
     UnknownOption,
     UpgradeUnfinished,
 )
-from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.errors.mongo_codes import BAD_VALUE, CANNOT_CREATE_INDEX
 from raftdoc.gateway.codec.values import bson_of
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.routing.outcomes import DETAILS
@@ -163,6 +164,7 @@ NAMES: Final[Mapping[int, str]] = MappingProxyType(
 )
 
 _CODES: Final[tuple[tuple[type[RaftdocError], int], ...]] = (
+    (LibraryMissing, CANNOT_CREATE_INDEX),
     (DuplicateKey, 11000),
     (SchemaViolation, 121),
     (InvalidId, 53),

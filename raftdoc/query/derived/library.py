@@ -11,6 +11,10 @@ from raftdoc.query.indexes.definition import IndexDefinition
 class SegmentWriter(Protocol):
     """Writes one segment. One thread uses it. A writer that is dropped before `finish` must free what it has."""
 
+    @property
+    def held_bytes(self) -> int:
+        """About the most memory that it takes until it has finished. The builder ends a segment by this number."""
+
     def add(self, bodies: Sequence[bytes]) -> None:
         """Add documents, as JSON. Each one is the next row, even if the index has nothing of it."""
 

@@ -8,7 +8,7 @@ from typing import Final
 from raftdoc.query.derived.generation import LiveSegment
 
 SEGMENT_ROWS_MAX: Final = 250_000
-"""This bounds the memory and the time of one build."""
+"""This bounds the time of one build."""
 SMALL_ROWS: Final = 500
 """A search pays for each segment, however small. So smaller ones count as having this many rows."""
 GROWTH_BUSY: Final = 6.0
@@ -17,7 +17,7 @@ GROWTH_IDLE: Final = 1.5
 times while clients write, and few segments remain when they stop."""
 
 
-def to_merge(segments: Sequence[LiveSegment], *, is_idle: bool) -> list[LiveSegment]:
+def to_merge(segments: Sequence[LiveSegment], *, is_idle: bool, rows_max: int = SEGMENT_ROWS_MAX) -> list[LiveSegment]:
     """Return the segments that become one next. Empty: none do."""
     growth = GROWTH_IDLE if is_idle else GROWTH_BUSY
     sized = sorted([(each.live_count, number) for number, each in enumerate(segments)])
@@ -25,10 +25,11 @@ def to_merge(segments: Sequence[LiveSegment], *, is_idle: bool) -> list[LiveSegm
     for taken, (live_count, _) in enumerate(sized, 1):
         total += live_count
         weight += max(live_count, SMALL_ROWS)
-        if total > SEGMENT_ROWS_MAX:
+        if total > rows_max:
             break
         if weight >= growth * max(live_count, SMALL_ROWS):
             chosen_count = taken
     if chosen_count:
         return [segments[number] for _, number in sized[:chosen_count]]
-    return [segments[number] for live_count, number in sized if 2 * live_count < len(segments[number].live)][:1]
+    fitting = [(live_count, segments[number]) for live_count, number in sized if live_count <= rows_max]
+    return [segment for live_count, segment in fitting if 2 * live_count < len(segment.live)][:1]

@@ -18,6 +18,24 @@ BRIEF_DELTA_MAX: Final = 64
 """A longer delta is not looked up in the segments on the event loop."""
 
 
+class DerivedInfo(NamedTuple):
+    """How far a node is with one derived index, or with several."""
+
+    lag: int
+    """About how many documents are outside the segments."""
+    byte_count: int
+    failure: str
+    """See `DerivedIndex`."""
+
+    @classmethod
+    def total(cls, infos: Sequence[DerivedInfo]) -> DerivedInfo:
+        failure = next((each.failure for each in infos if each.failure), "")
+        return cls(sum([each.lag for each in infos]), sum([each.byte_count for each in infos]), failure)
+
+    def describe(self) -> dict[str, int | str | None]:
+        return {"lag": self.lag, "bytes": self.byte_count, "failure": self.failure or None}
+
+
 @dataclass(slots=True, eq=False)
 class DerivedIndex:
     """The builder replaces the generation as a whole, so a reader in any thread sees a consistent one."""
@@ -34,6 +52,14 @@ class DerivedIndex:
     def lag(self, mark: Mark) -> int | None:
         """Return about how many documents are outside the segments at a mark. None: that is not known yet."""
         return None if self.generation is None else _lag(self.generation, mark)
+
+    def info(self, mark: Mark, document_count: int) -> DerivedInfo:
+        """Return its state for a collection at a mark."""
+        generation = self.generation
+        if generation is None:
+            return DerivedInfo(document_count, 0, self.failure)
+        byte_count = sum([each.segment.byte_count for each in generation.segments])
+        return DerivedInfo(_lag(generation, mark), byte_count, self.failure)
 
 
 class Split(NamedTuple):

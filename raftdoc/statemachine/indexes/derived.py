@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from raftdoc.query.derived.marks import Mark
-from raftdoc.query.derived.view import DerivedIndex
+from raftdoc.query.derived.view import DerivedIndex, DerivedInfo
 from raftdoc.statemachine.indexes.records import CollectionIndex
 
 
@@ -18,6 +18,9 @@ class Derived(NamedTuple):
     mark: Mark
     indexes: Mapping[int, DerivedIndex]
     """By the id of the index."""
+
+    def infos(self, document_count: int) -> dict[int, DerivedInfo]:
+        return {id_: index.info(self.mark, document_count) for id_, index in self.indexes.items()}
 
 
 def noted(

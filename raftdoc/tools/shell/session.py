@@ -178,7 +178,17 @@ def find(
     cursor = session.collection(collection).find(_object(filter or {}, "a filter")).limit(count + 1)
     if sort is not None:
         cursor = cursor.sort(_object(sort, "a sort"))
-    documents = cursor.to_list()
+    return _first(cursor.to_list(), count)
+
+
+def search(session: ShellSession, collection: str, text: object, limit: object = None) -> str:
+    if not isinstance(text, str):
+        raise BadLine('the text of a search must be a word, or a string such as "cafe near station"')
+    count = SHOWN_MAX if limit is None else _number(limit)
+    return _first(session.collection(collection).search(str(text), limit=count + 1).to_list(), count)
+
+
+def _first(documents: list[Any], count: int) -> str:
     more = f"\n(there are more: add a limit above {count})" if len(documents) > count else ""
     return lines(documents[:count]) + more if documents else "nothing matches"
 
@@ -314,6 +324,7 @@ COMMANDS: Final[dict[str, Command]] = {
     "rename": Command("rename COLLECTION NAME", "give a collection another name", rename),
     "drop-database": Command("drop-database NAME", "delete a database with everything in it", drop_database),
     "find": Command("find COLLECTION [FILTER] [SORT] [LIMIT]", "show the documents that match", find),
+    "search": Command("search COLLECTION TEXT [LIMIT]", 'show the best matches: search places "cafe station"', search),
     "count": Command("count COLLECTION [FILTER]", "count the documents that match", count),
     "distinct": Command("distinct COLLECTION FIELD [FILTER]", "show the different values of a field", distinct),
     "aggregate": Command("aggregate COLLECTION PIPELINE", "show the result of a pipeline", aggregate),

@@ -70,6 +70,10 @@ class CopyWriter:
     def __init__(self, library, path):
         self._library, self._path, self._bodies = library, path, []
 
+    @property
+    def held_bytes(self):
+        return 1000 * len(self._bodies)
+
     def add(self, bodies):
         if self._library.is_full:
             raise OSError("no space")
@@ -90,7 +94,8 @@ def _small_steps(monkeypatch):
 class World:
     """A state machine and a builder, whose steps the test interleaves."""
 
-    def __init__(self, folder, document_count=0):
+    def __init__(self, folder, document_count=0, job_bytes_max=10**9):
+        self.job_bytes_max = job_bytes_max
         self.folder, self.library, self.runner = folder, CopyLibrary(), Runner()
         self.name, self.now_ns, self.version, self.jobs = "c", 0, 0, {}
         for number in range(document_count):
@@ -105,7 +110,9 @@ class World:
         self.runner = Runner(DatabaseMachine(engine, KEYS), engine)
         (collection,) = self.runner.machine.derived_collections()
         (self.index,), self.name = collection.derived.indexes.values(), collection.name
-        self.builder = Builder(self.index, collection.indexes[0], "i", self.library, SegmentStore(self.folder))
+        self.builder = Builder(
+            self.index, collection.indexes[0], "i", self.library, SegmentStore(self.folder), self.job_bytes_max
+        )
 
     def body(self, id_):
         self.version += 1
@@ -163,7 +170,7 @@ def copy_of(engine):
 @pytest.mark.parametrize("seed", range(15))
 def test_every_snapshot_sees_each_of_its_documents_once(tmp_path, seed):
     random = Random(seed)
-    world = World(tmp_path, random.choice([0, 30]))
+    world = World(tmp_path, random.choice([0, 30]), random.choice([5000, 10**9]))
     readers, flushed = [world.reader()], copy_of(world.runner.engine)
     for _ in range(300):
         id_, draw = random.randrange(30), random.random()
@@ -222,6 +229,16 @@ def test_a_damaged_segment_or_one_of_another_format_is_built_again(tmp_path, dam
     world.library.row_count = 0
     world.settle()
     assert world.library.row_count == 10
+    assert_sees_its_documents(world.reader())
+
+
+def test_no_segment_takes_more_memory_than_its_bound_and_the_merges_end(tmp_path):
+    world = World(tmp_path, 30, job_bytes_max=4000)
+    world.settle()
+    assert {len(each.live) for each in split_of(world.reader()).segments} == {4, 2}
+    row_count = world.library.row_count
+    world.settle()
+    assert world.library.row_count == row_count
     assert_sees_its_documents(world.reader())
 
 

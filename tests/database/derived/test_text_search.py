@@ -8,6 +8,7 @@ import orjson
 import pytest
 
 from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.errors import LibraryMissing
 from raftdoc.ids import NodeId
 from raftdoc.query.reads.prepared import KINDS, PreparedRead
 from tests.database.world import World
@@ -78,6 +79,8 @@ async def test_a_node_that_starts_again_keeps_its_segments(tmp_path):
     async with World(3, segments=tmp_path) as world:
         await create(world, {})
         await caught_up(world, "n3")
+        (status,) = await world.database("n3").list_indexes(world.request(), "shop", "places")
+        assert (status.derived.lag, status.derived.byte_count > 0, status.derived.failure) == (0, True, "")
         before = {each.segment.folder for each in derived_on(world, "n3")[0].generation.segments}
         await world.kill(NodeId("n3"))
         await update(world, "n1", {"_id": 5}, {"$set": {"t": "station"}})
@@ -104,3 +107,11 @@ async def test_a_search_sees_what_an_installed_snapshot_has_brought(tmp_path):
         assert await found(world, "n3", "station") == [5, 6]
         assert await found(world, "n3", "w5 w7") == [7]
         assert world.processes[NodeId("n3")].directory.replica("shop").incarnation != incarnation
+
+
+async def test_an_index_is_refused_while_a_node_lacks_its_library(tmp_path):
+    world = World(3, segments=tmp_path)
+    world.members[NodeId("n2")].segments = None
+    async with world:
+        with pytest.raises(LibraryMissing, match=r"missing on n2: run `pip install 'raftdoc\[search\]'`"):
+            await create(world, {})

@@ -312,6 +312,9 @@ def test_commands_run_against_a_cluster(raftdoc_cluster: LocalCluster) -> None:
         'update orders {"item": "ink"} {"$set": {"qty": 3}}',
         'index orders {"qty": 1}',
         "indexes orders",
+        'index notes {"about": "text"}',
+        'put notes 1 {"about": "two cafes"}',
+        'search notes "cafe near station" 5',
         "rename orders sold",
         "rename sold orders",
         "delete orders 43",
@@ -327,6 +330,8 @@ def test_commands_run_against_a_cluster(raftdoc_cluster: LocalCluster) -> None:
     )
     assert (done.returncode, done.stderr) == (0, "")
     assert "created shelled" in done.stdout
+    assert '"two cafes"' in done.stdout
+    assert "search indexes on" in done.stdout
     assert '"item": "ink"' in done.stdout
     assert '"_id": 7' in done.stdout
     assert "matched 1, modified 1" in done.stdout

@@ -78,9 +78,9 @@ function indexRow(index, use, hasUses, namespace, changed) {
     "tr",
     { "data-key": index.name },
     h("td", null, index.name, traits.length > 0 && h("span", { class: "muted" }, ` ${traits.join(", ")}`), [index.partial, index.projection].map((part) => part && h("div", null, h("code", null, write(part))))),
-    h("td", null, [...index.fields].map(([field, direction]) => `${field}${direction === -1 ? " ↓" : direction === "hashed" ? " (hashed)" : ""}`).join(", ")),
-    h("td", null, index.state === "failed" ? h("span", { class: "bad" }, `failed: ${index.failure ?? ""}`) : index.state),
-    h("td", { class: "number" }, count(index.entry_count)),
+    h("td", null, [...index.fields].map(([field, direction]) => `${field}${direction === -1 ? " ↓" : typeof direction === "string" ? ` (${direction})` : ""}`).join(", ")),
+    h("td", null, index.state === "failed" ? h("span", { class: "bad" }, `failed: ${index.failure ?? ""}`) : stateOf(index)),
+    h("td", { class: "number" }, count(index.derived ? null : index.entry_count)),
     hasUses && [
       h("td", { class: "number" }, bytes(use?.bytes)),
       h("td", null, use?.last_used_ms ? `${ago(use.last_used_ms)}, ${count(use.use_count)} times` : h("span", { class: "muted" }, use?.since_ms ? `never in ${ago(use.since_ms).replace(" ago", "")}` : "–")),
@@ -99,6 +99,12 @@ async function dropIndex(index, namespace, changed) {
   if (!isSure) return;
   await api.change("DELETE", api.indexPath(namespace.database, namespace.name, index.name)).catch(noteProblem);
   changed();
+}
+
+/** The state of an index that has not failed, with what a search index has left to do. @param {any} index */
+function stateOf({ state, derived }) {
+  if (derived?.failure) return h("span", { class: "bad" }, derived.failure);
+  return derived?.lag ? `${state}, ${count(derived.lag)} documents to index` : state;
 }
 
 /** Say what an index does beside serving queries, as the effect of its deletion; "": nothing. @param {any} index */

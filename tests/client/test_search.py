@@ -1,0 +1,39 @@
+"""A search for words through the client, HTTP and a transaction."""
+
+from __future__ import annotations
+
+import json
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+
+from raftdoc import Database
+from raftdoc.testing import LocalCluster
+
+pytestmark = [pytest.mark.one_node, pytest.mark.extended]
+
+
+def test_a_search_gives_the_best_first_and_sees_the_writes_of_its_transaction(
+    raftdoc_cluster: LocalCluster, raftdoc_database: Database
+) -> None:
+    places = raftdoc_database["places"]
+    name = places.create_index({"name": "text", "about": "text"}, weights={"name": 5}, default_language="en")
+    places.insert_many([{"_id": 1, "about": "a cafe", "open": True}, {"_id": 2, "name": "Cafés"}, {"_id": 3}])
+    assert [each["_id"] for each in places.search("cafe near station")] == [2, 1]
+    assert [each["_id"] for each in places.search("cafe", {"open": True})] == [1]
+    assert places.index(name)["derived"]["failure"] is None
+    url = f"{raftdoc_cluster.urls[0]}/v1/dbs/{raftdoc_database.name}/collections/places/docs?search=cafe+station"
+    with build_opener(ProxyHandler({})).open(url) as response:
+        assert [each["_id"] for each in json.load(response)["documents"]] == [2, 1]
+
+    attempts = []
+
+    def rename(transaction):
+        for place in transaction["places"].search("cafe").to_list():
+            transaction["places"].put(place["_id"], {"about": "tea"})
+        attempts.append([each["_id"] for each in transaction["places"].search("tea")])
+        if len(attempts) == 1:
+            places.insert_one({"_id": 4, "about": "tea"})
+
+    raftdoc_database.transaction(rename)
+    assert attempts == [[1, 2], [1, 2, 4]]
