@@ -428,6 +428,7 @@ class Collection(PymongoNames, Generic[DocumentT]):
     bulk_write = _blocking(AsyncCollection[DocumentT].bulk_write)
     create_index = _blocking(AsyncCollection[DocumentT].create_index)
     create_indexes = _blocking(AsyncCollection[DocumentT].create_indexes)
+    create_vector_index = _blocking(AsyncCollection[DocumentT].create_vector_index)
     change_index = _blocking(AsyncCollection[DocumentT].change_index)
     indexes = _blocking(AsyncCollection[DocumentT].indexes)
     index = _blocking(AsyncCollection[DocumentT].index)
@@ -442,6 +443,7 @@ class Collection(PymongoNames, Generic[DocumentT]):
     estimated_document_count = _blocking(AsyncCollection[DocumentT].estimated_document_count)
     distinct = _blocking(AsyncCollection[DocumentT].distinct)
     aggregate = _blocking(AsyncCollection[DocumentT].aggregate)
+    nearest = _blocking(AsyncCollection[DocumentT].nearest)
     get_many = _blocking(AsyncCollection[DocumentT].get_many)
     drop = _blocking(AsyncCollection[DocumentT].drop)
 
@@ -471,6 +473,7 @@ class TransactionCollection:
     count_documents = _blocking(AsyncTransactionCollection.count_documents)
     distinct = _blocking(AsyncTransactionCollection.distinct)
     aggregate = _blocking(AsyncTransactionCollection.aggregate)
+    nearest = _blocking(AsyncTransactionCollection.nearest)
 
 
 class Transaction:

@@ -71,6 +71,7 @@ from raftdoc.client.values import (
     as_dict,
     encode,
 )
+from raftdoc.client.vector_search import nearest_stages
 from raftdoc.client.watch import AsyncWatch
 
 Filter: TypeAlias = Mapping[str, Any]
@@ -456,6 +457,26 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
             await self._wait_until_built(response.object(), wait_timeout_s)
         return created
 
+    async def create_vector_index(
+        self,
+        path: str,
+        dimensions: int,
+        *,
+        similarity: str = "cosine",
+        filters: Iterable[str] = (),
+        name: str | None = None,
+    ) -> str:
+        """Create the index that `nearest` needs, and return its name. A search waits until the index is built.
+
+        `similarity` can also be `euclidean` or `dotProduct`. Conditions on the fields in `filters` need no documents.
+        """
+        index = {
+            "fields": {path: "vector", **dict.fromkeys(list_of(filters, "filters must be a list of paths"), "filter")},
+            "vectors": {path: {"dimensions": dimensions, "similarity": similarity}},
+        }
+        body = self._encode(index if name is None else {**index, "name": name})
+        return (await self._call("POST", f"{self._path}/indexes", is_write=True, body=body)).member("name", str)
+
     async def create_indexes(
         self, indexes: Iterable[Mapping[str, Any]], *, wait: bool = True, wait_timeout_s: float = 3600.0
     ) -> list[str]:
@@ -607,6 +628,14 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         A phrase in quotes must be there, and a word after a minus must not. `options` are those of `find`.
         """
         return self.find(**search_arguments(text, filter, options))
+
+    async def nearest(self, /, path: str, vector: Any, filter: Filter | None = None, **options: Any) -> list[Document]:
+        """Return the documents whose vectors at a path are nearest to a list, a numpy array or a binary vector.
+
+        Options: `limit` (10); `exact`; `candidates`, of which more give a better recall; `index`, if several have the
+        path; `projection`; and `score`, the name of a field that gets each document's score.
+        """
+        return await self.aggregate(nearest_stages(path, vector, filter, **options))
 
     async def find_one(
         self,

@@ -54,6 +54,7 @@ from raftdoc.client.options import CallOptions, indexes_of_documents
 from raftdoc.client.text_search import search_arguments
 from raftdoc.client.typed import read_typed
 from raftdoc.client.values import Document, DocumentId, Json, as_dict, encode
+from raftdoc.client.vector_search import nearest_stages
 from raftdoc.read_sets.dependencies import NARROWED_BYTES_MAX, Read, read_by
 from raftdoc.read_sets.equalities import key_of, required_keys
 from raftdoc.read_sets.id_lists import id_lists
@@ -475,6 +476,10 @@ class AsyncTransactionCollection:
     def search(self, text: str, filter: Filter | None = None, **options: Any) -> AsyncCursor[Document]:
         """Return a cursor over the documents that have some words, the best first. See `AsyncCollection.search`."""
         return self.find(**search_arguments(text, filter, options))
+
+    async def nearest(self, /, path: str, vector: Any, filter: Filter | None = None, **options: Any) -> list[Document]:
+        """Return the documents with the nearest vectors. See `AsyncCollection.nearest`."""
+        return await self.aggregate(nearest_stages(path, vector, filter, **options))
 
     async def find_one(
         self, /, filter: Filter | None = None, projection: Any = None, **options: Any

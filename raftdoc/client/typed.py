@@ -15,7 +15,7 @@ import uuid
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from enum import Enum
-from typing import Any, Final, TypeGuard
+from typing import Any, Final, TypeGuard, cast
 
 from raftdoc.tags import (
     BINARY_TAG,
@@ -61,7 +61,7 @@ def tagged_number(number: float) -> dict[str, Any] | float:
     return {DOUBLE_TAG: "NaN" if math.isnan(number) else "Infinity" if number > 0 else "-Infinity"}
 
 
-def tagged(value: object) -> dict[str, Any] | str:
+def tagged(value: object) -> Any:
     """Return the JSON form of a value that orjson does not write itself.
 
     Raises:
@@ -86,7 +86,17 @@ def tagged(value: object) -> dict[str, Any] | str:
         return str(uuid.UUID(int=value.int))
     if isinstance(value, re.Pattern):
         return _pattern(value)
+    if type(value).__module__ == "numpy" and getattr(getattr(value, "dtype", None), "kind", "") in ("b", "i", "u", "f"):
+        return _numbers(cast(Any, value).tolist())
     raise TypeError(f"{type(value).__name__} has no JSON type")
+
+
+def _numbers(value: Any) -> Any:
+    """Return a number or nested lists of them, with tags for NaN and infinities. orjson would write these as null."""
+    if type(value) is list:
+        is_plain = bool(value) and type(value[0]) is not list and all(map(math.isfinite, value))
+        return value if is_plain else [*map(_numbers, value)]
+    return tagged_number(value) if type(value) is float else value
 
 
 def _binary(value: bytes | bytearray, subtype: str) -> dict[str, Any]:

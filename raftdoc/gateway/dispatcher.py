@@ -28,6 +28,7 @@ from raftdoc.gateway.commands.operations import Operations, lists_operations
 from raftdoc.gateway.commands.profiles import Profiles
 from raftdoc.gateway.commands.reads import Reads
 from raftdoc.gateway.commands.replica_sets import ReplicaSets
+from raftdoc.gateway.commands.search_indexes import SearchIndexes
 from raftdoc.gateway.commands.writes import Writes
 from raftdoc.gateway.monitoring.profiler import Profiler, is_about_profile
 from raftdoc.gateway.monitoring.server_status import ServerStatus
@@ -129,6 +130,7 @@ class Dispatcher:
             **Catalog(database, self.cursors).rows(),
             **Collections(database, self.transactions).rows(),
             **Indexes(database, self.transactions, self.cursors).rows(),
+            **SearchIndexes(database).rows(),
         }
         self._rows = _with_common_fields(rows)
         self._profile_rows = _with_common_fields(

@@ -31,6 +31,7 @@ from raftdoc.query.stages.graph_lookup import build_graph_lookup
 from raftdoc.query.stages.joins import build_lookup, build_union_with
 from raftdoc.query.stages.metadata import WITH_NEW_DOCUMENTS, carrying_metadata
 from raftdoc.query.stages.plain import Match
+from raftdoc.query.stages.rank_fusion import RANK_FUSION, RankFusion, build_rank_fusion
 from raftdoc.query.stages.redact import build_redact
 from raftdoc.query.stages.rewrite import needed, rewritten, with_limits
 from raftdoc.query.stages.sections import run_sections
@@ -40,12 +41,14 @@ from raftdoc.query.stages.stage import (
     Document,
     Items,
     Setting,
+    Several,
     Stage,
     StageBuilder,
     rested,
     with_yield_points,
 )
 from raftdoc.query.stages.unwind import build_unwind
+from raftdoc.query.stages.vector_search import build_vector_search
 from raftdoc.query.stages.windows.fill import build_fill
 from raftdoc.query.stages.windows.stage import build_set_window_fields
 from raftdoc.query.values.collation import Collation
@@ -69,6 +72,8 @@ STAGES: Final[Mapping[str, StageBuilder]] = {
     "$setWindowFields": build_set_window_fields,
     "$fill": build_fill,
     "$densify": build_densify,
+    "$vectorSearch": build_vector_search,
+    RANK_FUSION: build_rank_fusion,
 }
 
 WRITING: Final = frozenset({"$out", "$merge"})
@@ -82,7 +87,7 @@ _ELSEWHERE: Final = frozenset(
     }
 )  # fmt: skip
 """Stages of MongoDB that raftdoc does not have. Their position determines the error number."""
-OTHER_STAGES: Final = WRITING | _ELSEWHERE | {"$search", "$vectorSearch"}
+OTHER_STAGES: Final = WRITING | _ELSEWHERE | {"$search", "$vectorSearch", RANK_FUSION}
 """Every stage of MongoDB that raftdoc does not have."""
 
 _SHORT: Final = 8
@@ -99,8 +104,8 @@ class Pipeline:
 
     @property
     def is_source(self) -> bool:
-        """Whether the pipeline begins with documents of its own (`$documents`)."""
-        return bool(self.stages) and isinstance(self.stages[0], plain.Documents)
+        """Whether the pipeline begins with documents of its own: `$documents`, or what `$rankFusion` reads."""
+        return bool(self.stages) and isinstance(self.stages[0], plain.Documents | RankFusion)
 
     @property
     def is_constant_source(self) -> bool:
@@ -186,6 +191,8 @@ def _parse(spec: Value, pointer: str, setting: Setting) -> Pipeline:
     if len(spec) > PIPELINE_STAGES_MAX:
         raise fault(f"a pipeline can have at most {PIPELINE_STAGES_MAX} stages, not {len(spec)}", pointer, 7749501)
     stages = _parse_stages(spec, pointer, setting)
+    if stages and isinstance(stages[0], Several):
+        stages[:1] = stages[0].stages
     # The shards of a database have to agree on the order of the outermost stages, so the reader rewrites these.
     return Pipeline(rewritten(stages) if setting.inside else with_limits(stages))
 
@@ -210,6 +217,9 @@ def _parse_stages(specs: list[Value], pointer: str, setting: Setting) -> list[St
     reading.metadata = outer[0]
     if setting.inside != "$facet":
         reading.metadata_read_count = outer[1]
+    if has_metadata and setting.inside == RANK_FUSION:
+        # The fusion reads the metadata after the last stage, and removes it itself.
+        return carrying_metadata(stages, specs, len(stages))[:-1]
     return carrying_metadata(stages, specs, reader_count) if has_metadata else stages
 
 

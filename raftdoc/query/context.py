@@ -145,6 +145,8 @@ class Context:
     """The seed for `$rand` and `$sample`."""
     reader: CollectionReader | None = None
     """For `$lookup` and `$unionWith`. None: the request reads only one collection."""
+    own: Any = None
+    """For `$rankFusion`: the `query.stages.stage.Finder` of the request's own collection. None: there is none."""
     budget: Budget = field(default_factory=Budget)
     held: list[Any] | None = None
     """Groups and documents that stages keep in memory until the end, a group before what is in it. The caller then

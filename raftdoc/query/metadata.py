@@ -17,11 +17,12 @@ METADATA: Final = "\0metadata"
 
 SCORE: Final = "score"
 """Every search gives its score under this name too."""
+SCORE_DETAILS: Final = "scoreDetails"
 TEXT_SCORE: Final = "textScore"
 
 SORTABLE: Final = frozenset({SCORE, TEXT_SCORE, "searchScore", "vectorSearchScore", "geoNearDistance"})
 """The numbers. A sort puts the highest first."""
-NAMES: Final = SORTABLE | {"geoNearPoint", "searchHighlights", "indexKey", "randVal"}
+NAMES: Final = SORTABLE | {SCORE_DETAILS, "geoNearPoint", "searchHighlights", "indexKey", "randVal"}
 
 
 def with_metadata(document: dict[str, Any], values: dict[str, Any]) -> dict[str, Any]:

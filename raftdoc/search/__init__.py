@@ -8,11 +8,16 @@ Only `installed` is imported when a node starts. It loads a library when the nod
     words         the words of a text, and their terms
     stems         stems and stop words: the door to tantivy
     postings      the rows that have each term
+    vector_index  the segments of vector indexes, and `$vectorSearch` over them
+    similarity    the vectors of documents, and their scores
+    graphs        the graph of a large segment: the door to usearch
+    filter_columns  the rows that a filter chooses, without their documents
     arrays        arrays in one file, which is mapped into memory
 
 To add a kind, write a module that implements `query.derived.library.Library`, and add its row to `installed`.
 
 Where it is decided:
 - what a word is: `words.Words`
+- whether a search for vectors uses a graph: `vector_index._Query._rounds`
 - the score of a word in a string: `text_match.term_score`
 """

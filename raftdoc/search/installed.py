@@ -20,8 +20,15 @@ def _text() -> Library:
     return TextIndexes()
 
 
+def _vector() -> Library:
+    from raftdoc.search.vector_index import VectorIndexes
+
+    return VectorIndexes()
+
+
 LIBRARIES: Final[Mapping[str, Row]] = {
     "text": Row(("numpy", "tantivy"), _text),
+    "vector": Row(("numpy", "usearch"), _vector),
 }
 """By the names in `IndexKind.library`."""
 

@@ -39,7 +39,7 @@ _INDEX_OPTIONS: Final[Schema] = {
     "name": TEXT,
     "fields": {
         "type": "object",
-        "additionalProperties": {"enum": [1, -1, "hashed", "text"]},
+        "additionalProperties": {"enum": [1, -1, "hashed", "text", "vector", "filter"]},
         "minProperties": 1,
         "maxProperties": limits.INDEX_FIELDS_MAX,
         "description": "Paths and their directions. The order matters. `$**` at the end of a path is a wildcard.",
@@ -52,6 +52,7 @@ _INDEX_OPTIONS: Final[Schema] = {
     "weights": {"type": "object", "description": "In a text index: the weight of each field that does not have 1."},
     "default_language": TEXT | {"description": "In a text index: the language of the strings, if it is not english."},
     "language_override": TEXT | {"description": "In a text index: the field that names another, if not `language`."},
+    "vectors": {"type": "object", "description": "In a vector index: `dimensions` and `similarity` of each vector."},
     "hidden": {"type": "boolean", "description": "Whether queries go without the index."},
     "prepare_unique": {"type": "boolean", "description": "Whether it rejects new duplicates, and keeps old ones."},
     "collation": COLLATION,
@@ -62,6 +63,8 @@ _INDEX_OPTIONS: Final[Schema] = {
     },
 }
 _CHANGES: Final[Schema] = {
+    "fields": _INDEX_OPTIONS["fields"] | {"description": "Only in a vector index, which is then built anew."},
+    "vectors": _INDEX_OPTIONS["vectors"],
     "hidden": _INDEX_OPTIONS["hidden"],
     "prepare_unique": _INDEX_OPTIONS["prepare_unique"],
     "expire_after_s": COUNT_OR_NULL | {"description": "Null: documents do not expire any more."},

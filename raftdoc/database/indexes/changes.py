@@ -16,7 +16,7 @@ from raftdoc.database.rpcs import INDEXES
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import NotFound, UnknownOption, escaped, shown
 from raftdoc.limits import INDEXES_MAX
-from raftdoc.query.indexes.definition import SWITCHES, IndexDefinition, invalid_index
+from raftdoc.query.indexes.definition import IN_PLACE, IndexDefinition, invalid_index
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.outcomes import applied
@@ -25,7 +25,8 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import Outcome
 
-CHANGEABLE: Final = (*SWITCHES, "expire_after_s", "unique")
+CHANGEABLE: Final = (*IN_PLACE, "fields", "vectors")
+"""The last ones only in a search index."""
 
 
 class CreatedIndexes(NamedTuple):
@@ -87,7 +88,7 @@ class IndexChanges:
     async def change(
         self, request: Request, database: str, collection: str, name: str, changes: dict[str, Any]
     ) -> ChangedIndex:
-        """Change options of an index without a build. Null removes one.
+        """Change options of an index without a build, or the definition of a search index. Null removes an option.
 
         Raises:
             InvalidQuery, UnknownOption: the index cannot have them.

@@ -51,6 +51,7 @@ from raftdoc.query.sharded.share import Again, Needed, Shards, ShareAnswer, Shar
 from raftdoc.query.sharded.share import ShardedQuery as Plan
 from raftdoc.query.sharded.split import Shared, share, share_of_join, split
 from raftdoc.query.spill import Spill
+from raftdoc.query.stages.stage import OWN_COLLECTION
 from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
@@ -83,6 +84,10 @@ class _Reading:
     @property
     def shards(self) -> Shards:
         return numbered(self.placements, self.distribution)
+
+    def name_of(self, joined: str) -> str:
+        """Return the name of a collection that the merge reads."""
+        return self.collection if joined == OWN_COLLECTION else joined
 
 
 class ShardedQueries:
@@ -249,7 +254,7 @@ class ShardedQueries:
             self._note_unasked(request, reading, [reading.collection])
             raise
         finally:
-            self._note_unasked(request, reading, plan.joined)
+            self._note_unasked(request, reading, map(reading.name_of, plan.joined))
 
     def _has_its_name(self, reading: _Reading) -> bool:
         """Return whether the database in which a query began still has the name. Another one may have taken it."""
@@ -278,9 +283,11 @@ class ShardedQueries:
     async def _supply(self, request: Request, reading: _Reading, needed: Needed) -> None:
         """Give the merge the documents that a join may read."""
 
+        collection = reading.name_of(needed.collection)
+
         async def supply(stages: list[JsonValue]) -> None:
             others = share_of_join(stages, reading.shared.value)
-            needed.take(await self._documents(request, reading, needed.collection, others))
+            needed.take(await self._documents(request, reading, collection, others))
 
         try:
             await supply(needed.stages)
@@ -294,7 +301,7 @@ class ShardedQueries:
                 clear_frames(error.__traceback__)
                 # Its pointer leads into the pipeline that the shards ran, which the client has not written.
                 fault.pointer = "/pipeline"
-                fault.detail += f", in the $match of a join with {needed.collection}"
+                fault.detail += f", in the $match of a join with {collection}"
                 raise fault from None
 
     async def _documents(

@@ -14,6 +14,7 @@
     indexes      indexes
     index_builds   waits for the builds of indexes
     index_changes  the option `index` of collMod
+    search_indexes createSearchIndexes and its siblings
     operations   currentOp, killOp
     profiles     reads of system.profile
     replica_sets replSetGetStatus and its siblings

@@ -247,7 +247,7 @@ class Indexes:
             options = await self._options(command, collection)
         except NotFound:
             raise CommandRefused(f"ns not found {command.namespace(collection)}", NAMESPACE_NOT_FOUND) from None
-        found = [status.info.definition for status in statuses]
+        found = [status.info.definition for status in statuses if not status.info.definition.is_search]
         wanted = command.body.get("index")
         names = _names(wanted, found)
         fields = next(each.fields for each in found if each.name in names) if isinstance(wanted, dict) else ()

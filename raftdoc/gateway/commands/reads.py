@@ -21,6 +21,7 @@ from raftdoc.gateway.codec.documents import CONVERTED_AT_ONCE_BYTES_MAX, encode_
 from raftdoc.gateway.codec.encoding import DocumentArray
 from raftdoc.gateway.commands.batches import Found, Made, Sources
 from raftdoc.gateway.commands.operations import lists_operations, of_stage, source_of
+from raftdoc.gateway.commands.search_indexes import LIST_STAGE, listed_search_indexes
 from raftdoc.gateway.commands.tails import Tail
 from raftdoc.gateway.monitoring.collection_stats import collection_stats
 from raftdoc.gateway.monitoring.usage import Usage
@@ -322,7 +323,7 @@ class Reads:
             raise CommandRefused(detail, WRONG_STAGE_FORM)
         if pipeline and command.is_in_transaction:
             # Safety: these stages see no held writes, and the commit could not check what they have read.
-            for name in pipeline[0].keys() & {STAGE, COLLECTION_STATS}:
+            for name in pipeline[0].keys() & {STAGE, COLLECTION_STATS, LIST_STAGE}:
                 raise CommandRefused(f"{name} cannot be in a multi-document transaction.", NOT_IN_TRANSACTIONS)
         collection = None if command.body[command.name] == 1 else command.collection()
         if pipeline and STAGE in pipeline[0]:
@@ -355,6 +356,9 @@ class Reads:
                 self._database, command, collection, pipeline[0][COLLECTION_STATS], self._usage
             )
             return await run_without_input(self._database, command, [{SOURCE: [{"$literal": own}]}, *pipeline[1:]])
+        if pipeline and LIST_STAGE in pipeline[0]:
+            found = await listed_search_indexes(self._database, command, collection, pipeline[0][LIST_STAGE])
+            return await run_without_input(self._database, command, [{SOURCE: {"$literal": found}}, *pipeline[1:]])
         counted = _counted(pipeline)
         if counted is not None and "hint" not in command.body:
             count = await self._count(command, collection, {"filter": counted})
@@ -375,6 +379,8 @@ class Reads:
         """Return the first page of what the pipeline of a body makes of a collection, which may be missing."""
         pipeline = body["pipeline"]
         found = await self._run_pipeline(command, collection, body)
+        if found is None and _needs_no_other(pipeline):
+            return await run_without_collections(self._database, command, pipeline)
         if found is None and self._transactions.around(command) is not None:
             # The collections that it joins may have held writes, and may exist by these only.
             for joined in dict.fromkeys(joined_by(pipeline)):
@@ -504,6 +510,12 @@ def _with_source(command: Command, pipeline: list[Any]) -> list[Any]:
     if not pipeline or SOURCE not in pipeline[0]:
         raise CommandRefused(f"a pipeline without a collection must begin with {SOURCE}", INVALID_NAMESPACE)
     return pipeline
+
+
+def _needs_no_other(pipeline: list[Any]) -> bool:
+    """Return whether a pipeline joins nothing, and has a first stage that no `$match` may come before."""
+    is_search = any(name in stage for stage in pipeline[:1] for name in ("$vectorSearch", "$rankFusion"))
+    return is_search and not any(joined_by(pipeline))
 
 
 def _in_order(pipeline: list[Any], order: JsonValue) -> list[Any]:

@@ -93,11 +93,23 @@ def _in_pipeline(pipeline: Any, values: Mapping[str, Any]) -> Any:
     ]
 
 
+def _in_fusion(spec: Any, values: Mapping[str, Any]) -> Any:
+    match spec:
+        case {"input": {"pipelines": dict(pipelines)} as given}:
+            made = {name: _in_pipeline(each, values) for name, each in pipelines.items()}
+            return {**spec, "input": {**given, "pipelines": made}}
+    return spec
+
+
 def _in_stage(name: str, spec: Any, values: Mapping[str, Any]) -> Any:
     if name == "$match":
         return _in_filter(spec, values)
     if name == "$facet" and isinstance(spec, dict):
         return {branch: _in_pipeline(pipeline, values) for branch, pipeline in spec.items()}
+    if name == "$vectorSearch" and isinstance(spec, dict):
+        return {part: (_in_filter if part == "filter" else _in_expression)(each, values) for part, each in spec.items()}
+    if name == "$rankFusion":
+        return _in_fusion(spec, values)
     if name == "$graphLookup" and isinstance(spec, dict):
         substitute = {"startWith": _in_expression, "restrictSearchWithMatch": _in_filter}
         return {part: substitute[part](each, values) if part in substitute else each for part, each in spec.items()}

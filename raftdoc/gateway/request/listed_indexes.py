@@ -16,9 +16,11 @@ AMBIGUOUS_INDEX_KEY: Final = 181
 
 
 def listed(found: Iterable[IndexStatus]) -> list[IndexDefinition]:
-    """Return the indexes that clients see, without the `_id` index."""
+    """Return the indexes that clients see, without the `_id` index and the search indexes."""
     # A failed index stays if no client waited for its build. If listed, a program would rely on its uniqueness.
-    return [status.info.definition for status in found if status.info.definition.state != "failed"]
+    return [
+        each for each in [status.info.definition for status in found] if each.state != "failed" and not each.is_search
+    ]
 
 
 def is_id_index(named: object) -> bool:

@@ -123,7 +123,16 @@ def expanded(collection: str, stages: list[Any], views: Mapping[str, View]) -> t
 
     source, first = below(collection, 0)
     own = _with_joins(stages, lambda joined: below(joined, 0))
-    return source, own if own and "$documents" in own[0] else [*first, *own]
+    return source, own if own and "$documents" in own[0] else _behind(first, own)
+
+
+def _behind(first: list[Any], stages: list[Any]) -> list[Any]:
+    """Return valid stages for what the stages of a view make. Each pipeline of a `$rankFusion` reads the view."""
+    if not first or not stages or "$rankFusion" not in stages[0]:
+        return [*first, *stages]
+    spec = stages[0]["$rankFusion"]
+    pipelines = {name: [*first, *inner] for name, inner in spec["input"]["pipelines"].items()}
+    return [{"$rankFusion": {**spec, "input": {"pipelines": pipelines}}}, *stages[1:]]
 
 
 def _with_joins(stages: list[Any], below: Callable[[str], tuple[str, list[Any]]]) -> list[Any]:
@@ -153,5 +162,5 @@ def _in_front(first: list[Any], name: str, spec: dict[str, Any]) -> dict[str, An
         filters = [*[stage["$match"] for stage in first], spec.get("restrictSearchWithMatch", {})]
         return {"restrictSearchWithMatch": {"$and": filters}}
     if name != "$graphLookup" and (only_filters or (spec.get("localField") is None and THROUGH not in spec)):
-        return {"pipeline": [*first, *spec.get("pipeline", ())]}
+        return {"pipeline": _behind(first, spec.get("pipeline", []))}
     return {THROUGH: [*first, *spec.get(THROUGH, ())]}

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, TypeAlias
 
 from raftdoc.document.tagged import binary_of, binary_value, double_value
+from raftdoc.errors import InvalidQuery
 from raftdoc.errors.mongo_codes import CONVERSION_FAILURE
 from raftdoc.query.expressions.charges import charge_elements
 from raftdoc.query.expressions.operands import check_members, compile_operands, is_nullish
@@ -60,6 +61,24 @@ def vector_as_array(value: Value, pointer: str, *, is_big: bool = False) -> list
     if kind == _INT8:
         return array.array("b", content).tolist()
     return [*map(double_value, _in_byte_order(array.array("f", content), is_big=is_big))]
+
+
+def floats_of(value: Value) -> array.array[float] | None:
+    """Return an array of numbers or a binary vector in single precision. None: the value is neither."""
+    if type(value) is list:
+        try:
+            return array.array("f", value)
+        except TypeError:
+            return array.array("f", map(as_float, value)) if all(map(is_number, value)) else None
+    if type_name(value) != "binData":
+        return None
+    subtype, data = binary_of(value)
+    if (subtype, data[:2], len(data) % 4) == (VECTOR_SUBTYPE, bytes([_FLOAT32, 0]), 2):
+        return _in_byte_order(array.array("f", data[2:]), is_big=False)
+    try:
+        return array.array("f", vector_as_array(value, ""))
+    except InvalidQuery:
+        return None
 
 
 def array_as_vector(elements: list[Value], pointer: str, *, is_big: bool) -> Value:

@@ -7,6 +7,7 @@
     matcher        from nodes to a closure; `predicates` has the test of each operator
     schema         parses `$jsonSchema`; `schema_match` evaluates it
     text           parses `$text`
+    nearest      reads the operand of `$vectorSearch`
     position       the array element that the positional `$` means
     allowance      limits the work for one document
     portable       which conditions may run at apply

@@ -17,6 +17,7 @@ from raftdoc.document.path import Path
 from raftdoc.document.types import RANK_ARRAY, RANK_BINARY, RANK_OBJECT
 from raftdoc.document.value import JsonValue
 from raftdoc.query.expressions.expression import Expression
+from raftdoc.query.filters.nearest import VectorSearch
 from raftdoc.query.filters.schema import Schema
 from raftdoc.query.filters.text import TextSearch
 from raftdoc.query.values.branch_index import BRANCHES_MIN, BranchIndex
@@ -216,6 +217,13 @@ class Text:
     """It depends on the text index, so `reads.text_search` sets it."""
 
 
+@dataclass(frozen=True, slots=True)
+class Nearest:
+    """`$vectorSearch`: the nearest of the documents that the other conditions leave. It is only below And."""
+
+    search: VectorSearch
+
+
 Node: TypeAlias = (
     Always
     | And
@@ -236,6 +244,7 @@ Node: TypeAlias = (
     | ExprMatch
     | SchemaMatch
     | Text
+    | Nearest
 )
 
 
@@ -244,6 +253,13 @@ def text_in(node: Node) -> Text | None:
     if type(node) is And or type(node) is Or:
         return next(filter(None, map(text_in, node.children)), None)
     return node if type(node) is Text else None
+
+
+def nearest_in(node: Node) -> Nearest | None:
+    """Return the `$vectorSearch` of a filter."""
+    if type(node) is And:
+        return next(filter(None, map(nearest_in, node.children)), None)
+    return node if type(node) is Nearest else None
 
 
 def _index_of(branches: tuple[Node, ...]) -> BranchIndex[Path] | None:

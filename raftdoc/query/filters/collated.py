@@ -16,6 +16,7 @@ from raftdoc.query.filters.ast import (
     ElemMatch,
     ExprMatch,
     In,
+    Nearest,
     Node,
     Nor,
     Not,
@@ -55,7 +56,7 @@ def for_folded(root: Node, collation: Collation) -> Node | None:
             return node.folded if node.collation == collation and node.path[:1] != ("_id",) else None
         if isinstance(node, Compare | In):
             return None if has_text(node.value if isinstance(node, Compare) else node.values) else node
-        return None if isinstance(node, Regex | ExprMatch | SchemaMatch | Text) else node
+        return None if isinstance(node, Regex | ExprMatch | SchemaMatch | Text | Nearest) else node
 
     return _with_leaves(root, of_leaf)
 

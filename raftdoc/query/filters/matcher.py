@@ -36,6 +36,7 @@ from raftdoc.query.filters.ast import (
     ExprMatch,
     In,
     Mod,
+    Nearest,
     Node,
     Nor,
     Not,
@@ -139,6 +140,8 @@ def compile_node(node: Node, context: Context | None, allowance: Allowance) -> P
         case SchemaMatch(schema, weight, True):
             of_members = compile_node(SchemaMatch(schema, weight), context, allowance)
             return lambda subject: of_members(without_metadata(cast(dict[str, JsonValue], subject)))
+        case Nearest():
+            return _without_vector_index
         case Text(test=test):
             return cast(Predicate, test or _without_text_index)
         case SchemaMatch(schema, weight):
@@ -149,6 +152,10 @@ def compile_node(node: Node, context: Context | None, allowance: Allowance) -> P
 
 def _without_text_index(_subject: JsonValue) -> bool:
     raise InvalidQuery("$text needs a text index, and cannot be used here", pointer="", mongo_code=BAD_VALUE)
+
+
+def _without_vector_index(_subject: JsonValue) -> bool:
+    raise InvalidQuery("$vectorSearch needs a vector index, and cannot be used here", pointer="", mongo_code=BAD_VALUE)
 
 
 def _all_of(predicates: list[Predicate]) -> Predicate:

@@ -25,6 +25,7 @@ from raftdoc.query.filters.ast import (
     ExprMatch,
     In,
     Mod,
+    Nearest,
     Node,
     Nor,
     Not,
@@ -47,7 +48,7 @@ TRIED_CONDITIONS_MAX: Final = 16
 
 def is_portable(node: Node) -> bool:
     """Return whether a filter consists of comparisons and logic only."""
-    if isinstance(node, Regex | ExprMatch | SchemaMatch | Collated | Text):
+    if isinstance(node, Regex | ExprMatch | SchemaMatch | Collated | Text | Nearest):
         return False
     if isinstance(node, Bits):
         # Apply takes the last bit of a number for these, also in binary data.

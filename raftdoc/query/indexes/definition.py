@@ -33,6 +33,10 @@ IndexFields: TypeAlias = tuple[tuple[str, int | str], ...]
 SWITCHES: Final = ("hidden", "prepare_unique")
 """The options that can be switched on and off. The index stays the same index."""
 SWITCHES_LEVEL: Final = 3
+IN_PLACE: Final = (*SWITCHES, "expire_after_s", "unique")
+"""The options that can be changed without a build."""
+SEARCH_LIBRARIES: Final = frozenset({"vector"})
+"""Those of the kinds that are search indexes."""
 
 
 class IndexKind(Protocol):
@@ -138,6 +142,11 @@ class IndexDefinition(NamedTuple):
     @property
     def is_derived(self) -> bool:
         return self.kind.library is not None and self.state != "failed"
+
+    @property
+    def is_search(self) -> bool:
+        """Whether it is a search index, as in Atlas. It refuses no document, so apply has nothing to build."""
+        return self.kind.library in SEARCH_LIBRARIES
 
     def key_maker(self) -> KeyMaker:
         """Return a new maker of the index's entries."""

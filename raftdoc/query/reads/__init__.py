@@ -5,6 +5,7 @@
     answers       the work of each request
     selection     the documents that a request selects
     derived_search  how a request reads from a derived index; `text_search` does so for `$text`
+    vector_search   does so for `$vectorSearch`
     find          a page of documents; `sorted_rows` and `long_finds` sort where no index does
     count         the number of documents
     distinct      the different values at a path

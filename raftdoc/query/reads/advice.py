@@ -16,6 +16,7 @@ import orjson
 from raftdoc.document.path import Path
 from raftdoc.errors import InvalidQuery, NotIndexable
 from raftdoc.limits import MIB
+from raftdoc.query.filters.ast import nearest_in
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.plans.conjuncts import conditions_of, conjuncts_of
@@ -78,6 +79,8 @@ def advise(wanted: PlanRequirements, reader: DocumentReader, examined: int) -> G
 
     `examined` is the number of documents that the query has examined.
     """
+    if nearest_in(wanted.filter.root) is not None:
+        return None
     tried = [] if wanted.filter.text is not None else list(_worth_trying(wanted))
     if examined < EXAMINED_MIN or not tried:
         return None

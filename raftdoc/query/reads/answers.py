@@ -25,6 +25,7 @@ from raftdoc.query.plans.position_token import Position
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.advice import advise
+from raftdoc.query.reads.by_index import ByIndex
 from raftdoc.query.reads.count import count
 from raftdoc.query.reads.distinct import distinct
 from raftdoc.query.reads.find import FindQuery, check_origin, choose, find, wanted_of
@@ -201,6 +202,7 @@ def aggregate_work(query: AggregateQuery, paging: Paging | None = None) -> Work[
 
     def work(reader: DocumentReader, context: Context) -> Steps[FindAnswer]:
         if query.pipeline.is_source:
+            context.own = ByIndex(reader)
             return pipeline_answer(query.pipeline.run((), context), lambda: Stats(0, 0, None), paging, context.budget)
         run = _head_run(query, reader, context)
         rows, rest = run.output()

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.document.path import Path, is_object
 from raftdoc.document.types import TYPES
+from raftdoc.query.filters.ast import nearest_in
 from raftdoc.query.plans.orders import ID_PATH
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.head import head_of
@@ -102,7 +103,7 @@ def prefix_of(read: ReadRequest[Any], limit: int | None) -> Prefix | None:
 def _of_pipeline(query: AggregateQuery) -> Prefix | None:
     stages = rewritten(query.pipeline.stages)
     head = head_of(stages)
-    if head.limit is None:
+    if head.limit is None or nearest_in(head.filter.root) is not None:
         return None
     specs: list[Any] = [stage.spec for stage in stages[: head.filter_count] if isinstance(stage, Match)]
     filter = {"$and": specs} if len(specs) > 1 else next(iter(specs), {})

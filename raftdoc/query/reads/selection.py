@@ -9,6 +9,7 @@ from typing import Final, NamedTuple, TypeVar
 from raftdoc.document import encode_key
 from raftdoc.errors import IndexRequired
 from raftdoc.query.context import Context
+from raftdoc.query.filters.ast import nearest_in
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.plans.costs import LARGE_RANGE_KEYS
 from raftdoc.query.plans.counters import Counters
@@ -22,6 +23,7 @@ from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.derived_search import DerivedSearch
 from raftdoc.query.reads.text_search import text_plan
+from raftdoc.query.reads.vector_search import vector_plan
 
 TEXT_IDS: Final = encode_key(""), encode_key([])
 """The range of the ids that are strings or objects."""
@@ -68,6 +70,9 @@ def plans_for(
         IndexRequired: it would read the whole collection, although the request does not allow that.
         InvalidQuery: the hint names no index that can answer the request.
     """
+    if nearest_in(wanted.filter.root) is not None:
+        plan, nearest = vector_plan(wanted, reader)
+        return Plans(plan, (), nearest)
     if wanted.filter.text is not None:
         plan, search = text_plan(wanted, reader)
         return Plans(plan, (), search)

@@ -18,6 +18,7 @@ from raftdoc.errors import InvalidQuery
 from raftdoc.limits import INTEGER_MAX, KIB, MIB
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import Reading
+from raftdoc.query.filters.ast import Nearest, nearest_in
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.text import TEXT_METADATA
 from raftdoc.query.metadata import with_metadata
@@ -33,6 +34,7 @@ from raftdoc.query.stages.join_source import TABLE_BYTES_MAX
 from raftdoc.query.stages.join_table import with_any
 from raftdoc.query.stages.joins import Lookup, UnionWith
 from raftdoc.query.stages.plain import Match
+from raftdoc.query.stages.rank_fusion import RankFusion
 from raftdoc.query.stages.stage import Equality, Items, Runnable, Stage, paced
 from raftdoc.query.values.extent import encode_result
 from raftdoc.query.values.regex import PATTERN
@@ -104,6 +106,8 @@ class _InShards:
 
     def run(self, pipeline: Runnable, context: Context, equality: Equality | None = None) -> Items:
         first = next(iter(pipeline.stages), None)
+        if isinstance(first, Match) and (nearest := nearest_in(first.filter.root)) is not None:
+            return pipeline.split()[1].run(self._counted(self._neighbours(nearest, first, context), context), context)
         if isinstance(first, Match) and first.filter.text is not None:
             found = self._counted(self._searched(first, equality, context), context)
             return pipeline.split()[1].run(found if equality is None else with_any(found, *equality), context)
@@ -132,6 +136,12 @@ class _InShards:
                 continue
             document, values = orjson.loads(row[1]).values()
             yield with_metadata(document, values) if match.filter.text.is_scored else document
+
+    def _neighbours(self, nearest: Nearest, match: Match, context: Context) -> Items:
+        """Yield what each shard finds for a `$vectorSearch`. It sends what comes to the sort, so with the scores."""
+        stages: list[JsonValue] = [{"$vectorSearch": {**nearest.search.spec, "filter": bound(match.spec, context)}}]
+        for row in merged(map(rows_of, (yield from self._answers(stages)))):
+            yield None if row is None else orjson.loads(row[1])
 
     def equal(
         self, equality: Equality, context: Context, pipeline: Runnable | None = None, count_max: int | None = None
@@ -234,6 +244,8 @@ def joined_by(stages: Sequence[Stage]) -> tuple[str, ...]:
         elif isinstance(stage, GraphLookup):
             names.append(stage.collection)
             pipelines = [stage.source]
+        elif isinstance(stage, RankFusion):
+            names.append(stage.collection)
         elif isinstance(stage, Facet):
             pipelines = [pipeline for _, pipeline in stage.pipelines]
         left += [inner for pipeline in pipelines if pipeline is not None for inner in pipeline.stages]

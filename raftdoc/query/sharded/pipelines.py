@@ -72,7 +72,7 @@ from raftdoc.query.stages.plain import Count, Limit, Match, Project, Sample, Ski
 from raftdoc.query.stages.redact import Redact
 from raftdoc.query.stages.rewrite import best_order, fused, in_order, needed
 from raftdoc.query.stages.sort import SortStage
-from raftdoc.query.stages.stage import Items, Stage, paced
+from raftdoc.query.stages.stage import OWN_COLLECTION, Items, Stage, paced
 from raftdoc.query.stages.unwind import Unwind
 from raftdoc.query.values.extent import encode_result
 
@@ -466,6 +466,7 @@ def _answer(
 ) -> Steps[FindAnswer | Needed]:
     """Do the last stages, which may join other collections."""
     context.reader = joins = Joins()
+    context.own = joins.finder(OWN_COLLECTION)
     output = Pipeline(fused(stages)).run(documents, context)
     for step in pipeline_answer(output, lambda: stats, paging, context.budget):
         yield from joins.requests()

@@ -17,6 +17,8 @@ stage, write its builder in the module of its kind, and add it to that module's 
     join_notes     tells a transaction what the joins have read; `bound_filters` fills in their variables
     windows        `$setWindowFields` and `$fill`; `members` checks their specifications, and that of `$densify`
     metadata       carries scores and the like as far as stages read them
+    vector_search  `$vectorSearch`
+    rank_fusion    `$rankFusion`
     rewrite        reorders a pipeline so that it does less work
     sections       runs a long pipeline without deep recursion
 

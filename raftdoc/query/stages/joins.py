@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from raftdoc.document.path import Path, is_object, parse_path
@@ -203,7 +203,9 @@ def build_union_with(spec: Value, pointer: str, setting: Setting) -> UnionWith:
         raise fault("$unionWith needs a collection", pointer, FAILED_TO_PARSE)
     collection = collection_of(spec, "coll", pointer) if "coll" in spec else None
     below = f"{pointer}/pipeline"
-    pipeline = setting.parse(spec.get("pipeline", []), below, setting.below("$unionWith", below))
+    pipeline = setting.parse(
+        spec.get("pipeline", []), below, replace(setting.below("$unionWith", below), collection=collection)
+    )
     if collection is None and not pipeline.is_source:
         raise fault("a pipeline without a collection must begin with $documents", below, FAILED_TO_PARSE)
     return UnionWith(collection, pipeline)

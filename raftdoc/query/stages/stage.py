@@ -31,12 +31,24 @@ FIELD_BYTES: Final = 50
 """The size that is counted for each field of a group. It includes a small value."""
 LESS_INPUT: Final = "use $match or $limit before it"
 WRONG_STAGE_FORM: Final = 40323
+OWN_COLLECTION: Final = ""
+"""Stands for the collection of the request, whose name a pipeline does not know."""
 
 
 class Stage(Protocol):
     def run(self, documents: Iterable[Document | None], context: Context) -> Items:
         """Return the output for these documents."""
         ...
+
+
+@dataclass(frozen=True, slots=True)
+class Several:
+    """A first stage that consists of simpler ones. The parser puts these in its place."""
+
+    stages: tuple[Stage, ...]
+
+    def run(self, documents: Iterable[Document | None], context: Context) -> Items:
+        raise AssertionError(self)
 
 
 class Runnable(Protocol):
@@ -125,6 +137,8 @@ class Setting:
     """The stage that contains the pipeline, such as `$facet`. Empty: no stage contains it."""
     is_in_facet: bool = False
     """Whether one of the stages around it is a `$facet`."""
+    collection: str | None = OWN_COLLECTION
+    """The collection that the pipeline reads, unless it is in a `$lookup`. None: it has none."""
 
     @property
     def collation(self) -> Collation | None:

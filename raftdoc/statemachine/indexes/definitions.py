@@ -13,7 +13,7 @@ import orjson
 from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import InvalidRequest
 from raftdoc.limits import INDEXES_MAX
-from raftdoc.query.indexes.definition import EXPIRY_INDEX_NAME, IndexDefinition
+from raftdoc.query.indexes.definition import EXPIRY_INDEX_NAME, IN_PLACE, IndexDefinition
 from raftdoc.query.indexes.kinds import changed_definition, parse_index_definition
 from raftdoc.query.indexes.text import are_both_text
 from raftdoc.statemachine.changes.log import CREATE_INDEX, DROP_INDEX
@@ -93,6 +93,9 @@ def set_index(target: DatabaseSlice, command: Command) -> Outcome:
         wanted = changed_definition(before, changes)
     except InvalidRequest as error:
         return Outcome(error.code, data=stored_reason(error, command[1]), time_ms=time_ms)
+    if wanted.is_search != before.is_search or not (before.is_search or changes.keys() <= {*IN_PLACE}):
+        detail = f"the fields of {index_name} can only be changed if it is a search index, and stays one"
+        return Outcome("conflict", data={"detail": detail}, time_ms=time_ms)
     successor = index if wanted.unique == before.unique else _twin_of(wanted, collection.indexes)
     if successor is None:
         detail = f"to make {index_name} unique, first build a unique index with the same fields and options"
@@ -101,6 +104,9 @@ def set_index(target: DatabaseSlice, command: Command) -> Outcome:
     is_redefined = not wanted.is_same_index(before)
     if is_redefined and (detail := conflict_of(wanted, [each for each in others if each.state != "failed"])):
         return Outcome("conflict", data={"detail": detail}, time_ms=time_ms)
+    if is_redefined and before.is_search:
+        _replace(target, collection, index, wanted)
+        return Outcome(OK, data=encode_json(before.specification()), time_ms=time_ms)
     if successor is not index:
         remove_index(target, collection, index)
         if target.writer is not None:
@@ -108,6 +114,15 @@ def set_index(target: DatabaseSlice, command: Command) -> Outcome:
             target.writer.add_schema(target.staged, DROP_INDEX, collection, dropped)
     redefine(target, collection, successor, wanted)
     return Outcome(OK, data=encode_json(before.specification()), time_ms=time_ms)
+
+
+def _replace(target: DatabaseSlice, collection: Collection, index: CollectionIndex, wanted: IndexDefinition) -> None:
+    """Put a new search index in the place of one. It has another id, so each node derives it anew."""
+    remove_index(target, collection, index)
+    add_index(target, collection, wanted)
+    if target.writer is not None:
+        target.writer.add_schema(target.staged, DROP_INDEX, collection, encode_json({"name": wanted.name}))
+        target.writer.add_schema(target.staged, CREATE_INDEX, collection, encode_json(wanted.specification()))
 
 
 def _twin_of(wanted: IndexDefinition, indexes: Sequence[CollectionIndex]) -> CollectionIndex | None:

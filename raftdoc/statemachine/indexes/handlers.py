@@ -73,13 +73,13 @@ def request_id(staged: Staged) -> str:
 
 def add_index(target: DatabaseSlice, collection: Collection, definition: IndexDefinition, cohort: str = "") -> None:
     """Add an index that the collection does not have. It is built by later commands, if there are documents."""
-    has_documents = collection.document_count or _prepared_documents(target, collection)
-    state: IndexState = "building" if has_documents else "ready"
+    needs_build = not definition.is_search and (collection.document_count or _prepared_documents(target, collection))
+    state: IndexState = "building" if needs_build else "ready"
     definition = definition._replace(id=collection.next_index_id, state=state)
     collection.next_index_id += 1
     staged = target.staged
     collection.indexes.append(new_index(staged.keys, collection.id, definition, staged.time_ms))
-    collection.indexes[-1].cohort = cohort if has_documents else ""
+    collection.indexes[-1].cohort = cohort if needs_build else ""
     collection.is_described_anew = True
 
 

@@ -1,0 +1,37 @@
+"""What `$vectorSearch` needs of the library of vector indexes. A higher score is nearer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple, Protocol
+
+from raftdoc.query.derived.generation import LiveSegment
+from raftdoc.query.derived.library import Library
+from raftdoc.query.filters.ast import Node
+from raftdoc.query.filters.nearest import VectorSearch
+from raftdoc.query.indexes.vector import VectorField
+
+
+class Neighbour(NamedTuple):
+    """Neighbours sort from the nearest on, and then by their ids."""
+
+    negated_score: float
+    id_key: bytes
+    is_match: bool
+    """Whether it is known to match the filter. If not, only its document tells."""
+
+
+class VectorQuery(Protocol):
+    def scores(self, documents: Sequence[dict[str, Any]]) -> list[float | None]:
+        """Return the score that each document would have in a segment. None: it has no valid vector."""
+
+    def neighbours(self, segment: LiveSegment, filter: Node) -> Iterator[Neighbour]:
+        """Yield each live row once that has a vector and may match the filter.
+
+        An exact search yields them in order. Otherwise, the rows that it has missed at first come late.
+        """
+
+
+class VectorLibrary(Library, Protocol):
+    def query(self, field: VectorField, search: VectorSearch) -> VectorQuery:
+        """Return the query for a vector that fits the field."""

@@ -1,0 +1,71 @@
+"""Parses the operand of `$vectorSearch`, except its filter, and says what a vector is."""
+
+from __future__ import annotations
+
+from array import array
+from typing import Any, Final, NamedTuple
+
+from raftdoc.errors import shown
+from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
+from raftdoc.query.expressions.vectors import floats_of
+from raftdoc.query.metadata import SCORE
+from raftdoc.query.values.literals import as_whole_number, fault, is_number
+from raftdoc.query.values.type_names import type_name
+
+VECTOR_SCORE: Final = "vectorSearchScore"
+VECTOR_METADATA: Final = frozenset({VECTOR_SCORE, SCORE})
+CANDIDATES_MAX: Final = 10_000
+"""This bounds `limit` too."""
+CANDIDATES_FOR_EACH: Final = 10
+"""Without `numCandidates`, there are this many for each document that is asked for."""
+ELEMENT_MAX: Final = 1e15
+"""Up to this size, no sum of squares overflows in single precision."""
+
+
+class VectorSearch(NamedTuple):
+    index: str | None
+    """None: the one that has the path."""
+    path: str
+    vector: array[float]
+    limit: int
+    candidate_count: int | None
+    """None: the search is exact."""
+    spec: dict[str, Any]
+    """As it was written, for the shards of a join."""
+    pointer: str
+
+
+def parse_vector_search(spec: dict[str, Any], pointer: str) -> VectorSearch:
+    """Return the search of an object that has the required members. Raises InvalidQuery if one is not valid."""
+    for name, kind, words in (("index", str, "a string"), ("path", str, "a string"), ("exact", bool, "true or false")):
+        if name in spec and type(spec[name]) is not kind:
+            raise fault(f"{name} must be {words}, not {type_name(spec[name])}", f"{pointer}/{name}", TYPE_MISMATCH)
+    limit = _count(spec, "limit", 1, pointer)
+    candidate_count = None if spec.get("exact") else min(CANDIDATES_FOR_EACH * limit, CANDIDATES_MAX)
+    if "numCandidates" in spec:
+        if candidate_count is None:
+            raise fault("an exact search cannot have numCandidates", f"{pointer}/numCandidates", BAD_VALUE)
+        candidate_count = _count(spec, "numCandidates", limit, pointer)
+    vector = _vector(spec["queryVector"], f"{pointer}/queryVector")
+    return VectorSearch(spec.get("index"), spec["path"], vector, limit, candidate_count, spec, pointer)
+
+
+def _count(spec: dict[str, Any], name: str, least: int, pointer: str) -> int:
+    count = as_whole_number(spec[name]) if is_number(spec[name]) else None
+    if count is None or not least <= count <= CANDIDATES_MAX:
+        detail = f"{name} must be an integer from {least} to {CANDIDATES_MAX}, not {shown(spec[name])}"
+        raise fault(detail, f"{pointer}/{name}", BAD_VALUE)
+    return count
+
+
+def _vector(value: Any, pointer: str) -> array[float]:
+    vector = floats_of(value)
+    if vector is None:
+        detail = f"queryVector must be an array of numbers or a binary vector, not {shown(value)}"
+        raise fault(detail, pointer, TYPE_MISMATCH)
+    # No comparison with NaN holds.
+    if not all(map(ELEMENT_MAX.__gt__, map(abs, vector))):
+        wrong = next(each for each in vector if not abs(each) < ELEMENT_MAX)
+        detail = f"the elements of queryVector must be between -{ELEMENT_MAX:g} and {ELEMENT_MAX:g}, not {wrong:g}"
+        raise fault(detail, pointer, BAD_VALUE)
+    return vector

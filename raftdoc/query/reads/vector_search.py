@@ -1,0 +1,135 @@
+"""Plans and runs `$vectorSearch`: it finds the nearest documents among those that match the rest of the filter."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Generator, Iterable
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final, cast
+
+import orjson
+
+from raftdoc.errors import shown
+from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.query.context import Budget, Context
+from raftdoc.query.derived.vectors import Neighbour, VectorLibrary, VectorQuery
+from raftdoc.query.derived.view import Split
+from raftdoc.query.filters.ast import Always, And, Nearest
+from raftdoc.query.filters.fields import flattened
+from raftdoc.query.filters.filter import Filter
+from raftdoc.query.filters.nearest import VECTOR_METADATA, VectorSearch
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.vector import VECTOR, VectorField, vector_fields
+from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.execute import Predicate, Rows
+from raftdoc.query.plans.plan import Plan
+from raftdoc.query.plans.position_token import Position
+from raftdoc.query.plans.requirements import PlanRequirements
+from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.derived_search import Hit, delta_documents, fetched_hits
+from raftdoc.query.values.literals import fault
+
+INDEX_NOT_FOUND: Final = 27
+"""MongoDB's number."""
+DELTA_STEP: Final = 32
+"""The documents of the delta that are scored together."""
+
+
+@dataclass(frozen=True, slots=True)
+class VectorRead:
+    """See `DerivedSearch`. Only a pipeline has such a read, so it never continues after a position."""
+
+    index: IndexDefinition
+    field: VectorField
+    search: VectorSearch
+    filter: Filter
+    """The other conditions, with the row filter of the caller."""
+
+    def rows(self, reader: DocumentReader, context: Context, counters: Counters, after: Position | None) -> Rows:
+        assert after is None, after
+        view, budget, predicate = reader.derived(self.index), counters.budget, self.filter.bind(context)
+        yield from budget.leave_loop()
+        split = yield from view.split(budget)
+        query = cast(VectorLibrary, (yield from view.library(budget))).query(self.field, self.search)
+        delta = yield from self._of_delta(query, split, reader, predicate, budget)
+        neighbours = heapq.merge(delta, *[query.neighbours(each, self.filter.root) for each in split.segments])
+        nearest = yield from self._first_matches(neighbours, reader, predicate, counters)
+        hits = [Hit(each.id_key, dict.fromkeys(VECTOR_METADATA, -each.negated_score)) for each in sorted(nearest)]
+        yield from fetched_hits(hits, reader, predicate, counters)
+
+    def count(self, reader: DocumentReader, context: Context, counters: Counters) -> Generator[None, None, int | None]:
+        yield from ()
+        return None
+
+    def _of_delta(
+        self, query: VectorQuery, split: Split, reader: DocumentReader, predicate: Predicate, budget: Budget
+    ) -> Generator[None, None, list[Neighbour]]:
+        found: list[Neighbour] = []
+        documents = filter(None, delta_documents(split, reader, budget))
+        while step := list(islice(documents, DELTA_STEP)):
+            matches = {}
+            for id_key, document in step:
+                budget.rest()
+                if predicate(document):
+                    matches[id_key] = document
+            scored = zip(query.scores([*matches.values()]), matches, strict=True)
+            found += [Neighbour(-score, id_key, is_match=True) for score, id_key in scored if score is not None]
+            yield None
+        return heapq.nsmallest(self.search.limit, found)
+
+    def _first_matches(
+        self, neighbours: Iterable[Neighbour], reader: DocumentReader, predicate: Predicate, counters: Counters
+    ) -> Generator[None, None, list[Neighbour]]:
+        found: list[Neighbour] = []
+        for each in neighbours:
+            if not each.is_match:
+                body = reader.get(each.id_key)
+                assert body is not None, each.id_key
+                counters.examine()
+                counters.budget.rest()
+                yield None
+                if not predicate(orjson.loads(body)):
+                    continue
+            found.append(each)
+            if len(found) == self.search.limit:
+                break
+        return found
+
+
+def vector_plan(wanted: PlanRequirements, reader: DocumentReader) -> tuple[Plan, VectorRead]:
+    """Return the plan of a filter with a Nearest, and its search. The rows come by their scores.
+
+    Raises:
+        InvalidQuery: no index has the path, or the vector does not fit it.
+    """
+    conditions = [*flattened(wanted.filter.root)]
+    (search,) = [each.search for each in conditions if isinstance(each, Nearest)]
+    if wanted.hint is not None:
+        raise fault("a pipeline with $vectorSearch cannot have a hint", wanted.hint_pointer, BAD_VALUE)
+    index, field = _index_for(search, reader)
+    at = f"{search.pointer}/queryVector"
+    if len(search.vector) != field.dimensions:
+        detail = f"queryVector must have {field.dimensions} elements, as the index says, not {len(search.vector)}"
+        raise fault(detail, at, BAD_VALUE)
+    if field.similarity == "cosine" and not any(search.vector):
+        raise fault("queryVector has only zeros, so it has no cosine with another vector", at, BAD_VALUE)
+    others = tuple([each for each in conditions if not isinstance(each, Nearest)])
+    plan = Plan(index, (), True, False, "none" if wanted.sort is None else "index", is_covered=False, is_exact=False)
+    return plan, VectorRead(index, field, search, Filter(And(others) if others else Always(True)))
+
+
+def _index_for(search: VectorSearch, reader: DocumentReader) -> tuple[IndexDefinition, VectorField]:
+    indexes = [each for each in reader.indexes if each.kind is VECTOR and search.index in (None, each.name)]
+    if not indexes:
+        named = "" if search.index is None else f" named {shown(search.index)}"
+        raise fault(f"the collection has no vector index{named}", f"{search.pointer}/index", INDEX_NOT_FOUND)
+    found = [(index, field) for index in indexes for field in vector_fields(index) if field.path == search.path]
+    if not found:
+        paths = ", ".join([field.path for index in indexes for field in vector_fields(index)])
+        detail = f"path must be a field that is indexed as a vector ({paths}), not {shown(search.path)}"
+        raise fault(detail, f"{search.pointer}/path", BAD_VALUE)
+    if len(found) > 1:
+        detail = f"the indexes {', '.join([index.name for index, _ in found])} have this path: name one of them"
+        raise fault(detail, f"{search.pointer}/index", BAD_VALUE)
+    return found[0]

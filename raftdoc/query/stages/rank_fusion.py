@@ -1,0 +1,188 @@
+"""`$rankFusion`: several pipelines rank the documents of one collection, and each rank adds to a document's score.
+
+The stage takes no input. It reads its collection as a join does, so each pipeline has its own plan, also over shards.
+
+Source: Cormack, Clarke and Büttcher, "Reciprocal rank fusion outperforms Condorcet and individual rank learning
+methods", SIGIR 2009.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from raftdoc.document import encode_key
+from raftdoc.document.path import is_object
+from raftdoc.document.tagged import double_value
+from raftdoc.errors import escaped, shown
+from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE
+from raftdoc.query.context import Context
+from raftdoc.query.expressions.compile import check_field_name
+from raftdoc.query.expressions.scope import Value
+from raftdoc.query.external_sort import ExternalSorter
+from raftdoc.query.metadata import METADATA, SCORE, SCORE_DETAILS, with_metadata
+from raftdoc.query.sort import Sort
+from raftdoc.query.stages.join_source import run_over
+from raftdoc.query.stages.members import check_stage, typed_member
+from raftdoc.query.stages.sort import SortStage, add_document
+from raftdoc.query.stages.stage import OWN_COLLECTION, Document, Items, Runnable, Setting, Several
+from raftdoc.query.stages.vector_search import BY_SCORE, check_place
+from raftdoc.query.values.literals import fault
+from raftdoc.query.values.numbers import as_float, is_number
+from raftdoc.query.values.type_names import type_name
+
+RANK_FUSION: Final = "$rankFusion"
+RANK_OFFSET: Final = 60
+DESCRIPTION: Final = f"the sum of weight / ({RANK_OFFSET} + rank) over the input pipelines that have the document"
+NOT_FIRST: Final = 10170100
+_FUSIONS: Final = (RANK_FUSION, "$scoreFusion")
+_SELECTING: Final = ("$match", "$sort", "$skip", "$limit", "$sample", "$search", "$vectorSearch", "$geoNear")
+_CHANGES_DOCUMENTS: Final = 9191103
+
+
+class Input(NamedTuple):
+    name: str
+    pipeline: Runnable
+    sort: Sort
+    """Its last one. Neighbours that are equal in it have the same rank."""
+    weight: float
+
+
+@dataclass(frozen=True, slots=True)
+class RankFusion:
+    """Gives the documents their scores, in the order of their ids."""
+
+    collection: str
+    inputs: tuple[Input, ...]
+    has_details: bool
+    pointer: str
+
+    def run(self, documents: Iterable[Document | None], context: Context) -> Items:
+        sorter = ExternalSorter(None, self.pointer, context)
+        for number, each in enumerate(self.inputs):
+            for ranked in _ranked(self._documents(each.pipeline, context), each.sort):
+                if ranked is None:
+                    yield None
+                elif add_document(sorter, encode_key(ranked[1]["_id"]), [number, *ranked]):
+                    yield from sorter.settle()
+        last_key = b""
+        found: dict[int, tuple[int, Document]] = {}
+        for entry in sorter.rows():
+            if entry is None:
+                yield None
+                continue
+            if found and entry[0] != last_key:
+                yield self._fused(found)
+                found = {}
+            number, rank, document = orjson.loads(entry[1])
+            last_key, found[number] = entry[0], (rank, document)
+        if found:
+            yield self._fused(found)
+
+    def _documents(self, pipeline: Runnable, context: Context) -> Items:
+        if self.collection != OWN_COLLECTION:
+            return run_over(self.collection, pipeline, context)
+        return pipeline.run((), context) if context.own is None else context.own.run(pipeline, context)
+
+    def _fused(self, found: dict[int, tuple[int, Document]]) -> Document:
+        """Return a document with its score. `found`: its rank and its form in each input that has it, in order."""
+        parts = [self.inputs[number].weight / (RANK_OFFSET + rank) for number, (rank, _) in found.items()]
+        metadata: dict[str, Any] = {SCORE: double_value(sum(parts, 0.0))}
+        if self.has_details:
+            details = [_detail(each, found.get(number)) for number, each in enumerate(self.inputs)]
+            metadata[SCORE_DETAILS] = {"value": metadata[SCORE], "description": DESCRIPTION, "details": details}
+        return with_metadata(next(iter(found.values()))[1], metadata)
+
+
+def _ranked(documents: Items, sort: Sort) -> Iterator[tuple[int, Document] | None]:
+    count, rank, last_key = 0, 0, None
+    for document in documents:
+        if document is None:
+            yield None
+            continue
+        count, key = count + 1, sort.key(document)
+        if key != last_key:
+            rank, last_key = count, key
+        yield rank, document
+
+
+def _detail(source: Input, ranked: tuple[int, Document] | None) -> Document:
+    if ranked is None:
+        return {"inputPipelineName": source.name, "rank": "NA"}
+    rank, document = ranked
+    score = document.get(METADATA, {}).get(SCORE)
+    detail = {"inputPipelineName": source.name, "rank": rank, "weight": double_value(source.weight)}
+    return {**detail, **({} if score is None else {"value": score}), "details": []}
+
+
+def build_rank_fusion(spec: Value, pointer: str, setting: Setting) -> Several:
+    """Raise InvalidQuery unless it is the first stage, and its pipelines only select and order documents."""
+    members = check_stage(RANK_FUSION, spec, pointer, required=("input",), optional=("combination", "scoreDetails"))
+    pipelines = _only_member(members, "input", "pipelines", pointer)
+    weights = _only_member(members, "combination", "weights", pointer) if "combination" in members else {}
+    has_details = "scoreDetails" in members and typed_member(
+        members, "scoreDetails", pointer, lambda value: type(value) is bool, "true or false"
+    )
+    check_place(RANK_FUSION, pointer, setting, not_first=NOT_FIRST)
+    if setting.collection is None:
+        raise fault(f"{RANK_FUSION} needs a collection", pointer, FAILED_TO_PARSE)
+    if not pipelines:
+        raise fault(f"{RANK_FUSION} needs at least one pipeline", f"{pointer}/input/pipelines", BAD_VALUE)
+    parsed = {
+        name: _parse_input(name, stages, f"{pointer}/input/pipelines/{escaped(name)}", setting)
+        for name, stages in sorted(pipelines.items())
+    }
+    factors = _weights(weights, pipelines, f"{pointer}/combination/weights")
+    inputs = tuple([Input(name, *each, factors.get(name, 1.0)) for name, each in parsed.items()])
+    setting.reading.metadata = frozenset({SCORE, SCORE_DETAILS} if has_details else {SCORE})
+    return Several((RankFusion(setting.collection, inputs, has_details, pointer), SortStage(BY_SCORE, pointer)))
+
+
+def _only_member(members: dict[str, Value], name: str, inner: str, pointer: str) -> dict[str, Value]:
+    """Return the object in an object that has nothing else."""
+    outer, at = typed_member(members, name, pointer, is_object, "an object"), f"{pointer}/{name}"
+    found: dict[str, Value] = typed_member(
+        check_stage(name, outer, at, required=(inner,)), inner, at, is_object, "an object"
+    )
+    return found
+
+
+def _parse_input(name: str, stages: Value, pointer: str, setting: Setting) -> tuple[Runnable, Sort]:
+    check_field_name(name, pointer)
+    for position, stage in enumerate(stages if isinstance(stages, list) else ()):
+        if is_object(stage) and len(stage) == 1:
+            _check_selects(stage, f"{pointer}/{position}", is_first=not position)
+    pipeline = setting.parse(stages, pointer, setting.below(RANK_FUSION, pointer))
+    sorts = [stage.sort for stage in pipeline.stages if isinstance(stage, SortStage)]
+    if not sorts:
+        detail = f"a pipeline of {RANK_FUSION} must rank its documents: by $sort, $vectorSearch or another search"
+        raise fault(detail, pointer, 9191100 if stages else 9834300)
+    return pipeline, sorts[-1]
+
+
+def _check_selects(stage: dict[str, Value], pointer: str, *, is_first: bool) -> None:
+    ((name, spec),) = stage.items()
+    if name in _FUSIONS:
+        raise fault(f"a {RANK_FUSION} cannot contain {name}", pointer, 10473002 if is_first else NOT_FIRST)
+    if name == "$geoNear" and is_object(spec) and not spec.keys().isdisjoint(("distanceField", "includeLocs")):
+        detail = f"in a {RANK_FUSION}, $geoNear cannot have distanceField or includeLocs"
+        raise fault(detail, pointer, _CHANGES_DOCUMENTS)
+    if name.startswith("$") and name not in _SELECTING:
+        detail = f"a pipeline of {RANK_FUSION} can only have {', '.join(_SELECTING)}, not {shown(name)}"
+        raise fault(detail, pointer, _CHANGES_DOCUMENTS)
+
+
+def _weights(given: dict[str, Value], pipelines: dict[str, Value], pointer: str) -> dict[str, float]:
+    for name, weight in given.items():
+        at = f"{pointer}/{escaped(name)}"
+        if name not in pipelines:
+            code = 9460301 if len(given) > len(pipelines) else 9967500
+            raise fault(f"a weight must belong to a pipeline, and none is named {shown(name)}", at, code)
+        if not is_number(weight):
+            raise fault(f"a weight must be a number, not {type_name(weight)}", at, 13118)
+        if not as_float(weight) >= 0:
+            raise fault(f"a weight must be 0 or more, not {shown(weight)}", at, 9460300)
+    return {name: as_float(weight) for name, weight in given.items()}

@@ -1,0 +1,54 @@
+"""`$vectorSearch`. It is three ordinary stages, so plans and shards treat it as they treat those.
+
+[$match with a Nearest, $sort by the score, $limit]
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftdoc.document.path import is_object
+from raftdoc.query.expressions.scope import Value
+from raftdoc.query.filters.ast import And, Nearest
+from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.filters.nearest import VECTOR_METADATA, parse_vector_search
+from raftdoc.query.metadata import METADATA, SCORE
+from raftdoc.query.sort import Sort, SortField
+from raftdoc.query.stages.facet import NOT_IN_FACET
+from raftdoc.query.stages.members import check_stage, typed_member
+from raftdoc.query.stages.plain import Limit, Match
+from raftdoc.query.stages.sort import SortStage
+from raftdoc.query.stages.stage import Setting, Several
+from raftdoc.query.values.literals import fault
+
+NOT_FIRST: Final = 40602
+NOT_IN_LOOKUP: Final = 51047
+BY_SCORE: Final = Sort((SortField((METADATA, SCORE), is_descending=True),))
+
+
+def build_vector_search(spec: Value, pointer: str, setting: Setting) -> Several:
+    """Raise InvalidQuery unless it is the first stage, and its members are valid."""
+    check_place("$vectorSearch", pointer, setting, not_first=NOT_FIRST)
+    members = check_stage(
+        "$vectorSearch",
+        spec,
+        pointer,
+        required=("path", "queryVector", "limit"),
+        optional=("index", "numCandidates", "exact", "filter"),
+    )
+    search = parse_vector_search(members, pointer)
+    conditions = typed_member(members, "filter", pointer, is_object, "an object") if "filter" in members else {}
+    own = parse_filter(conditions, f"{pointer}/filter", variables=setting.variables, reading=setting.reading).checked()
+    setting.reading.metadata = VECTOR_METADATA
+    match = Match(Filter(And((Nearest(search), own.root))), conditions, pointer, None)
+    return Several((match, SortStage(BY_SCORE, pointer), Limit(search.limit)))
+
+
+def check_place(name: str, pointer: str, setting: Setting, *, not_first: int) -> None:
+    """Raise InvalidQuery unless a stage gets a whole collection as its input."""
+    if setting.inside == "$facet":
+        raise fault(f"{name} cannot be used in a $facet", pointer, NOT_IN_FACET)
+    if setting.inside == "$lookup":
+        raise fault(f"{name} cannot be used in a $lookup", pointer, NOT_IN_LOOKUP)
+    if not setting.is_first:
+        raise fault(f"{name} must be the first stage of a pipeline", pointer, not_first)

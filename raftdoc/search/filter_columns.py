@@ -1,0 +1,135 @@
+"""The values of some fields in a segment, so that a filter can choose rows without their documents.
+
+A column has the keys of its values in order, and the rows of each. A row with anything but short scalars is *odd*.
+For it, and for a condition that no column decides, only the document tells. So a filter gives two sets of rows.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from itertools import accumulate, chain
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+
+from raftdoc.document.key import ascending_key
+from raftdoc.document.path import Path, is_object
+from raftdoc.query.filters.ast import Always, And, Compare, In, Node, Nor, Not, Or
+from raftdoc.query.plans.bounds import conjunction_of
+from raftdoc.query.plans.intervals import ranges_of
+from raftdoc.search.arrays import Array, ArrayFile
+
+KEY_BYTES_MAX: Final = 128
+ELEMENTS_MAX: Final = 64
+KEY_COST_BYTES: Final = 300
+ROW_COST_BYTES: Final = 48
+"""About the memory for each different key, and for each of its rows, while a column is written."""
+
+
+class ColumnWriter:
+    def __init__(self, path: str) -> None:
+        self._name = path
+        self._path = path.split(".")
+        self._rows: defaultdict[bytes, list[int]] = defaultdict(list)
+        self._odd: list[int] = []
+        self.held_bytes = 0
+
+    def add(self, row: int, document: dict[str, Any]) -> None:
+        keys = self._keys(document)
+        if keys is None:
+            self._odd.append(row)
+        for key in keys or ():
+            self.held_bytes += ROW_COST_BYTES if key in self._rows else KEY_COST_BYTES
+            self._rows[key].append(row)
+
+    def _keys(self, value: Any) -> list[bytes] | None:
+        for name in self._path:
+            if type(value) is list:
+                return None
+            value = value.get(name) if is_object(value) else None
+        values = value if type(value) is list else [value]
+        if len(values) > ELEMENTS_MAX or any(type(each) is list or is_object(each) for each in values):
+            return None
+        keys = [*map(ascending_key, values)]
+        return keys if all(len(key) <= KEY_BYTES_MAX for key in keys) else None
+
+    def arrays(self) -> dict[str, Array]:
+        keys = sorted(self._rows)
+        lists = [self._rows[key] for key in keys]
+        return {
+            f"keys {self._name}": np.frombuffer(b"".join(keys), np.uint8),
+            f"key starts {self._name}": np.fromiter(accumulate(map(len, keys), initial=0), np.int64),
+            f"rows {self._name}": np.fromiter(chain.from_iterable(lists), np.int32),
+            f"row starts {self._name}": np.fromiter(accumulate(map(len, lists), initial=0), np.int64),
+            f"odd {self._name}": np.array(self._odd, np.int32),
+        }
+
+
+class Column:
+    def __init__(self, file: ArrayFile, path: str) -> None:
+        self._keys, self._key_starts = file.array(f"keys {path}").data, file.array(f"key starts {path}")
+        self._rows, self._row_starts = file.array(f"rows {path}"), file.array(f"row starts {path}")
+        self.odd = file.array(f"odd {path}")
+
+    def rows_between(self, start: bytes, stop: bytes) -> Array:
+        numbers = range(len(self._key_starts) - 1)
+        first = bisect_left(numbers, start, key=self._key)
+        return self._rows[self._row_starts[first] : self._row_starts[bisect_left(numbers, stop, first, key=self._key)]]
+
+    def _key(self, number: int) -> bytes:
+        return bytes(self._keys[self._key_starts[number] : self._key_starts[number + 1]])
+
+
+class Chosen(NamedTuple):
+    """A flag for each row."""
+
+    certain: Array
+    possible: Array
+    """The certain rows are among them."""
+
+    def negated(self) -> Chosen:
+        return Chosen(~self.possible, ~self.certain)
+
+
+def chosen_rows(node: Node, columns: Mapping[Path, Column], row_count: int) -> Chosen:
+    """Return the rows that match a filter, as far as the columns tell."""
+
+    def of(node: Node) -> Chosen:
+        match node:
+            case Always(result):
+                return Chosen(np.full(row_count, result), np.full(row_count, result))
+            case And(children):
+                return joined(children, np.logical_and, start=True)
+            case Or(children):
+                return joined(children, np.logical_or, start=False)
+            case Nor(children):
+                return joined(children, np.logical_or, start=False).negated()
+            case Not(child):
+                return of(child).negated()
+            case Compare(path) | In(path) if path in columns and (found := _of_column(node, columns[path], row_count)):
+                return found
+        return Chosen(np.zeros(row_count, bool), np.ones(row_count, bool))
+
+    def joined(children: Sequence[Node], join: np.ufunc, *, start: bool) -> Chosen:
+        total = of(Always(start))
+        for child in children:
+            for flags, more in zip(total, of(child), strict=True):
+                join(flags, more, out=flags)
+        return total
+
+    return of(node)
+
+
+def _of_column(node: Node, column: Column, row_count: int) -> Chosen | None:
+    """Return None if keys do not decide the condition."""
+    conditions, is_whole = conjunction_of(node)
+    if not is_whole:
+        return None
+    certain = np.zeros(row_count, bool)
+    for start, stop in ranges_of(conditions[0].intervals, is_descending=False):
+        certain[column.rows_between(start, stop)] = True
+    possible = certain.copy()
+    possible[column.odd] = True
+    return Chosen(certain, possible)

@@ -1,0 +1,66 @@
+"""The vectors of documents as a matrix, and their scores. Segments and the delta share this, so their scores agree.
+
+Source: Atlas Vector Search maps a cosine or a dot product x to (1 + x) / 2, and a distance d to 1 / (1 + d).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+import numpy as np
+
+from raftdoc.document.path import is_object
+from raftdoc.query.expressions.vectors import floats_of
+from raftdoc.query.filters.nearest import ELEMENT_MAX
+from raftdoc.query.indexes.vector import VectorField
+from raftdoc.search.arrays import Array
+
+BLOCK_ELEMENTS: Final = 1 << 17
+"""Rows are scored in blocks of this size, so that copies stay in the processor's cache."""
+
+
+def vectors_of(documents: Sequence[dict[str, Any]], field: VectorField) -> tuple[Array, Array]:
+    """Return a row for each document, and whether it has a valid vector. If not, the row is zeros."""
+    matrix = np.full((len(documents), field.dimensions), np.nan, np.float32)
+    path = field.path.split(".")
+    for row, document in enumerate(documents):
+        value: Any = document
+        for name in path:
+            value = value.get(name) if is_object(value) else None
+        if (vector := floats_of(value)) is not None and len(vector) == field.dimensions:
+            matrix[row] = np.frombuffer(vector, np.float32)
+    # A signalling NaN in a binary vector would make numpy warn.
+    with np.errstate(invalid="ignore"):
+        is_valid = (np.abs(matrix) < np.float64(ELEMENT_MAX)).all(axis=1)
+    matrix[~is_valid] = 0
+    if field.similarity == "cosine":
+        is_valid &= matrix.any(axis=1)
+    return prepared(matrix, field), is_valid
+
+
+def prepared(matrix: Array, field: VectorField) -> Array:
+    """Return rows in the form that `scores` takes: for the cosine, they have the length 1."""
+    if field.similarity != "cosine":
+        return matrix
+    wide = matrix.astype(np.float64)
+    lengths = np.sqrt(np.einsum("ij,ij->i", wide, wide))
+    return (wide / np.where(lengths, lengths, 1)[:, None]).astype(np.float32)
+
+
+def scores(matrix: Array, rows: Array, vector: Array, field: VectorField) -> Array:
+    """Return the scores of some different, ascending rows."""
+    sums = np.empty(len(rows), np.float64)
+    step = BLOCK_ELEMENTS // field.dimensions
+    for start in range(0, len(rows), step):
+        some = rows[start : start + step]
+        block = matrix[some[0] : some[-1] + 1] if some[-1] - some[0] + 1 == len(some) else matrix[some]
+        # Unlike BLAS, `einsum` starts no threads, and the sum of a row does not depend on the rows beside it.
+        if field.similarity == "euclidean":
+            differences = block - vector
+            sums[start : start + step] = np.einsum("ij,ij->i", differences, differences)
+        else:
+            sums[start : start + step] = np.einsum("ij,j->i", block, vector)
+    if field.similarity == "euclidean":
+        return 1 / (1 + np.sqrt(sums))
+    return (1 + (sums.clip(-1, 1) if field.similarity == "cosine" else sums)) / 2

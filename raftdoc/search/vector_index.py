@@ -1,0 +1,201 @@
+"""The segments of vector indexes, and `$vectorSearch` over them.
+
+    N.vectors   the matrix of the vector field with the number N, in single precision
+    N.graph     its graph, if the segment is large
+    columns     which rows have a valid vector, and the values of the filter fields
+
+The matrix gives every score. A graph only chooses the rows that are scored first, and only if that saves time.
+"""
+
+from __future__ import annotations
+
+import mmap
+from collections.abc import Iterator, Sequence
+from math import ceil
+from pathlib import Path
+from typing import Any, Final, NamedTuple, cast
+
+import numpy as np
+import orjson
+
+from raftdoc.query.derived.generation import LiveSegment
+from raftdoc.query.derived.vectors import Neighbour
+from raftdoc.query.filters.ast import Node
+from raftdoc.query.filters.nearest import VectorSearch
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.vector import VectorField, filter_paths, vector_fields
+from raftdoc.search.arrays import MAPPED_BYTES_MIN, Array, ArrayFile, write_arrays
+from raftdoc.search.filter_columns import Column, ColumnWriter, chosen_rows
+from raftdoc.search.graphs import VERSION, Graph
+from raftdoc.search.similarity import prepared, scores, vectors_of
+
+COLUMNS: Final = "columns"
+GRAPH_ROWS_MIN: Final = 4096
+GRAPH_ELEMENTS_MIN: Final = 1 << 20
+"""A segment needs both for a graph. A smaller one is scanned in about the time of a search in a graph."""
+CANDIDATES_MIN: Final = 64
+ROWS_FOR_CANDIDATE: Final = 25
+"""To scan this many rows takes as long as one more candidate of a graph."""
+
+
+class VectorIndexes:
+    """See `VectorLibrary`."""
+
+    format = f"1 usearch {VERSION}"
+
+    def create(self, index: IndexDefinition, folder: str) -> _SegmentWriter:
+        return _SegmentWriter(index, Path(folder))
+
+    def open(self, index: IndexDefinition, folder: str) -> _Searcher:
+        file = ArrayFile(Path(folder, COLUMNS))
+        fields = {}
+        for number, field in enumerate(vector_fields(index)):
+            graph = Path(folder, f"{number}.graph")
+            fields[field.path] = _Vectors(
+                _matrix_in(Path(folder, f"{number}.vectors"), field),
+                file.array(f"valid {field.path}"),
+                Graph(field, graph) if graph.exists() else None,
+            )
+        return _Searcher(fields, {tuple(path.split(".")): Column(file, path) for path in filter_paths(index)})
+
+    def query(self, field: VectorField, search: VectorSearch) -> _Query:
+        return _Query(field, search)
+
+
+class _FieldWriter:
+    """The matrix goes straight to its file. Only the graph is in memory."""
+
+    def __init__(self, field: VectorField, stem: Path) -> None:
+        self.field = field
+        self.valid = bytearray()
+        self._file, self._graph_file = stem.with_suffix(".vectors"), stem.with_suffix(".graph")
+        self._file.touch()
+        self._graph: Graph | None = None
+        self._linked_count = 0
+
+    @property
+    def held_bytes(self) -> int:
+        return 0 if self._graph is None else len(self.valid) * self._graph.row_bytes
+
+    def add(self, documents: Sequence[dict[str, Any]]) -> None:
+        matrix, is_valid = vectors_of(documents, self.field)
+        with self._file.open("ab") as file:
+            file.write(matrix.tobytes())
+        self.valid += is_valid.tobytes()
+        if len(self.valid) >= max(GRAPH_ROWS_MIN, GRAPH_ELEMENTS_MIN // self.field.dimensions):
+            # The graph begins late. It catches up over several steps, because no step may take long.
+            self._link(min(len(self.valid), self._linked_count + 2 * len(documents)))
+
+    def finish(self) -> None:
+        if self._graph is not None:
+            self._link(len(self.valid))
+            self._graph.save(self._graph_file)
+
+    def _link(self, stop: int) -> None:
+        start, dimensions = self._linked_count, self.field.dimensions
+        matrix = np.fromfile(self._file, np.float32, (stop - start) * dimensions, offset=4 * start * dimensions)
+        rows = np.flatnonzero(np.frombuffer(self.valid[start:stop], bool))
+        self._graph = self._graph or Graph(self.field)
+        self._graph.add(start + rows, matrix.reshape(-1, dimensions)[rows])
+        self._linked_count = stop
+
+
+class _SegmentWriter:
+    def __init__(self, index: IndexDefinition, folder: Path) -> None:
+        self._folder = folder
+        self._fields = [_FieldWriter(field, folder / str(number)) for number, field in enumerate(vector_fields(index))]
+        self._columns = [*map(ColumnWriter, filter_paths(index))]
+        self._row_count = 0
+
+    @property
+    def held_bytes(self) -> int:
+        return sum([each.held_bytes for each in self._fields]) + sum([each.held_bytes for each in self._columns])
+
+    def add(self, bodies: Sequence[bytes]) -> None:
+        documents = [*map(orjson.loads, bodies)]
+        for field in self._fields:
+            field.add(documents)
+        for column in self._columns:
+            for row, document in enumerate(documents, self._row_count):
+                column.add(row, document)
+        self._row_count += len(documents)
+
+    def finish(self) -> None:
+        arrays: dict[str, Array] = {}
+        for each in self._fields:
+            each.finish()
+            arrays[f"valid {each.field.path}"] = np.frombuffer(each.valid, bool)
+        for column in self._columns:
+            arrays |= column.arrays()
+        write_arrays(self._folder / COLUMNS, arrays)
+
+
+class _Vectors(NamedTuple):
+    matrix: Array
+    is_valid: Array
+    graph: Graph | None
+
+
+class _Searcher(NamedTuple):
+    fields: dict[str, _Vectors]
+    columns: dict[tuple[str, ...], Column]
+
+
+def _matrix_in(path: Path, field: VectorField) -> Array:
+    with path.open("rb") as file:
+        is_large = path.stat().st_size >= MAPPED_BYTES_MIN
+        data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if is_large else file.read()
+    return np.frombuffer(data, np.float32).reshape(-1, field.dimensions)
+
+
+class _Query:
+    """See `VectorQuery`."""
+
+    def __init__(self, field: VectorField, search: VectorSearch) -> None:
+        self._field = field
+        self._search = search
+        self._vector = prepared(np.frombuffer(search.vector, np.float32)[None, :], field)[0]
+
+    def scores(self, documents: Sequence[dict[str, Any]]) -> list[float | None]:
+        matrix, is_valid = vectors_of(documents, self._field)
+        found = scores(matrix, np.arange(len(matrix)), self._vector, self._field)
+        return [score if counts else None for score, counts in zip(found.tolist(), is_valid, strict=True)]
+
+    def neighbours(self, segment: LiveSegment, filter: Node) -> Iterator[Neighbour]:
+        searcher, id_key = cast(_Searcher, segment.segment.searcher), segment.segment.rows.id_key
+        vectors, chosen = searcher.fields[self._field.path], chosen_rows(filter, searcher.columns, len(segment.live))
+        left = np.frombuffer(segment.live, bool) & vectors.is_valid & chosen.possible
+        for rows in self._rounds(vectors.graph, left):
+            negated = -scores(vectors.matrix, rows, self._vector, self._field)
+            for position in _ascending(negated, self._search.limit):
+                row = int(rows[position])
+                yield Neighbour(float(negated[position]), id_key(row), bool(chosen.certain[row]))
+
+    def _rounds(self, graph: Graph | None, left: Array) -> Iterator[Array]:
+        """Yield the rows that are flagged in `left`: the candidates of the graph, more of them, and then all others.
+
+        Only a filter that needs the documents asks for a second round.
+        """
+        wanted, total = self._search.candidate_count, len(left)
+        if graph is not None and wanted is not None and (left_count := int(np.count_nonzero(left))):
+            wanted, taken = max(wanted, CANDIDATES_MIN), 0
+            # The graph knows neither the filter nor the dead rows, so it is asked for as many more as they take.
+            count = ceil(wanted * total / left_count)
+            while count * ROWS_FOR_CANDIDATE < left_count:
+                rows = graph.candidates(self._vector, count)
+                rows, count = rows[left[rows]], 4 * count
+                # With few of them, the filter has taken the neighbourhood, and the graph is poor at its edge.
+                if taken or len(rows) >= max(self._search.limit, wanted // 2):
+                    left[rows], taken = False, taken + len(rows)
+                    yield rows
+        yield np.flatnonzero(left)
+
+
+def _ascending(values: Array, first_count: int) -> Iterator[int]:
+    """Yield the positions of values in their stable order. The later ones are sorted only if they are asked for."""
+    done = 0
+    if len(values) > first_count:
+        first = np.flatnonzero(values <= np.partition(values, first_count - 1)[first_count - 1])
+        yield from first[np.argsort(values[first], kind="stable")]
+        done = len(first)
+    yield from np.argsort(values, kind="stable")[done:]

@@ -1,0 +1,96 @@
+"""A driver manages search indexes and searches vectors as it does in Atlas, also over shards."""
+
+from __future__ import annotations
+
+import pytest
+import pytest_asyncio
+from bson.binary import Binary, BinaryVectorDtype
+from pymongo.errors import OperationFailure
+from pymongo.operations import SearchIndexModel
+
+from tests.database.world import World
+
+
+@pytest_asyncio.fixture
+async def world(tmp_path):
+    async with World(1, segments=tmp_path) as world:
+        yield world
+
+
+def definition(similarity="euclidean"):
+    vector = {"type": "vector", "path": "v", "numDimensions": 2, "similarity": similarity}
+    return {"fields": [vector, {"type": "filter", "path": "odd"}]}
+
+
+def search(vector, limit=3, **members):
+    return {"$vectorSearch": {"index": "near", "path": "v", "queryVector": vector, "limit": limit, **members}}
+
+
+async def ids(collection, *stages, **options):
+    return [each["_id"] async for each in await collection.aggregate([*stages], **options)]
+
+
+@pytest_asyncio.fixture(params=[{}, pytest.param({"parts": 3}, marks=pytest.mark.extended)])
+async def points(request, world, orders):
+    await world.database("n1").create_database(world.request(), "shop", request.param)
+    await orders.insert_many([{"_id": n, "v": [n, 1], "odd": n % 2, "t": f"w{n}"} for n in range(30)])
+    assert await orders.create_search_index(SearchIndexModel(definition(), "near", "vectorSearch")) == "near"
+    return orders
+
+
+async def test_a_search_index_has_its_own_commands(points):
+    await points.drop_indexes()
+    assert [*await points.index_information()] == ["_id_"]
+    assert await ids(points, search(Binary.from_vector([7.1, 1], BinaryVectorDtype.FLOAT32))) == [7, 8, 6]
+    (listed,) = await (await points.list_search_indexes("near")).to_list()
+    assert (listed["status"], listed["queryable"], listed["latestDefinition"]) == ("READY", True, definition())
+    assert await (await points.list_search_indexes("other")).to_list() == []
+    with pytest.raises(OperationFailure, match="exists with other"):
+        await points.create_search_index(SearchIndexModel(definition("cosine"), "near", "vectorSearch"))
+
+    await points.update_search_index("near", definition("dotProduct"))
+    assert await ids(points, search([1, 0], filter={"odd": 0})) == [28, 26, 24]
+    with pytest.raises(OperationFailure, match="similarity must be"):
+        await points.update_search_index("near", definition("other"))
+    await points.drop_search_index("near")
+    with pytest.raises(OperationFailure, match="no vector index"):
+        await ids(points, search([1, 0]))
+    with pytest.raises(OperationFailure, match="no search index"):
+        await points.database.command("dropSearchIndex", "orders", id=listed["id"])
+
+
+async def test_a_fusion_ranks_words_and_vectors_together(points):
+    await points.create_index([("t", "text")])
+    words = [{"$match": {"$text": {"$search": "w8 w20"}}}, {"$sort": {"s": {"$meta": "textScore"}}}]
+    fusion = {"$rankFusion": {"input": {"pipelines": {"words": words, "near": [search([7.1, 1])]}}}}
+    assert await ids(points, fusion) == [8, 7, 20, 6]
+    for first in (fusion, search([8, 1], 1)):
+        union = {"$unionWith": {"coll": "orders", "pipeline": [first, {"$limit": 1}]}}
+        found = await points.aggregate([search([0, 1], 1), union, {"$unset": ["v", "odd", "t"]}])
+        assert await found.to_list() == [{"_id": 0}, {"_id": 8}]
+        assert await ids(points.database.missing, first) == []
+    explained = await points.database.command(
+        "explain", {"aggregate": "orders", "pipeline": [search([0, 1])], "cursor": {}}
+    )
+    assert explained["executionStats"]["nReturned"] == 3
+
+
+@pytest.mark.parametrize("is_fused", [False, True])
+async def test_a_transaction_sees_its_own_vectors_and_notices_a_nearer_one(client, points, is_fused):
+    first = search([99, 1], 2)
+    stage = {"$rankFusion": {"input": {"pipelines": {"near": [first]}}}} if is_fused else first
+    async with client.start_session() as session:
+        await session.start_transaction()
+        await points.insert_one({"_id": "own", "v": [50, 1]}, session=session)
+        assert await ids(points, stage, session=session) == ["own", 29]
+        await points.insert_one({"_id": "other", "v": [99, 1]})
+        with pytest.raises(OperationFailure) as refusal:
+            await session.commit_transaction()
+    assert refusal.value.has_error_label("TransientTransactionError")
+
+
+async def test_an_index_needs_its_collection_and_a_known_type(orders):
+    with pytest.raises(OperationFailure, match="does not exist"):
+        await orders.create_search_index(SearchIndexModel(definition(), "near", "vectorSearch"))
+    with pytest.raises(OperationFailure, match="type of a search index"):
+        await orders.create_search_index(SearchIndexModel(definition(), "near", "other"))

@@ -1,0 +1,176 @@
+"""`$vectorSearch` gives what a comparison with every document gives, however far the index lags."""
+
+from __future__ import annotations
+
+import math
+import struct
+from random import Random
+
+import numpy as np
+import pytest
+
+from raftdoc.document.tagged import binary_value
+from raftdoc.errors import InvalidQuery
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.search import vector_index
+from tests.search.lagging import Lagging
+
+NAN = {"$numberDouble": "NaN"}
+SCORE = {"$project": {"s": {"$meta": "vectorSearchScore"}}}
+VALUES = [None, 1, 2, 2.5, NAN, "a", "b", "x" * 200, True, [], [1, "a"], [None], [[1]], {"c": 1}, [{"c": 2}, {}]]
+
+
+def index_of(dimensions, similarity="cosine"):
+    vectors = {"v": {"dimensions": dimensions, "similarity": similarity}}
+    return {"name": "near", "fields": {"v": "vector", "a": "filter", "b.c": "filter"}, "vectors": vectors}
+
+
+def search(vector, limit=5, **members):
+    return {"$vectorSearch": {"index": "near", "path": "v", "queryVector": vector, "limit": limit, **members}}
+
+
+def plain_score(similarity, one, other):
+    product = sum(map(math.prod, zip(one, other, strict=True)))
+    if similarity == "euclidean":
+        return 1 / (1 + math.dist(one, other))
+    return (1 + product / (math.hypot(*one) * math.hypot(*other) if similarity == "cosine" else 1)) / 2
+
+
+def some_filter(random, depth=2):
+    if depth and random.random() < 0.4:
+        return {random.choice(["$and", "$or", "$nor"]): [some_filter(random, depth - 1) for _ in range(2)]}
+    operator, value = random.choice(["$eq", "$ne", "$gt", "$lte", "$in", "$nin", "$exists"]), random.choice(VALUES)
+    operand = [value, random.choice(VALUES)] if operator in ("$in", "$nin") else value
+    return {random.choice(["a", "a", "b.c", "other"]): {operator: operand}}
+
+
+def some_form(random, vector):
+    """Return a value, and whether it is that vector."""
+    floats, small = b"\x27\0" + struct.pack("<3f", *vector), b"\x03\0" + struct.pack("3b", *vector)
+    if random.random() < 0.8:
+        longs = [{"$numberLong": str(each)} for each in vector]
+        return random.choice([vector, longs, binary_value(floats, 9), binary_value(small, 9)]), True
+    wrong = [vector[:2], [NAN, 1, 1], [1e300, 1, 1], ["1", 1, 1], None, {"x": 1}, binary_value(floats[:-1], 9)]
+    return random.choice(wrong), False
+
+
+@pytest.mark.parametrize("similarity", ["cosine", "euclidean", "dotProduct"])
+def test_a_search_finds_the_nearest_matches_while_the_index_lags(tmp_path, similarity):
+    random, collection, stored = Random(similarity), Lagging(tmp_path, index_of(3, similarity)), {}
+    for _ in range(100):
+        for id_ in random.sample(range(60), 3):
+            vector = [random.randint(-9, 9) for _ in range(3)]
+            value, is_valid = some_form(random, vector)
+            others = {name: random.choice(VALUES) for name in ("a", "b", "other") if random.random() < 0.8}
+            document = {"_id": id_, "v": value, **others}
+            assert collection.put(document).is_ok
+            stored[id_] = document, vector if is_valid and (any(vector) or similarity != "cosine") else None
+        collection.delete(gone := random.randrange(60))
+        stored.pop(gone, None)
+        if random.random() < 0.4:
+            collection.build()
+        asked, filter_ = [random.uniform(-1, 1) for _ in range(3)], some_filter(random)
+        row_filter = parse_filter(some_filter(random)) if random.random() < 0.3 else None
+        seen = parse_filter(filter_).within(row_filter)
+        scores = {
+            id_: plain_score(similarity, asked, vector)
+            for id_, (document, vector) in stored.items()
+            if vector is not None and seen.matches(document)
+        }
+        found = collection.aggregate(search(asked, filter=filter_), SCORE, row_filter=row_filter)
+        assert [each["s"] for each in found] == pytest.approx(sorted(scores.values(), reverse=True)[:5], abs=1e-5)
+        assert {each["_id"]: each["s"] for each in found} == pytest.approx(
+            {each["_id"]: scores[each["_id"]] for each in found}, abs=1e-5
+        )
+        assert len({each["_id"] for each in found}) == len(found)
+
+
+def test_equal_vectors_come_by_their_ids_from_segments_and_from_the_delta(tmp_path):
+    vector = [Random(n).random() for n in range(99)]
+    collection = Lagging(tmp_path, index_of(99), [{"_id": n, "v": vector} for n in range(1, 20, 2)])
+    for n in range(0, 20, 2):
+        collection.put({"_id": n, "v": vector})
+    assert collection.aggregate(search(vector[::-1]), {"$unset": "v"}) == [{"_id": n} for n in range(5)]
+
+
+def test_later_stages_see_only_the_nearest(tmp_path):
+    collection = Lagging(tmp_path, index_of(1, "euclidean"), [{"_id": n, "v": [n]} for n in range(9)])
+    assert collection.aggregate(search([0]), {"$match": {"_id": {"$gt": 3}}}) == [{"_id": 4, "v": [4]}]
+    assert collection.aggregate(search([0]), {"$skip": 1}, {"$count": "n"}) == [{"n": 4}]
+    assert collection.aggregate(search([0]), {"$sort": {"_id": -1}}, {"$limit": 1}, SCORE) == [{"_id": 4, "s": 0.2}]
+
+
+@pytest.mark.parametrize(
+    ("similarity", "dimensions"), [("cosine", 64), pytest.param("euclidean", 8, marks=pytest.mark.extended)]
+)
+def test_a_graph_finds_nearly_all_neighbours_with_any_filter(tmp_path, monkeypatch, similarity, dimensions):
+    for name, value in {"GRAPH_ROWS_MIN": 300, "GRAPH_ELEMENTS_MIN": 0, "ROWS_FOR_CANDIDATE": 1}.items():
+        monkeypatch.setattr(vector_index, name, value)
+    random = np.random.default_rng(1)
+    vectors = (random.normal(size=(810, 6)) @ random.normal(size=(6, dimensions))).tolist()
+    documents = [{"_id": n, "v": v if n % 50 else None, "a": n % 100, "other": n % 100} for n, v in enumerate(vectors)]
+    collection = Lagging(tmp_path, index_of(dimensions, similarity), documents[:800])
+    assert [*tmp_path.glob("*/*/0.graph")]
+    for n in range(0, 800, 40):
+        collection.delete(n + 1)
+    for filter_ in ({}, {"a": {"$lt": 50}}, {"a": 7}, {"other": 7}):
+        found, wanted = [
+            {
+                (n, each["_id"])
+                for n in range(800, 805)
+                for each in collection.aggregate(search(vectors[n], filter=filter_, exact=is_exact))
+            }
+            for is_exact in (False, True)
+        ]
+        assert len(found) == len(wanted) == 25
+        assert len(found & wanted) >= 24, filter_
+    answer = collection.answer("aggregate", {"pipeline": [search(vectors[800], filter={"a": 7})]})
+    assert answer.stats.documents_examined == 5
+
+
+@pytest.mark.parametrize(
+    ("stages", "words"),
+    [
+        ([search([1, 2])], "must have 3 elements"),
+        ([search([1, 2, NAN])], "not nan"),
+        ([search([1, 2, 1e300])], "not inf"),
+        ([search([0, 0, 0])], "only zeros"),
+        ([search("cafe")], "array of numbers"),
+        ([search([1, 2, 3], 0)], "limit must be"),
+        ([search([1, 2, 3], numCandidates=4)], "from 5 to 10000"),
+        ([search([1, 2, 3], numCandidates=9, exact=True)], "exact search"),
+        ([search([1, 2, 3], index="other")], "no vector index named"),
+        ([search([1, 2, 3], path="a")], "indexed as a vector"),
+        ([search([1, 2, 3], filter={"$text": {"$search": "a"}})], "text"),
+        ([{"$limit": 1}, search([1, 2, 3])], "first stage"),
+        ([{"$facet": {"f": [search([1, 2, 3])]}}], "facet"),
+    ],
+)
+def test_a_wrong_search_is_refused(tmp_path, stages, words):
+    with pytest.raises(InvalidQuery, match=words):
+        Lagging(tmp_path, index_of(3)).aggregate(*stages)
+
+
+@pytest.mark.parametrize(
+    "change", [index_of(0), index_of(True), index_of(3, "near"), {"vectors": {}}, {"fields": {"v": "vector", "a": 1}}]
+)
+def test_a_wrong_index_is_refused(change):
+    with pytest.raises(InvalidQuery):
+        parse_index_definition(index_of(3) | change)
+
+
+def test_a_fusion_adds_the_weighted_ranks_of_what_the_caller_may_see(tmp_path):
+    documents = [{"_id": n, "v": [n], "a": n // 2} for n in range(6)]
+    collection = Lagging(tmp_path, index_of(1, "euclidean"), documents)
+    pipelines = {"near": [search([0], 2)], "high": [{"$sort": {"a": -1}}, {"$limit": 4}]}
+    fusion = {"input": {"pipelines": pipelines}, "combination": {"weights": {"near": 2}}, "scoreDetails": True}
+    shown = {"$project": {"s": {"$meta": "score"}, "why": {"$meta": "scoreDetails"}}}
+    found = collection.aggregate({"$rankFusion": fusion}, shown, row_filter=parse_filter({"_id": {"$gt": 0}}))
+    expected = [(2, 1 / 63 + 2 / 62), (1, 2 / 61), (4, 1 / 61), (5, 1 / 61), (3, 1 / 63)]
+    assert [(each["_id"], each["s"]) for each in found] == expected
+    assert found[1]["why"]["details"] == [
+        {"inputPipelineName": "high", "rank": "NA"},
+        {"inputPipelineName": "near", "rank": 1, "weight": 2, "value": 0.5, "details": []},
+    ]
+    assert collection.aggregate({"$rankFusion": fusion}, {"$limit": 1}) == [documents[0]]
