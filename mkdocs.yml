@@ -26,6 +26,7 @@ nav:
       - guide/from-mongodb.md
       - guide/transactions.md
       - guide/search.md
+      - guide/vectors.md
       - guide/changes.md
       - guide/files.md
       - guide/import-export.md

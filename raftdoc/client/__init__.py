@@ -30,6 +30,7 @@ From a method to a request, and back:
     held_writes      the buffered writes of a transaction
     index_build      waits until an index is ready
     text_search      a search for words as a find
+    vector_search    a search for near vectors as a pipeline
     pymongo_names    errors that say what replaces a name of pymongo
     caller           what databases and collections need of a client
 

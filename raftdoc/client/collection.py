@@ -507,6 +507,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         """Change options of an index without a build, and return the index as it is then.
 
         `hidden=True` keeps queries from using it. `expire_after_s=None` ends the expiry of documents.
+        `fields` and `vectors` define a vector index anew, which is then built again.
         """
         path = self._index_path(name)
         return (await self._call("PATCH", path, is_write=True, body=self._encode(changes))).object()

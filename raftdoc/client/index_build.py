@@ -24,6 +24,8 @@ class IndexChanges(TypedDict, total=False):
     expire_after_s: int | None
     prepare_unique: bool
     unique: bool
+    fields: Mapping[str, str]
+    vectors: Mapping[str, Mapping[str, int | str]]
 
 
 def index_fields(fields: IndexFields) -> Mapping[str, int | str]:

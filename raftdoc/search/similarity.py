@@ -32,7 +32,7 @@ def vectors_of(documents: Sequence[dict[str, Any]], field: VectorField) -> tuple
             matrix[row] = np.frombuffer(vector, np.float32)
     # A signalling NaN in a binary vector would make numpy warn.
     with np.errstate(invalid="ignore"):
-        is_valid = (np.abs(matrix) < np.float64(ELEMENT_MAX)).all(axis=1)
+        is_valid: Any = (np.abs(matrix) < np.float64(ELEMENT_MAX)).all(axis=1)
     matrix[~is_valid] = 0
     if field.similarity == "cosine":
         is_valid &= matrix.any(axis=1)

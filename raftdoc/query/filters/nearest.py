@@ -23,7 +23,7 @@ ELEMENT_MAX: Final = 1e15
 
 
 class VectorSearch(NamedTuple):
-    index: str | None
+    index_name: str | None
     """None: the one that has the path."""
     path: str
     vector: array[float]

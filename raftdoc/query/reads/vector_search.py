@@ -120,9 +120,9 @@ def vector_plan(wanted: PlanRequirements, reader: DocumentReader) -> tuple[Plan,
 
 
 def _index_for(search: VectorSearch, reader: DocumentReader) -> tuple[IndexDefinition, VectorField]:
-    indexes = [each for each in reader.indexes if each.kind is VECTOR and search.index in (None, each.name)]
+    indexes = [each for each in reader.indexes if each.kind is VECTOR and search.index_name in (None, each.name)]
     if not indexes:
-        named = "" if search.index is None else f" named {shown(search.index)}"
+        named = "" if search.index_name is None else f" named {shown(search.index_name)}"
         raise fault(f"the collection has no vector index{named}", f"{search.pointer}/index", INDEX_NOT_FOUND)
     found = [(index, field) for index in indexes for field in vector_fields(index) if field.path == search.path]
     if not found:
