@@ -49,6 +49,6 @@ def test_a_vector_index_is_searched_changed_and_copied(
     url, copy = raftdoc_cluster.urls[0], f"{raftdoc_database.name}-copy"
     command = ["copy", raftdoc_database.name, copy, "--url", url]
     subprocess.run([sys.executable, "-m", "raftdoc", *command], check=True, capture_output=True)
-    with Client(url) as client:
+    with Client([url]) as client:
         assert client[copy]["points"].nearest("v", [1, 0], limit=1)[0]["_id"] == "own"
         client.drop_database(copy)

@@ -27,6 +27,7 @@ from raftdoc.query.filters.ast import (
     ExprMatch,
     In,
     Mod,
+    Nearest,
     Node,
     Nor,
     Not,
@@ -88,7 +89,7 @@ def _visit(node: Node, search: _Search) -> None:
             values = [child.value for child in children if isinstance(child, Compare) and _is_equal(child, path)]
             if len(values) == len(children):
                 _visit(In(path, tuple(values)), search)
-        case Always() | Or() | Nor() | Not() | ExprMatch() | SchemaMatch() | Size() | Text():
+        case Always() | Or() | Nor() | Not() | ExprMatch() | SchemaMatch() | Size() | Text() | Nearest():
             return
         case _:
             _note(_position(node, search), search.array_positions)

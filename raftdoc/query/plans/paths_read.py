@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftdoc.document.path import Path
-from raftdoc.query.filters.ast import Always, And, Collated, ExprMatch, Node, Nor, Not, Or, SchemaMatch, Text
+from raftdoc.query.filters.ast import Always, And, Collated, ExprMatch, Nearest, Node, Nor, Not, Or, SchemaMatch, Text
 
 
 def paths_of(node: Node) -> frozenset[Path] | None:
@@ -16,6 +16,6 @@ def paths_of(node: Node) -> frozenset[Path] | None:
         return frozenset().union(*known) if len(known) == len(found) else None
     if isinstance(node, Not):
         return paths_of(node.child)
-    if isinstance(node, ExprMatch | SchemaMatch | Collated | Text):
+    if isinstance(node, ExprMatch | SchemaMatch | Collated | Text | Nearest):
         return None
     return frozenset({node.path})
