@@ -27,6 +27,7 @@ nav:
       - guide/transactions.md
       - guide/search.md
       - guide/vectors.md
+      - guide/geo.md
       - guide/changes.md
       - guide/files.md
       - guide/import-export.md

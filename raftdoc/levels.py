@@ -149,6 +149,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "indexes: the kinds hashed and wildcard, and the options hidden and prepare_unique",
                 "indexes: the kind text; peers: queries and updates with `$text` and `$meta`",
                 "indexes: the kind vector, which SET_INDEX can define anew; peers: `$vectorSearch` and `$rankFusion`",
+                "indexes: the kinds 2dsphere and 2d, which refuse shapes that are not valid; peers: their operators",
                 "indexes: the commands CREATE_INDEXES and SET_INDEX; ALIGN has cohorts, and changes options in place",
                 "peers: a query can ask what its joins have read",
                 "names: databases, collections and indexes may have those of MongoDB, also in grants and roles",

@@ -412,6 +412,8 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         name: str | None = None,
         unique: bool = False,
         sparse: bool = False,
+        min: float | None = None,  # noqa: A002  # as the API and pymongo name them
+        max: float | None = None,  # noqa: A002
         partial: Filter | None = None,
         expire_after_s: int | None = None,
         projection: Mapping[str, Any] | None = None,
@@ -424,6 +426,8 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         wait_timeout_s: float = 3600.0,
     ) -> str:
         """Create an index, wait until it is ready, and return its name.
+
+        A field with shapes is `"2dsphere"`, or `"2d"` for coordinates from `min` to `max` in a plane.
 
         A field can be `"hashed"`, or end with the wildcard `$**`. `projection` limits the paths of that wildcard.
         Fields with `"text"` make the text index for `search`, which can have `weights` and the two language options.
@@ -440,6 +444,8 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
             "name": name,
             "unique": unique or None,
             "sparse": sparse or None,
+            "min": min,
+            "max": max,
             "partial": partial,
             "expire_after_s": expire_after_s,
             "projection": projection,

@@ -23,6 +23,7 @@ From the top down; each module imports only those below it:
     indexes         the kinds of indexes, their definitions, and the entries of a document
     validation      the rules of a collection: JSON Schema and validators
     filters         which documents match
+    shapes          points, lines and polygons, on the sphere and in the plane
     expressions     the operators that compute values
     accumulators    the state of a group
     spec_size       the size limits of a specification

@@ -27,6 +27,7 @@ from raftdoc.query.stages import fields, group, plain
 from raftdoc.query.stages.bucket_auto import build_bucket_auto
 from raftdoc.query.stages.densify import build_densify
 from raftdoc.query.stages.facet import NOT_IN_FACET, build_facet
+from raftdoc.query.stages.geo_near import build_geo_near
 from raftdoc.query.stages.graph_lookup import build_graph_lookup
 from raftdoc.query.stages.joins import build_lookup, build_union_with
 from raftdoc.query.stages.metadata import WITH_NEW_DOCUMENTS, carrying_metadata
@@ -62,6 +63,7 @@ STAGES: Final[Mapping[str, StageBuilder]] = {
     **fields.BUILDERS,
     **group.BUILDERS,
     "$sort": build_sort,
+    "$geoNear": build_geo_near,
     "$unwind": build_unwind,
     "$redact": build_redact,
     "$facet": build_facet,
@@ -81,7 +83,7 @@ WRITING: Final = frozenset({"$out", "$merge"})
 _WRITING_INSIDE: Final = {"$lookup": 51047, "$unionWith": 31441}
 _ELSEWHERE: Final = frozenset(
     {
-        "$changeStream", "$changeStreamSplitLargeEvent", "$collStats", "$currentOp", "$geoNear", "$indexStats",
+        "$changeStream", "$changeStreamSplitLargeEvent", "$collStats", "$currentOp", "$indexStats",
         "$listCatalog", "$listClusterCatalog", "$listLocalSessions", "$listSampledQueries", "$listSearchIndexes",
         "$listSessions", "$planCacheStats", "$querySettings", "$queryStats", "$shardedDataDistribution",
     }

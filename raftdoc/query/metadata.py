@@ -19,10 +19,13 @@ SCORE: Final = "score"
 """Every search gives its score under this name too."""
 SCORE_DETAILS: Final = "scoreDetails"
 TEXT_SCORE: Final = "textScore"
+GEO_DISTANCE: Final = "geoNearDistance"
+GEO_POINT: Final = "geoNearPoint"
+GEO_METADATA: Final = frozenset({GEO_DISTANCE, GEO_POINT})
 
-SORTABLE: Final = frozenset({SCORE, TEXT_SCORE, "searchScore", "vectorSearchScore", "geoNearDistance"})
+SORTABLE: Final = frozenset({SCORE, TEXT_SCORE, "searchScore", "vectorSearchScore", GEO_DISTANCE})
 """The numbers. A sort puts the highest first."""
-NAMES: Final = SORTABLE | {SCORE_DETAILS, "geoNearPoint", "searchHighlights", "indexKey", "randVal"}
+NAMES: Final = SORTABLE | {SCORE_DETAILS, GEO_POINT, "searchHighlights", "indexKey", "randVal"}
 
 
 def with_metadata(document: dict[str, Any], values: dict[str, Any]) -> dict[str, Any]:

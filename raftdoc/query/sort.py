@@ -21,7 +21,7 @@ from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.allowance import REACHED_TESTS, Allowance
 from raftdoc.query.indexes.keys import EMPTY_ARRAY_KEY, EMPTY_ARRAY_KEY_DESCENDING
-from raftdoc.query.metadata import METADATA, SORTABLE
+from raftdoc.query.metadata import GEO_DISTANCE, METADATA, SORTABLE
 from raftdoc.query.values.collation import Collation, Reach, reach_of, with_texts
 from raftdoc.query.values.literals import child_pointer, is_number, number_of
 from raftdoc.query.values.type_names import type_name
@@ -107,6 +107,10 @@ class Sort(NamedTuple):
     def _folded(self, collation: Collation, document: dict[str, JsonValue]) -> dict[str, JsonValue]:
         folded: dict[str, JsonValue] = with_texts(document, _reach_of(self.fields), collation.key)
         return folded
+
+
+BY_DISTANCE: Final = Sort((SortField((METADATA, GEO_DISTANCE), is_descending=False),))
+"""The order of `$near`, unless the request has a sort."""
 
 
 @lru_cache(SORTS_MAX)

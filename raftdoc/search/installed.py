@@ -26,9 +26,16 @@ def _vector() -> Library:
     return VectorIndexes()
 
 
+def _shapes() -> Library:
+    from raftdoc.search.shapes import ShapesLibrary
+
+    return ShapesLibrary()
+
+
 LIBRARIES: Final[Mapping[str, Row]] = {
     "text": Row(("numpy", "tantivy"), _text),
     "vector": Row(("numpy", "usearch"), _vector),
+    "shapes": Row(("numpy",), _shapes),
 }
 """By the names in `IndexKind.library`."""
 

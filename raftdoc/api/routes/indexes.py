@@ -39,7 +39,7 @@ _INDEX_OPTIONS: Final[Schema] = {
     "name": TEXT,
     "fields": {
         "type": "object",
-        "additionalProperties": {"enum": [1, -1, "hashed", "text", "vector", "filter"]},
+        "additionalProperties": {"enum": [1, -1, "hashed", "text", "2dsphere", "2d", "vector", "filter"]},
         "minProperties": 1,
         "maxProperties": limits.INDEX_FIELDS_MAX,
         "description": "Paths and their directions. The order matters. `$**` at the end of a path is a wildcard.",
@@ -53,6 +53,9 @@ _INDEX_OPTIONS: Final[Schema] = {
     "default_language": TEXT | {"description": "In a text index: the language of the strings, if it is not english."},
     "language_override": TEXT | {"description": "In a text index: the field that names another, if not `language`."},
     "vectors": {"type": "object", "description": "In a vector index: `dimensions` and `similarity` of each vector."},
+    "min": {"type": "number", "description": "In a 2d index: the least coordinate, if it is not -180."},
+    "max": {"type": "number", "description": "In a 2d index: the greatest coordinate, if it is not 180."},
+    "bits": {"type": "integer", "description": "In a 2d index: the least precision. Points are always exact."},
     "hidden": {"type": "boolean", "description": "Whether queries go without the index."},
     "prepare_unique": {"type": "boolean", "description": "Whether it rejects new duplicates, and keeps old ones."},
     "collation": COLLATION,

@@ -42,7 +42,7 @@ from raftdoc.query.plans.inline_cost import is_brief
 from raftdoc.query.projections.projection import Projection, parse_projection
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.text_search import with_text_test
-from raftdoc.query.sort import Sort, parse_sort
+from raftdoc.query.sort import BY_DISTANCE, Sort, parse_sort
 from raftdoc.query.spec_size import PORTABLE, fits
 from raftdoc.query.updates.tree import DOLLAR_NAME
 from raftdoc.query.updates.update import CHECKED_LEVEL, Update, parse_encoded_update, parse_update
@@ -176,9 +176,11 @@ class Plan:
         if self.filter.text is not None:
             reading.metadata = TEXT_METADATA
         self.sort: Sort | None = None if spec.sort is None else parse_sort(spec.sort, "/sort", collation, reading)
-        self._sorts_by_score = bool(reading.metadata_read_count)
-        if self._sorts_by_score:
+        self._sorts_by_metadata = bool(reading.metadata_read_count)
+        if self._sorts_by_metadata:
             self.filter = self.filter.scored()
+        elif self.sort is None and self.filter.near is not None and not spec.multi:
+            self.sort, self.filter, self._sorts_by_metadata = BY_DISTANCE, self.filter.measured(), True
         self._projection: Projection | None = None
         if spec.projection is not None:
             self._projection = parse_projection(spec.projection, "/projection", reading=Reading(collation))
@@ -267,7 +269,7 @@ class Plan:
 
     def has_moved_back(self, document: dict[str, JsonValue], queried: bytes) -> bool:
         """Return whether a document may sort behind the version of it that a query has returned as the first."""
-        if self._sorts_by_score:
+        if self._sorts_by_metadata:
             return True
         return self.sort is not None and self.sort.key(document) > self.sort.key(orjson.loads(queried))
 

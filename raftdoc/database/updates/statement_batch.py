@@ -118,7 +118,7 @@ def decide(
         for plan in offered:
             if plan.sort is not None or plan.filter.uses_expressions or plan.spec.collation is not None:
                 break
-            if plan.filter.text is not None:
+            if plan.filter.text is not None or plan.filter.spatial is not None:
                 break
             plans.append(plan)
             yield None

@@ -15,6 +15,7 @@ from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.request.command import Command
 from raftdoc.limits import NS_PER_S
 from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.geo import NO_SHAPE, NO_SHAPE_WORDS, OUT_OF_BOUNDS, OUT_OF_BOUNDS_WORDS
 from raftdoc.query.indexes.hashed import NO_HASHED_ARRAY
 from raftdoc.query.indexes.ordered import PARALLEL_ARRAYS
 from raftdoc.query.indexes.wildcard import NO_ARRAY_BESIDE_WILDCARD
@@ -22,6 +23,8 @@ from raftdoc.query.indexes.wildcard import NO_ARRAY_BESIDE_WILDCARD
 INDEX_BUILD_ABORTED: Final = 276
 CAUSES: Final = (
     (": arrays in parallel, at ", PARALLEL_ARRAYS),
+    (NO_SHAPE_WORDS, NO_SHAPE),
+    (OUT_OF_BOUNDS_WORDS, OUT_OF_BOUNDS),
     (NO_HASHED_ARRAY.words, NO_HASHED_ARRAY.mongo_code),
     (NO_ARRAY_BESIDE_WILDCARD.words, NO_ARRAY_BESIDE_WILDCARD.mongo_code),
 )

@@ -26,7 +26,13 @@ from raftdoc.gateway.commands.tails import Tail
 from raftdoc.gateway.monitoring.collection_stats import collection_stats
 from raftdoc.gateway.monitoring.usage import Usage
 from raftdoc.gateway.options.field_types import BOOLEAN, check_types
-from raftdoc.gateway.protocol.failures import HISTORY_LOST, NOT_IN_TRANSACTIONS, CommandRefused, snapshot_too_old
+from raftdoc.gateway.protocol.failures import (
+    HISTORY_LOST,
+    NAMESPACE_NOT_FOUND,
+    NOT_IN_TRANSACTIONS,
+    CommandRefused,
+    snapshot_too_old,
+)
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import BATCH_BYTES, FIRST_BATCH, FIRST_PAGE, Cursors
 from raftdoc.gateway.reads.without_input import SOURCE, run_without_collections, run_without_input, taking_nothing
@@ -379,6 +385,10 @@ class Reads:
         """Return the first page of what the pipeline of a body makes of a collection, which may be missing."""
         pipeline = body["pipeline"]
         found = await self._run_pipeline(command, collection, body)
+        if found is None and any("$geoNear" in stage for stage in pipeline[:1]):
+            raise CommandRefused(
+                f"$geoNear needs an index, but there is no collection {collection}", NAMESPACE_NOT_FOUND
+            )
         if found is None and _needs_no_other(pipeline):
             return await run_without_collections(self._database, command, pipeline)
         if found is None and self._transactions.around(command) is not None:

@@ -12,6 +12,7 @@ index_names  the index names that drivers derive from fields
 index_specifications  the options and keys of indexes, in both directions
 text_indexes          the same for what only text indexes have
 search_indexes        the definitions of search indexes
+geo_indexes           the same for indexes of shapes
 index_bounds          what a hint, `min` and `max` leave out, as conditions
 drivers      workarounds for particular drivers
 """

@@ -14,12 +14,14 @@ from raftdoc.errors.mongo_codes import BAD_VALUE, CANNOT_CREATE_INDEX, FAILED_TO
 from raftdoc.gateway.codec.values import bson_of, json_of
 from raftdoc.gateway.options.collations import collation_of, shown_collation
 from raftdoc.gateway.options.field_types import OBJECT, STRING, TRUTH, Kind, check_types, number_in, shown_bson
+from raftdoc.gateway.options.geo_indexes import GEO_OPTIONS, geo_options, shown_geo_options
 from raftdoc.gateway.options.index_names import shown_name, with_stored_name
 from raftdoc.gateway.options.text_indexes import TEXT_OPTIONS, shown_key, shown_text_options, text_specification
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, INDEX_FIELDS_MAX
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, IndexFields
+from raftdoc.query.indexes.geo import GEO_WORDS
 from raftdoc.query.indexes.hashed import HASHED_WORD
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.indexes.partial_filters import with_earlier_numbers
@@ -50,17 +52,13 @@ KINDS: Final[Mapping[str, Kind]] = {
     "name": STRING,
     "v": TRUTH._replace(words="a number"),
     **TEXT_OPTIONS,
+    **GEO_OPTIONS,
 }
 ONLY_OF_OTHERS: Final = ("partial", "expire_after_s", "projection", "hidden", "prepare_unique")
 """The options that the `_id` index cannot have."""
 LEFT_ASIDE: Final = frozenset({"v", "ns", "background", "dropDups"})
 """Ignored options: they describe how an index is stored or built, and change no result."""
-OF_OTHER_KINDS: Final = frozenset(
-    {
-        "2dsphereIndexVersion", "bits", "min",
-        "max", "bucketSize", "clustered", "storageEngine",
-    }
-)  # fmt: skip
+OF_OTHER_KINDS: Final = frozenset({"bucketSize", "clustered", "storageEngine"})
 """Options that MongoDB knows, of indexes that raftdoc does not have."""
 INT: Final = ("int", 16)
 LONG: Final = ("long", 18)
@@ -91,6 +89,7 @@ def specification_of(given: Any, *, ignores_unknown: bool = False) -> dict[str, 
     if specification.get("unique") and HASHED_WORD in fields.values():
         raise CommandRefused("a hashed index cannot be unique", UNIQUE_HASH)
     specification |= {"fields": fields, **({"name": given["name"]} if "name" in given else {})}
+    specification |= geo_options(given, fields)
     if is_text:
         specification |= text_specification(given, fields)
     # A restore or a copy sends the definition as a body of HTTP.
@@ -128,7 +127,7 @@ def _check_types(given: Any) -> None:
 def _options(given: Body, *, ignores_unknown: bool) -> dict[str, Any]:
     options: dict[str, Any] = {}
     for name, value in given.items():
-        if name in LEFT_ASIDE or name in TEXT_OPTIONS or name in ("key", "name"):
+        if name in LEFT_ASIDE or name in TEXT_OPTIONS or name in GEO_OPTIONS or name in ("key", "name"):
             continue
         if name in FLAGS:
             options |= {INDEX_MEMBERS[name]: True} if value is True or number_in(value) else {}
@@ -207,7 +206,7 @@ def _fields(key: Body) -> dict[str, int | str]:
         raise CommandRefused(f"an index can have at most {INDEX_FIELDS_MAX} fields, not {len(key)}", TOO_MANY_FIELDS)
     fields: dict[str, int | str] = {}
     for path, direction in key.items():
-        if type(direction) is str and direction not in (HASHED_WORD, TEXT_WORD):
+        if type(direction) is str and direction not in (HASHED_WORD, TEXT_WORD, *GEO_WORDS):
             code = WILDCARD_AS_WORD if direction == "wildcard" else CANNOT_CREATE_INDEX
             raise CommandRefused(f"there are no {direction} indexes, as on {path}", code)
         number = number_in(direction)
@@ -234,6 +233,7 @@ def shown_index(definition: IndexDefinition) -> Body:
     options = {name: bson_of(own[member]) for name, member in INDEX_MEMBERS.items() if member in own}
     if definition.collation is not None:
         options["collation"] = shown_collation(definition.collation)
+    options |= shown_geo_options(definition)
     if definition.kind is TEXT:
         options |= shown_text_options(definition)
     return {"v": 2, "key": shown_key(definition.fields), "name": shown_name(definition), **options}

@@ -113,6 +113,8 @@ def _in_stage(name: str, spec: Any, values: Mapping[str, Any]) -> Any:
     if name == "$graphLookup" and isinstance(spec, dict):
         substitute = {"startWith": _in_expression, "restrictSearchWithMatch": _in_filter}
         return {part: substitute[part](each, values) if part in substitute else each for part, each in spec.items()}
+    if name == "$geoNear" and isinstance(spec, dict):
+        return {part: (_in_filter if part == "query" else _in_expression)(each, values) for part, each in spec.items()}
     if name in _PIPELINES and isinstance(spec, dict):
         member = _PIPELINES[name]
         let = spec.get("let")

@@ -94,6 +94,10 @@ class Hints:
 
     async def narrowed_pipeline(self, command: Command, collection: str, pipeline: list[Any]) -> list[Any]:
         """The same for a pipeline."""
+        match pipeline:
+            case [{"$geoNear": dict() as near} as first, *rest]:
+                query = await self.narrowed(command, collection, near.get("query", {}))
+                return [{**first, "$geoNear": {**near, "query": query}}, *rest]
         has_filter = bool(pipeline) and isinstance(pipeline[0], dict) and pipeline[0].keys() == {"$match"}
         own = pipeline[0]["$match"] if has_filter else {}
         filter_ = await self.narrowed(command, collection, own)

@@ -16,6 +16,7 @@ documents that are the same in its snapshot, and evaluates the others, the *delt
     rows         the id and the revision of each row of a segment
     library      the interface of the libraries; `text` adds what `$text` needs
     vectors      what `$vectorSearch` needs of its library
+    shapes       what the operators for shapes need of theirs
 
 `statemachine.indexes.derived` notes the ids, and `database.derived` builds the segments.
 

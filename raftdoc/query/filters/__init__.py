@@ -8,6 +8,7 @@
     schema         parses `$jsonSchema`; `schema_match` evaluates it
     text           parses `$text`
     nearest      reads the operand of `$vectorSearch`
+    spatial        parses and tests the operators for shapes
     position       the array element that the positional `$` means
     allowance      limits the work for one document
     portable       which conditions may run at apply

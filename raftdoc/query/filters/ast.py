@@ -16,10 +16,13 @@ from raftdoc.document.order import rank_of, sort_key
 from raftdoc.document.path import Path
 from raftdoc.document.types import RANK_ARRAY, RANK_BINARY, RANK_OBJECT
 from raftdoc.document.value import JsonValue
+from raftdoc.query.context import Context
 from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.filters.nearest import VectorSearch
 from raftdoc.query.filters.schema import Schema
 from raftdoc.query.filters.text import TextSearch
+from raftdoc.query.shapes.nearness import Nearness
+from raftdoc.query.shapes.relations import Relation
 from raftdoc.query.values.branch_index import BRANCHES_MIN, BranchIndex
 from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.order import member_key
@@ -224,6 +227,32 @@ class Nearest:
     search: VectorSearch
 
 
+@dataclass(frozen=True, slots=True)
+class InRegion:
+    """`$geoWithin` or `$geoIntersects`."""
+
+    path: Path
+    relation: Relation
+    has_valid_shapes: bool = False
+    """Whether an index has checked the polygons of the documents."""
+
+
+@dataclass(frozen=True, slots=True)
+class Near:
+    """The nearest shape of a document is in a range of distances. A filter has at most one, and only below And.
+
+    Only a plan can evaluate that of `$geoNear`: its path can be empty, and its nearness can depend on variables.
+    """
+
+    path: Path
+    nearness: Nearness | Callable[[Context], Nearness]
+    is_measured: bool = False
+    """Whether each document gets its distance as metadata."""
+
+    def nearness_in(self, context: Context) -> Nearness:
+        return self.nearness if isinstance(self.nearness, Nearness) else self.nearness(context)
+
+
 Node: TypeAlias = (
     Always
     | And
@@ -245,6 +274,8 @@ Node: TypeAlias = (
     | SchemaMatch
     | Text
     | Nearest
+    | InRegion
+    | Near
 )
 
 
@@ -260,6 +291,17 @@ def nearest_in(node: Node) -> Nearest | None:
     if type(node) is And:
         return next(filter(None, map(nearest_in, node.children)), None)
     return node if type(node) is Nearest else None
+
+
+def spatial_in(node: Node) -> InRegion | Near | None:
+    """Return a condition on shapes that all matching documents meet: the Near, if there is one."""
+    if type(node) is not And:
+        return node if type(node) is InRegion or type(node) is Near else None
+    found = None
+    for child in node.children:
+        if type(found) is not Near:
+            found = spatial_in(child) or found
+    return found
 
 
 def _index_of(branches: tuple[Node, ...]) -> BranchIndex[Path] | None:

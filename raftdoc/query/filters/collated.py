@@ -16,6 +16,8 @@ from raftdoc.query.filters.ast import (
     ElemMatch,
     ExprMatch,
     In,
+    InRegion,
+    Near,
     Nearest,
     Node,
     Nor,
@@ -56,7 +58,7 @@ def for_folded(root: Node, collation: Collation) -> Node | None:
             return node.folded if node.collation == collation and node.path[:1] != ("_id",) else None
         if isinstance(node, Compare | In):
             return None if has_text(node.value if isinstance(node, Compare) else node.values) else node
-        return None if isinstance(node, Regex | ExprMatch | SchemaMatch | Text | Nearest) else node
+        return None if isinstance(node, Regex | ExprMatch | SchemaMatch | Text | Nearest | InRegion | Near) else node
 
     return _with_leaves(root, of_leaf)
 

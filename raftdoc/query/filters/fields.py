@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from raftdoc.query.expressions.fields_read import fields_read, only_compares
-from raftdoc.query.filters.ast import Always, And, ExprMatch, Nearest, Node, Nor, Not, Or, SchemaMatch, Text
+from raftdoc.query.filters.ast import Always, And, ExprMatch, Near, Nearest, Node, Nor, Not, Or, SchemaMatch, Text
 
 
 def flattened(node: Node) -> Iterator[Node]:
@@ -36,7 +36,7 @@ def fields_of_filter(root: Node) -> frozenset[str] | None:
             left += node.children
         elif isinstance(node, Not):
             left.append(node.child)
-        elif isinstance(node, ExprMatch | SchemaMatch | Text | Nearest):
+        elif isinstance(node, ExprMatch | SchemaMatch | Text | Nearest | Near):
             read = fields_read(node.spec) if isinstance(node, ExprMatch) else None
             if read is None:
                 return None

@@ -16,7 +16,7 @@ from raftdoc.limits import FILTER_TESTS_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.allowance import Allowance, condition_count
-from raftdoc.query.filters.ast import Always, And, ExprMatch, Node, Nor, Not, Or, Text, text_in
+from raftdoc.query.filters.ast import Always, And, ExprMatch, Near, Node, Nor, Not, Or, Text, spatial_in, text_in
 from raftdoc.query.filters.collated import collated
 from raftdoc.query.filters.matcher import Predicate, compile_filter
 from raftdoc.query.filters.parser import FilterParser
@@ -32,17 +32,19 @@ def parse_filter(
     reading: Reading | None = None,
     limits: SizeLimits = LONG,
     may_search: bool = False,
+    may_sort: bool = True,
 ) -> Filter:
     """Return the filter of a specification. `variables` are the names that `$expr` may use as `$$name`.
 
     `reading` has the collation, and belongs to the request. Apply and the loop must name lower `limits`. The tests
     of such a filter are counted as in every release. `may_search` allows `$text`, which only a plan can evaluate.
+    Together with `may_sort`, it allows `$near`.
 
     Raises:
         InvalidQuery: it is not a valid filter. The pointer is below `pointer`.
     """
     check_spec_size(spec, pointer, limits)
-    parser = FilterParser(variables, reading, limits.listed_count, may_search=may_search)
+    parser = FilterParser(variables, reading, limits.listed_count, may_search=may_search, may_sort=may_sort)
     root = collated(parser.parse(spec, pointer), None if reading is None else reading.collation)
     return Filter(root, parser.fault, is_at_apply=limits is not LONG)
 
@@ -57,6 +59,7 @@ class Filter:
         "_position_root",
         "condition_count",
         "root",
+        "spatial",
         "text",
         "uses_expressions",
     )
@@ -77,6 +80,7 @@ class Filter:
         self.condition_count = condition_count(root)
         self.uses_expressions = _uses_expressions(root)
         self.text = text_in(root)
+        self.spatial = spatial_in(root)
         self._idle: list[tuple[Predicate, Allowance]] = []
         """Compiled, and not in use: an allowance counts the tests of one document at a time."""
 
@@ -142,6 +146,14 @@ class Filter:
         """Return the filter with a node in the place of its `$text`."""
         return Filter(_with_text(self.root, node), position_root=self._position_root)
 
+    @property
+    def near(self) -> Near | None:
+        return self.spatial if type(self.spatial) is Near else None
+
+    def measured(self) -> Filter:
+        """Return the filter whose `$near` gives each document its distance."""
+        return Filter(_measured(self.root), position_root=self._position_root)
+
     def scored(self) -> Filter:
         """Return the filter whose `$text` gives each document its score."""
         assert self.text is not None, self.root
@@ -162,6 +174,12 @@ def _with_text(root: Node, node: Node) -> Node:
     if isinstance(root, And | Or) and text_in(root) is not None:
         return type(root)(tuple([_with_text(child, node) for child in root.children]))
     return node if isinstance(root, Text) else root
+
+
+def _measured(node: Node) -> Node:
+    if isinstance(node, And):
+        return And(tuple(map(_measured, node.children)))
+    return replace(node, is_measured=True) if isinstance(node, Near) else node
 
 
 def _ignored(_count: int) -> None:

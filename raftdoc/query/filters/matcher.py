@@ -35,7 +35,9 @@ from raftdoc.query.filters.ast import (
     Exists,
     ExprMatch,
     In,
+    InRegion,
     Mod,
+    Near,
     Nearest,
     Node,
     Nor,
@@ -60,6 +62,7 @@ from raftdoc.query.filters.predicates import (
 )
 from raftdoc.query.filters.schema import Schema
 from raftdoc.query.filters.schema_match import schema_test
+from raftdoc.query.filters.spatial import near_test, region_test
 from raftdoc.query.metadata import without_metadata
 from raftdoc.query.values.order import is_true, member_key
 
@@ -125,7 +128,7 @@ def compile_node(node: Node, context: Context | None, allowance: Allowance) -> P
     match node:
         case Always(result):
             return lambda _subject: result
-        case And(children):
+        case And(children) | All(_, children):
             return _all_of([compile_node(child, context, allowance) for child in children])
         case Or():
             return _any_branch(node, context, allowance)
@@ -133,8 +136,6 @@ def compile_node(node: Node, context: Context | None, allowance: Allowance) -> P
             return _negated(_any_branch(node, context, allowance))
         case Not(child):
             return _negated(compile_node(child, context, allowance))
-        case All(_, children):
-            return _all_of([compile_node(child, context, allowance) for child in children])
         case ExprMatch(expression):
             return _expression_predicate(expression, context)
         case SchemaMatch(schema, weight, True):
@@ -142,6 +143,8 @@ def compile_node(node: Node, context: Context | None, allowance: Allowance) -> P
             return lambda subject: of_members(without_metadata(cast(dict[str, JsonValue], subject)))
         case Nearest():
             return _without_vector_index
+        case Near():
+            return near_test(node, allowance)
         case Text(test=test):
             return cast(Predicate, test or _without_text_index)
         case SchemaMatch(schema, weight):
@@ -230,7 +233,7 @@ def _expression_predicate(expression: Expression, context: Context | None) -> Pr
 
 
 def leaf_test(
-    node: Compare | In | Collated | Exists | TypeIs | Regex | ElemMatch | Size | Mod | Bits,
+    node: Compare | In | Collated | Exists | TypeIs | Regex | ElemMatch | Size | Mod | Bits | InRegion,
     context: Context | None,
     allowance: Allowance,
 ) -> tuple[Test, bool]:
@@ -252,6 +255,8 @@ def leaf_test(
             return mod_test(node, allowance), True
         case Bits():
             return bits_test(node, allowance), True
+        case InRegion():
+            return region_test(node, allowance), True
         case Size(_, size):
             return lambda reached: isinstance(reached, list) and len(reached) == size, False
         case ElemMatch():
@@ -291,7 +296,7 @@ def element_finder(
 
 
 def _leaf(
-    node: Compare | In | Collated | Exists | TypeIs | Regex | ElemMatch | Size | Mod | Bits,
+    node: Compare | In | Collated | Exists | TypeIs | Regex | ElemMatch | Size | Mod | Bits | InRegion,
     context: Context | None,
     allowance: Allowance,
 ) -> Predicate:

@@ -33,6 +33,7 @@ from raftdoc.query.filters.ast import (
     Size,
     TypeIs,
 )
+from raftdoc.query.filters.spatial import NEAR_OPERATORS, REGION_OPERATORS, read_region
 from raftdoc.query.values.literals import as_whole_number, check_literal, child_pointer, is_number, number_of
 from raftdoc.query.values.order import is_true
 from raftdoc.query.values.regex import PATTERN, compile_query_pattern, is_pattern, pattern_of
@@ -40,9 +41,6 @@ from raftdoc.query.values.type_names import INT32_MAX, TYPE_NAMES, TYPE_NUMBERS,
 from raftdoc.tags import BINARY_TAG
 
 PATTERN_HINT: Final = 'a pattern among values is written {"$regularExpression": {"pattern": "^a", "options": ""}}'
-
-_REFUSED_CODES: Final = {"$near": 5626500, "$nearSphere": 5626500, "$geoNear": 5626500}
-"""MongoDB's error numbers for operators that raftdoc does not have, if they have their own."""
 
 SIGN_POSITION: Final = 63
 """A number has 64 bits. The last one also stands for all higher ones."""
@@ -353,7 +351,11 @@ class FieldReader:
             return self._elem_match(path, value, pointer, depth)
         if name == "$all":
             return self._all(path, value, pointer, depth)
-        fail(f"there is no operator {shown(name)} for a field", pointer, _REFUSED_CODES.get(name, BAD_VALUE))
+        if name in REGION_OPERATORS:
+            return read_region(path, name, spec, pointer)
+        if name in NEAR_OPERATORS:
+            fail(f"{name} must be the first operator of a field, and cannot be inside another", pointer)
+        fail(f"there is no operator {shown(name)} for a field", pointer)
 
     def _not(self, path: Path, value: JsonValue, pointer: str, depth: int) -> Node:
         if not is_operators(value):

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftdoc.document.field_names import is_operator_name
-from raftdoc.document.path import split_path
+from raftdoc.document.path import Path, split_path
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, shown
@@ -19,12 +19,14 @@ from raftdoc.query.filters.ast import Always, And, ExprMatch, In, Node, Nor, Or,
 from raftdoc.query.filters.equalities import equalities
 from raftdoc.query.filters.operators import FieldReader, fail, is_operators
 from raftdoc.query.filters.schema import parse_schema
+from raftdoc.query.filters.spatial import NEAR_OPERATORS, near_not_allowed, read_near
 from raftdoc.query.filters.text import parse_text_search
 from raftdoc.query.values.literals import child_pointer
 from raftdoc.query.values.numbers import comparable, is_number
 from raftdoc.query.values.type_names import type_name
 
 _LISTS: Final[dict[str, Callable[[tuple[Node, ...]], Node]]] = {"$and": And, "$or": Or, "$nor": Nor}
+_TEXT_AND_NEAR: Final = "a filter cannot have both $text and $near: use $geoWithin"
 _SERVER_CODE: Final = frozenset({"$where", "$function", "$accumulator"})
 
 
@@ -32,10 +34,11 @@ class FilterParser:
     """Parses one filter. `variables` are the names that `$expr` may use as `$$name`."""
 
     def __init__(
-        self, variables: frozenset[str], reading: Reading | None, listed_max: int, *, may_search: bool
+        self, variables: frozenset[str], reading: Reading | None, listed_max: int, *, may_search: bool, may_sort: bool
     ) -> None:
         self._may_search = may_search
-        self._has_text = False
+        self._may_sort = may_sort
+        self._has_text = self._has_near = False
         self._variables = variables
         self._reading = reading
         self._field = FieldReader(
@@ -74,6 +77,8 @@ class FilterParser:
             assert isinstance(value, dict), type(value)
             if list(value) == ["$comment"]:
                 fail("$comment cannot be the only operator of a field", pointer)
+            if (first := next(iter(value))) in NEAR_OPERATORS:
+                return self._near(path, value, child_pointer(pointer, first), is_root=is_root)
             return self._field.read(path, value, pointer, depth)
         return self._field.equal_to(path, value, pointer)
 
@@ -99,10 +104,22 @@ class FilterParser:
     def _text(self, value: JsonValue, pointer: str, *, is_root: bool) -> Node:
         if not self._may_search or not is_root:
             fail("$text can only be at the top level of the filter of a query, an update or a deletion", pointer)
+        if self._has_near:
+            fail(_TEXT_AND_NEAR, pointer)
         if self._has_text:
             fail("a filter can have only one $text", pointer)
         self._has_text = True
         return Text(parse_text_search(value, pointer))
+
+    def _near(self, path: Path, spec: dict[str, JsonValue], pointer: str, *, is_root: bool) -> Node:
+        if not self._may_search or not self._may_sort:
+            raise near_not_allowed(pointer)
+        if self._has_text:
+            fail(_TEXT_AND_NEAR, pointer)
+        if self._has_near or not is_root:
+            fail("a filter can have only one $near or $nearSphere, and not in $elemMatch", pointer)
+        self._has_near = True
+        return read_near(path, spec, pointer)
 
     def _sample(self, rate: JsonValue, pointer: str, *, is_root: bool) -> Node:
         if not is_root:
@@ -125,7 +142,7 @@ class FilterParser:
     ) -> Node:
         if not isinstance(value, list) or not value:
             fail("this operator needs an array of at least one filter", pointer)
-        children = []
+        children, had_near = [], self._has_near
         for position, spec in enumerate(value):
             at = f"{pointer}/{position}"
             if not isinstance(spec, dict):
@@ -133,4 +150,8 @@ class FilterParser:
             children.append(self.parse(spec, at, depth + 1, is_root=is_root))
         if make is Nor and self._has_text and any(map(text_in, children)):
             fail("$text cannot be in a $nor: put a minus before the words instead", pointer)
+        if make is not And and self._has_near and not had_near:
+            if make is Nor or len(children) > 1:
+                fail("$near and $nearSphere cannot be in an $or or a $nor: use $geoWithin", pointer)
+            return children[0]
         return make(tuple(children))

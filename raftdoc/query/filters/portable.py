@@ -24,7 +24,9 @@ from raftdoc.query.filters.ast import (
     Exists,
     ExprMatch,
     In,
+    InRegion,
     Mod,
+    Near,
     Nearest,
     Node,
     Nor,
@@ -48,7 +50,7 @@ TRIED_CONDITIONS_MAX: Final = 16
 
 def is_portable(node: Node) -> bool:
     """Return whether a filter consists of comparisons and logic only."""
-    if isinstance(node, Regex | ExprMatch | SchemaMatch | Collated | Text | Nearest):
+    if isinstance(node, Regex | ExprMatch | SchemaMatch | Collated | Text | Nearest | InRegion | Near):
         return False
     if isinstance(node, Bits):
         # Apply takes the last bit of a number for these, also in binary data.

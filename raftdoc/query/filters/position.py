@@ -26,7 +26,9 @@ from raftdoc.query.filters.ast import (
     Exists,
     ExprMatch,
     In,
+    InRegion,
     Mod,
+    Near,
     Nearest,
     Node,
     Nor,
@@ -89,7 +91,7 @@ def _visit(node: Node, search: _Search) -> None:
             values = [child.value for child in children if isinstance(child, Compare) and _is_equal(child, path)]
             if len(values) == len(children):
                 _visit(In(path, tuple(values)), search)
-        case Always() | Or() | Nor() | Not() | ExprMatch() | SchemaMatch() | Size() | Text() | Nearest():
+        case Always() | Or() | Nor() | Not() | ExprMatch() | SchemaMatch() | Size() | Text() | Nearest() | Near():
             return
         case _:
             _note(_position(node, search), search.array_positions)
@@ -129,7 +131,7 @@ def _name(node: Node) -> str:
 
 
 def _position(
-    node: Compare | In | Collated | Exists | TypeIs | Regex | ElemMatch | Mod | Bits,
+    node: Compare | In | Collated | Exists | TypeIs | Regex | ElemMatch | Mod | Bits | InRegion,
     search: _Search,
 ) -> tuple[Path, int] | None:
     path, array = node.path, cast("JsonValue", search.document)
@@ -145,7 +147,7 @@ def _position(
 
 
 def _position_in(
-    node: Compare | In | Collated | Exists | TypeIs | Regex | ElemMatch | Mod | Bits,
+    node: Compare | In | Collated | Exists | TypeIs | Regex | ElemMatch | Mod | Bits | InRegion,
     array: list[JsonValue],
     rest: Path,
     search: _Search,

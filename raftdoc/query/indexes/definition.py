@@ -152,9 +152,13 @@ class IndexDefinition(NamedTuple):
         """Return a new maker of the index's entries."""
         if self.collation is None:
             return self.kind.key_maker(self)
-        inner = self.kind.key_maker(self._replace(partial=None, partial_root=None))
-        reach = reach_of([tuple(path.split(".")) for path, _ in self.fields])
-        maker = CollatedKeyMaker(self.name, inner, self.collation, reach, Membership.of(self))
+        if self.kind.library is not None:
+            # It has no keys to fold. Only its partial filter follows the collation.
+            maker = self.kind.key_maker(self)
+        else:
+            inner = self.kind.key_maker(self._replace(partial=None, partial_root=None))
+            reach = reach_of([tuple(path.split(".")) for path, _ in self.fields])
+            maker = CollatedKeyMaker(self.name, inner, self.collation, reach, Membership.of(self))
         return SuspendedKeyMaker(maker, len(self.fields)) if self.is_suspended else maker
 
     def specification(self) -> dict[str, Any]:

@@ -26,6 +26,7 @@ from raftdoc.query.indexes.definition import (
     IndexKind,
     invalid_index,
 )
+from raftdoc.query.indexes.geo import PLANE, SPHERE
 from raftdoc.query.indexes.hashed import HASHED
 from raftdoc.query.indexes.ordered import ORDERED
 from raftdoc.query.indexes.partial_filters import parse_partial
@@ -35,7 +36,7 @@ from raftdoc.query.indexes.wildcard import WILDCARD
 from raftdoc.query.spec_size import PORTABLE
 from raftdoc.query.values.collation import parse_collation
 
-KINDS: Final[tuple[IndexKind, ...]] = (TEXT, VECTOR, WILDCARD, HASHED, ORDERED)
+KINDS: Final[tuple[IndexKind, ...]] = (TEXT, SPHERE, PLANE, VECTOR, WILDCARD, HASHED, ORDERED)
 """The first kind that claims the fields of a specification gets it. The ordered kind claims all, so it comes last."""
 COMMON_MEMBERS: Final = ("name", "fields", "hidden", "collation", "tables")
 
@@ -164,7 +165,7 @@ def _check_partial(node: Node, pointer: str) -> None:
 def _check_together(definition: IndexDefinition, pointer: str) -> None:
     if len(encode_json(definition.specification())) > INDEX_DEFINITION_BYTES_MAX:
         raise invalid_index(f"the definition of an index can have at most {INDEX_DEFINITION_BYTES_MAX} bytes", pointer)
-    if definition.is_derived and definition.collation is not None:
+    if definition.is_derived and definition.collation is not None and definition.kind is not SPHERE:
         raise invalid_index("this kind of index can only have the collation simple", f"{pointer}/collation")
     if definition.unique and definition.prepare_unique:
         raise invalid_index("a unique index cannot have prepare_unique", f"{pointer}/prepare_unique")

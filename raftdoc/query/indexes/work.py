@@ -55,6 +55,10 @@ class DocumentWork:
         self._floor = 0
         self._objects: dict[int, tuple[list[Any], bool]] | None = None
 
+    @property
+    def is_limited(self) -> bool:
+        return self._share != UNBOUNDED
+
     def begin(self) -> None:
         """Continue with the next index if it has arrays or a partial filter. No other index causes counted work."""
         self._floor = max(0, self._left - self._share)

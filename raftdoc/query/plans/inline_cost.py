@@ -25,6 +25,7 @@ BRIEF_OPERATORS: Final = frozenset(
         "$match", "$project", "$set", "$addFields", "$unset", "$limit", "$skip", "$count", "$sort", "$group",
         "$sum", "$avg", "$min", "$max", "$first", "$last",
         "$text", "$search", "$language", "$caseSensitive", "$diacriticSensitive", "$meta",
+        "$near", "$nearSphere", "$geoNear", "$geometry", "$minDistance", "$maxDistance",
         *(TAGS - {PATTERN}), "$numberInt", "$uuid",
     }
 )  # fmt: skip

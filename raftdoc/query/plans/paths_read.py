@@ -3,7 +3,21 @@
 from __future__ import annotations
 
 from raftdoc.document.path import Path
-from raftdoc.query.filters.ast import Always, And, Collated, ExprMatch, Nearest, Node, Nor, Not, Or, SchemaMatch, Text
+from raftdoc.query.filters.ast import (
+    Always,
+    And,
+    Collated,
+    ExprMatch,
+    InRegion,
+    Near,
+    Nearest,
+    Node,
+    Nor,
+    Not,
+    Or,
+    SchemaMatch,
+    Text,
+)
 
 
 def paths_of(node: Node) -> frozenset[Path] | None:
@@ -16,6 +30,6 @@ def paths_of(node: Node) -> frozenset[Path] | None:
         return frozenset().union(*known) if len(known) == len(found) else None
     if isinstance(node, Not):
         return paths_of(node.child)
-    if isinstance(node, ExprMatch | SchemaMatch | Collated | Text | Nearest):
+    if isinstance(node, ExprMatch | SchemaMatch | Collated | Text | Nearest | InRegion | Near):
         return None
     return frozenset({node.path})

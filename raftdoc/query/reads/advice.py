@@ -79,7 +79,7 @@ def advise(wanted: PlanRequirements, reader: DocumentReader, examined: int) -> G
 
     `examined` is the number of documents that the query has examined.
     """
-    if nearest_in(wanted.filter.root) is not None:
+    if nearest_in(wanted.filter.root) is not None or wanted.filter.spatial is not None:
         return None
     tried = [] if wanted.filter.text is not None else list(_worth_trying(wanted))
     if examined < EXAMINED_MIN or not tried:

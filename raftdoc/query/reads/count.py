@@ -39,7 +39,7 @@ def counted(
 ) -> Generator[None, None, int]:
     """Return the number of documents that a plan without an order finds. From `most` on, it may stop counting."""
     plan, total = plans.chosen, 0
-    if query.filter.is_everything:
+    if query.filter.is_everything and plans.search is None:
         return reader.document_count
     if plans.search is not None:
         counters.begin(plan)

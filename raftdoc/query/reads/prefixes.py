@@ -86,7 +86,9 @@ def prefix_of(read: ReadRequest[Any], limit: int | None) -> Prefix | None:
     `limit` is the most documents that the caller takes of a find or a count. A pipeline has its own.
     """
     query = read.query
-    if isinstance(selection := getattr(query, "selection", query), Selection) and selection.filter.text is not None:
+    if isinstance(selection := getattr(query, "selection", query), Selection) and (
+        selection.filter.text or selection.filter.near
+    ):
         return None
     if isinstance(query, AggregateQuery):
         return _of_pipeline(query)

@@ -23,11 +23,12 @@ from raftdoc.query.aggregate import Pipeline, parse_pipeline, split_writing
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.filters.text import TEXT_METADATA
+from raftdoc.query.metadata import GEO_METADATA
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.projections.projection import WITHOUT_METADATA, Projection, parse_projection
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.selection import Selection
-from raftdoc.query.sort import Sort, parse_sort
+from raftdoc.query.sort import BY_DISTANCE, Sort, parse_sort
 from raftdoc.query.values.collation import Collation, parse_collation
 
 Body = dict[str, Any]
@@ -121,13 +122,18 @@ def _find_query(body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: int = LI
     selection, reading = _selection(body, filter), Reading(collation)
     if filter.text is not None:
         reading.metadata = TEXT_METADATA
+    elif filter.near is not None:
+        reading.metadata = GEO_METADATA
     projection: Projection | None = None
     if body.get("projection") is not None:
         projection = parse_projection(body["projection"], "/projection", reading=reading)
         projection.check_filter(selection.filter)
     sort, is_tailing = _sort(body, reading), _flag(body, "tail")
-    if reading.metadata_read_count:
-        filter, projection = filter.scored(), WITHOUT_METADATA if projection is None else projection.without_metadata()
+    if filter.near is not None and sort is None:
+        sort = BY_DISTANCE
+    if reading.metadata_read_count or sort is BY_DISTANCE:
+        filter = filter.scored() if filter.near is None else filter.measured()
+        projection = WITHOUT_METADATA if projection is None else projection.without_metadata()
     if is_tailing and filter.text is not None:
         raise _wrong("the tail of a collection cannot be searched with $text", "/tail")
     if is_tailing and sort is not None and (not sort.is_natural or sort.fields[0].is_descending):

@@ -22,13 +22,14 @@ from raftdoc.query.filters.ast import Nearest, nearest_in
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.text import TEXT_METADATA
 from raftdoc.query.metadata import with_metadata
-from raftdoc.query.reads.head import head_of
+from raftdoc.query.reads.head import Head, head_of
 from raftdoc.query.sharded.rows import check_memory, merged, rows_of
 from raftdoc.query.sharded.share import Needed, ShareAnswer, total
-from raftdoc.query.sort import SORT_FIELDS_MAX
+from raftdoc.query.sort import BY_DISTANCE, SORT_FIELDS_MAX
 from raftdoc.query.spec_size import SHORT, fits
 from raftdoc.query.stages.bound_filters import bound
 from raftdoc.query.stages.facet import Facet
+from raftdoc.query.stages.geo_near import spec_of
 from raftdoc.query.stages.graph_lookup import GraphLookup
 from raftdoc.query.stages.join_source import TABLE_BYTES_MAX
 from raftdoc.query.stages.join_table import with_any
@@ -112,6 +113,9 @@ class _InShards:
             found = self._counted(self._searched(first, equality, context), context)
             return pipeline.split()[1].run(found if equality is None else with_any(found, *equality), context)
         head = head_of(pipeline.stages)
+        if isinstance(first, Match) and first.filter.near is not None:
+            found = self._counted(self._by_distance(first, head, equality, context), context)
+            return pipeline.split()[1].run(found if equality is None else with_any(found, *equality), context)
         specs = [each.spec for each in pipeline.stages[: head.filter_count] if isinstance(each, Match)]
         stages, is_whole = _request([*_specs_of(equality), *[bound(spec, context) for spec in specs]])
         if is_whole and head.limit is not None:
@@ -140,6 +144,19 @@ class _InShards:
     def _neighbours(self, nearest: Nearest, match: Match, context: Context) -> Items:
         """Yield what each shard finds for a `$vectorSearch`. It sends what comes to the sort, so with the scores."""
         stages: list[JsonValue] = [{"$vectorSearch": {**nearest.search.spec, "filter": bound(match.spec, context)}}]
+        for row in merged(map(rows_of, (yield from self._answers(stages)))):
+            yield None if row is None else orjson.loads(row[1])
+
+    def _by_distance(self, match: Match, head: Head, equality: Equality | None, context: Context) -> Items:
+        """Yield the documents of a `$geoNear` with their metadata: at least those that the head needs."""
+        assert match.filter.near is not None, match.pointer
+        specs = _specs_of(equality)
+        taken = [spec for spec in specs if spec is not None and fits(spec, SHORT)]
+        query: JsonValue = {"$and": [*taken, bound(match.spec, context)]}
+        stages: list[JsonValue] = [{"$geoNear": spec_of(match.filter.near, query, context)}]
+        if head.limit is not None and head.sort == BY_DISTANCE and head.filter_count == 1 and taken == specs:
+            stages.append({"$limit": min(head.skip + head.limit, INTEGER_MAX)})
+        # The shards send the documents as they come to the sort by the distance, so with their metadata.
         for row in merged(map(rows_of, (yield from self._answers(stages)))):
             yield None if row is None else orjson.loads(row[1])
 

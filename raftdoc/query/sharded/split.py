@@ -104,6 +104,9 @@ class Shared:
         wanted = wanted_of(self._selection)._replace(uses_branches=is_short)
         if is_short and isinstance(self.query, AggregateQuery):
             return explained_plans(self.query, reader, Context())[0].chosen.cost > COST_OF_MUCH
+        if any(index.is_derived and index.name == wanted.hint for index in reader.indexes):
+            # The planner has no cost for such an index.
+            return True
         return candidates(wanted, reader)[0].cost > COST_OF_MUCH
 
     @property

@@ -16,6 +16,7 @@ stage, write its builder in the module of its kind, and add it to that module's 
     graph_lookup   `$graphLookup`
     join_notes     tells a transaction what the joins have read; `bound_filters` fills in their variables
     windows        `$setWindowFields` and `$fill`; `members` checks their specifications, and that of `$densify`
+    geo_near       `$geoNear`
     metadata       carries scores and the like as far as stages read them
     vector_search  `$vectorSearch`
     rank_fusion    `$rankFusion`

@@ -259,8 +259,8 @@ class _ByEquality:
         cost = None if finder is None else finder.cost_of_run(self._path)
         if join.pipeline is not None and (join.correlation is not None or join.pipeline.row_count is not None):
             self._matches_max = cost
-        if join.pipeline is not None and join.pipeline.filter is not None and join.pipeline.filter.text is not None:
-            # Only a plan can evaluate `$text`, so no table helps.
+        if join.pipeline is not None and (first := join.pipeline.filter) is not None and (first.text or first.near):
+            # Only a plan can evaluate `$text` and `$geoNear`, so no table helps.
             self._matches_max = 0
         self._size_max = 1 if finder is None or self._matches_max == 0 else finder.values_max
         self._size = self._size_max if cost is None else min(BATCH_FIRST, self._size_max)

@@ -43,7 +43,9 @@ def build_match(spec: Value, pointer: str, setting: Setting) -> Match:
     """Raise InvalidQuery unless it is a filter."""
     if not is_object(spec):
         raise fault(f"$match needs a filter (an object), not {type_name(spec)}", pointer, 15959)
-    matches = parse_filter(spec, pointer, variables=setting.variables, reading=setting.reading, may_search=True)
+    matches = parse_filter(
+        spec, pointer, variables=setting.variables, reading=setting.reading, may_search=True, may_sort=False
+    )
     if matches.text is not None:
         if setting.inside == "$facet":
             raise fault("$text cannot be used in a $facet", pointer, 40218)

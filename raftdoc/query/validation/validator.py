@@ -15,7 +15,7 @@ from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, InvalidRequest
 from raftdoc.errors.mongo_codes import BAD_VALUE
-from raftdoc.query.filters.ast import ExprMatch
+from raftdoc.query.filters.ast import ExprMatch, InRegion
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.spec_size import SHORT
 from raftdoc.query.validation.patterns import compile_rule_pattern
@@ -46,18 +46,21 @@ def compile_validator(spec: JsonValue, pointer: str) -> Filter:
     for part in _parts(parsed.root):
         if isinstance(part, Pattern):
             _check_pattern(part, pointer)
+        elif isinstance(part, InRegion):
+            detail = "a validator cannot test shapes, because replicas could round differently"
+            raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
         elif name := next((each for each in _operators(part.spec) if each not in OPERATORS), None):
             detail = f"a validator cannot use {name}, because replicas could compute it differently"
             raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
     return parsed
 
 
-def _parts(node: Any) -> Iterator[Pattern | ExprMatch]:
-    """Yield the patterns and expressions anywhere in a parsed filter, also in a schema."""
+def _parts(node: Any) -> Iterator[Pattern | ExprMatch | InRegion]:
+    """Yield the patterns, expressions and regions anywhere in a parsed filter, also in a schema."""
     left = [node]
     while left:
         each = left.pop()
-        if isinstance(each, Pattern | ExprMatch):
+        if isinstance(each, Pattern | ExprMatch | InRegion):
             yield each
         elif is_dataclass(each):
             left += [getattr(each, field.name) for field in fields(each)]

@@ -1,0 +1,104 @@
+"""The tests of `query.shapes` for many points at once, with numpy. An array of points has one row for each axis.
+
+A long test yields None as pauses. On the sphere, it leaves the points at a boundary in doubt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator
+from math import pi, sin
+from typing import Final, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from raftdoc.query.shapes.plane import Circle, FlatPolygon, FlatRegion
+from raftdoc.query.shapes.sphere import Line, Polygon
+
+Floats: TypeAlias = NDArray[np.float64]
+Flags: TypeAlias = NDArray[np.bool_]
+Verdicts: TypeAlias = tuple[Flags, Flags]
+"""Which points certainly pass, and which are in doubt."""
+
+DOUBT: Final = 1e-10
+"""Far more than rounding errors and than `TOUCH`, and less than a millimetre on Earth."""
+STEP_PAIRS: Final = 32_768
+"""Edges times points."""
+
+
+def chord_of(angle: float) -> float:
+    """Return the straight distance of two unit vectors."""
+    return 2 * sin(min(angle, pi) / 2)
+
+
+def norms(vectors: Floats) -> Floats:
+    # As in Python, what is too large becomes infinite.
+    with np.errstate(over="ignore"):
+        lengths: Floats = np.sqrt((vectors * vectors).sum(axis=0))
+    return lengths
+
+
+def in_flat_region(pairs: Floats, region: FlatRegion) -> Generator[None, None, Flags]:
+    """Do the arithmetic of `plane`, operation by operation, so that no point is in doubt."""
+    if isinstance(region, Circle):
+        return norms(pairs - np.array(region.center)[:, None]) <= region.radius
+    low, high = np.array(region.box)[:, :, None]
+    is_inside: Flags = ((low <= pairs) & (pairs <= high)).all(axis=0)
+    if isinstance(region, FlatPolygon):
+        is_inside[is_inside] = yield from _in_flat_polygon(pairs[:, is_inside], region)
+    return is_inside
+
+
+def _in_flat_polygon(pairs: Floats, polygon: FlatPolygon) -> Generator[None, None, Flags]:
+    x, y = pairs
+    is_odd, is_on = np.zeros((2, len(x)), np.bool_)
+    for (ax, ay), (bx, by) in _edges(np.array([*polygon.vertices, polygon.vertices[0]]), len(x)):
+        with np.errstate(over="ignore", invalid="ignore"):
+            side = (bx - ax) * (y - ay) - (by - ay) * (x - ax)
+        is_between = (np.minimum(ax, bx) <= x) & (x <= np.maximum(ax, bx))
+        is_between &= (np.minimum(ay, by) <= y) & (y <= np.maximum(ay, by))
+        is_on |= ((is_between & ((ax == bx) | (ay == by))) | ((x == ax) & (y == ay))).any(axis=0)
+        is_odd ^= np.logical_xor.reduce(((ay < y) != (by < y)) & ((side == 0) | ((side > 0) == (by > ay))), axis=0)
+        yield None
+    is_inside: Flags = is_odd | is_on
+    return is_inside
+
+
+def in_polygon(vectors: Floats, polygon: Polygon) -> Generator[None, None, Verdicts]:
+    """See `Ring.surrounds`."""
+    count = vectors.shape[1]
+    is_inside, is_in_doubt = np.ones(count, np.bool_), np.zeros(count, np.bool_)
+    for number, ring in enumerate(polygon.rings if count else ()):
+        half_areas = np.zeros(count)
+        for a, b in _edges(np.array(ring.line), count):
+            volumes, is_close = _sides(vectors, a, b)
+            products = ((a - vectors[:, None]) * (b - vectors[:, None])).sum(axis=0)
+            half_areas -= np.arctan2(volumes, products).sum(axis=0)
+            is_in_doubt |= is_close
+            yield None
+        is_inside &= (2 * half_areas < ring.area - 2 * pi) == (number == 0)
+    return is_inside & ~is_in_doubt, is_in_doubt
+
+
+def near_line(vectors: Floats, line: Line) -> Generator[None, None, Verdicts]:
+    is_in_doubt = np.zeros(vectors.shape[1], np.bool_)
+    for a, b in _edges(np.array(line), vectors.shape[1]):
+        is_in_doubt |= _sides(vectors, a, b)[1]
+        yield None
+    return np.zeros_like(is_in_doubt), is_in_doubt
+
+
+def _sides(vectors: Floats, a: Floats, b: Floats) -> tuple[Floats, Flags]:
+    """Return the triple product of each edge and point, and the points that are on the great circle of an edge."""
+    poles = np.cross(a, b - a, axis=0)
+    volumes = (poles * vectors[:, None]).sum(axis=0)
+    is_close: Flags = np.logical_or.reduce(np.abs(volumes) <= DOUBT * norms(poles), axis=0)
+    return volumes, is_close
+
+
+def _edges(vertices: Floats, point_count: int) -> Iterator[tuple[Floats, Floats]]:
+    """Yield the starts and the stops of some edges at a time, with the shape (axes, edges, 1)."""
+    columns, step = vertices.T[:, :, None], max(1, STEP_PAIRS // max(1, point_count))
+    for start in range(0, len(vertices) - 1, step):
+        taken = columns[:, start : start + step + 1]
+        yield taken[:, :-1], taken[:, 1:]
