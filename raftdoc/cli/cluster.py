@@ -35,6 +35,7 @@ To add a node, start it with an empty data directory, a name that no node ever h
   raftdoc cluster rebalance               put replicas and leaderships where they belong (--dry-run: only show how)
   raftdoc cluster transfer 7 --to n3      hand the leadership of group 7 over to n3
   raftdoc cluster finish-upgrade          when every node runs this release: enable its new features
+  raftdoc cluster suspend-collations      before the nodes get another version of ICU; then: rebuild-collations
   raftdoc cluster recover DIR ...         only if most nodes are lost for good: see its own --help
 
 Every command except recover asks a running node. A change continues without the command, which only waits and shows
@@ -79,6 +80,13 @@ TRANSFER_DESCRIPTION = """\
 The group stays with its new leader for an hour, even if other nodes have less to do. It leaves earlier if the node
 stops, is drained or removed, and with `raftdoc cluster rebalance`.
 """
+SUSPEND_DESCRIPTION = """\
+Suspend all indexes with a collation, so that the nodes can get another version of ICU one after the other. Queries
+give the same results without them. A suspended unique index refuses the writes that it would have to check.
+"""
+REBUILD_DESCRIPTION = """\
+Build the suspended indexes again, with the tables of ICU that all nodes have now, and wait for that.
+"""
 FINISH_DESCRIPTION = """\
 Run this after every node was started with this release. Until then the cluster writes only what the older release can
 read, so every node can go back to the older release. Afterwards older releases cannot open the data directories any
@@ -114,6 +122,8 @@ def add_parser(commands: Subparsers) -> None:
         "finish an upgrade, when every node runs this release",
         FINISH_DESCRIPTION,
     )
+    add_action(parsers, "suspend-collations", _suspend, "suspend the indexes with a collation", SUSPEND_DESCRIPTION)
+    add_action(parsers, "rebuild-collations", _rebuild, "build the suspended indexes again", REBUILD_DESCRIPTION)
     replace.add_argument("old", metavar="OLD", help="the node to replace")
     for each in (add, replace, remove, drain):
         each.add_argument("node", metavar="NEW" if each is replace else "NODE", help="id of the node")
@@ -213,6 +223,18 @@ def _finish_upgrade(arguments: argparse.Namespace) -> int:
         f"the cluster is at cluster version {finished['level']}" + ("" if finished["raised"] else ", as it was before")
     )
     return 0
+
+
+def _suspend(arguments: argparse.Namespace) -> int:
+    from raftdoc.tools.collations import change_all
+
+    return change_all(control_of(arguments), is_suspended=True)
+
+
+def _rebuild(arguments: argparse.Namespace) -> int:
+    from raftdoc.tools.collations import change_all
+
+    return change_all(control_of(arguments), is_suspended=False)
 
 
 def _transfer(arguments: argparse.Namespace) -> int:

@@ -24,6 +24,7 @@ class IndexChanges(TypedDict, total=False):
     expire_after_s: int | None
     prepare_unique: bool
     unique: bool
+    suspended: bool
 
 
 def index_fields(fields: IndexFields) -> Mapping[str, int | str]:

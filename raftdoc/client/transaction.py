@@ -70,6 +70,7 @@ PROBED_MAX: Final = 1000
 """If there are more of these, the query is sent with all writes of its collection."""
 NARROWED: Final = ("/query", "/aggregate")
 """The reads of which a node names the read set."""
+QUERIES: Final = (*NARROWED, "/count", "/distinct")
 SINCE_POINTER: Final = re.compile(r"/checks/\d+/since")
 _OUTER_RUNS: Final[ContextVar[tuple[Run, ...]]] = ContextVar("outer_runs", default=())
 """The runs whose functions have called the current code, or have started its task."""
@@ -87,6 +88,8 @@ class Run:
         self.snapshot: str | None = None
         """The state that all its reads see. None: it is serializable, and reads the present state."""
         self.checks: dict[bytes, Body] = {}
+        self.collations: dict[str, Json] = {}
+        """The default collations of collections, by the paths of their queries."""
         self.checks_bytes = 0
         self._seen: dict[str, tuple[str, dict[bytes, Json]]] = {}
         """By collection: the oldest state of a query that has seen buffered updates, and the ids that all have seen."""
@@ -240,6 +243,21 @@ class TransactionRead:
     ) -> Response:
         if is_write:
             raise InvalidUse("a pipeline in a transaction cannot write by $out or $merge: use the methods of txn")
+        run, pending = self._run, self._pending
+        if not path.endswith(QUERIES):
+            return await self._read(method, path, details)
+        try:
+            return await self._read(method, path, _with_default(details, run.collations.get(path)))
+        except RaftdocError as error:
+            if error.code != "default_collation":
+                raise
+        # The writes that a query depends on, and its check, follow from its body. So that has to name the collation.
+        described = await run.caller.call("GET", path.rpartition("/")[0], run.left(), database=run.database)
+        run.collations[path] = described.member("options", dict).get("collation")
+        self._pending = pending
+        return await self._read(method, path, _with_default(details, run.collations[path]))
+
+    async def _read(self, method: str, path: str, details: dict[str, Any]) -> Response:
         run = self._run
         if self._pending is not None:
             return await self._send(method, path, details)
@@ -311,8 +329,9 @@ class TransactionRead:
         run.moment_count += 1
         if self._pending:
             details = details | {"body": orjson.dumps(orjson.loads(details["body"]) | {"pending": self._pending})}
-        if self._is_checked and self._groups is None and run.checks_bytes < NARROWED_BYTES_MAX:
-            details = _preferring_read_set(details) if path.endswith(NARROWED) else details
+        is_narrowed = path.endswith(NARROWED) and run.checks_bytes < NARROWED_BYTES_MAX
+        if self._is_checked and self._groups is None:
+            details = _preferring_read_set(details) if path.endswith(QUERIES) else details
         elif self._narrowed_at is not None:
             self._check_reads(_reads_of(path, details), self._narrowed_at)
             self._narrowed_at = None
@@ -334,10 +353,10 @@ class TransactionRead:
         index = response.fields.get("Raftdoc-Index", "")
         # Each further group has responded at another point in time.
         run.moment_count += max(len(indexes_of_documents(index)) - 1, 0)
-        if path.endswith(NARROWED):
+        if is_narrowed:
             # The caller does not have to parse it again.
             response = response._replace(parsed=response.object())
-        self._check(path, details, index, _read_set_of(response))
+        self._check(path, details, index, _read_set_of(response) if is_narrowed else None)
         return response
 
     async def _send_to_snapshot(self, method: str, path: str, details: dict[str, Any], *, is_final: bool) -> Response:
@@ -401,10 +420,21 @@ def _refuse_late_read(run: Run) -> None:
 
 
 def _preferring_read_set(details: dict[str, Any]) -> dict[str, Any]:
-    """Ask the node what a query has read. It then refuses a view. A node of an earlier release ignores this."""
+    """Ask the node what a query has read. It then refuses a view, and a default collation.
+
+    A node of an earlier release ignores this.
+    """
     headers = dict(details.get("conditions", ()))
     headers["Prefer"] = ", ".join(filter(None, [headers.get("Prefer"), "read-set"]))
     return details | {"conditions": [*headers.items()]}
+
+
+def _with_default(details: dict[str, Any], collation: Json) -> dict[str, Any]:
+    """Return a query with a collation, unless it has one."""
+    if collation is None:
+        return details
+    body = orjson.loads(details["body"])
+    return details if body.get("collation") else details | {"body": orjson.dumps(body | {"collation": collation})}
 
 
 def _read_set_of(response: Response) -> list[Read] | None:

@@ -21,6 +21,7 @@
     changes                change feeds
     updates                writes documents by a filter
     indexes                creates, builds and drops indexes
+    default_collations     sends a request with the collation of its collection
     writes                 writes documents by their ids; what the primary shard decides
     reads                  read barriers, consistency levels, queries and cursors
     rpcs                   the kinds of RPC, and how each is encoded

@@ -19,6 +19,7 @@ from raftdoc.database.catalog.renames import Renames
 from raftdoc.database.changes.feeds import Feeds
 from raftdoc.database.changes.settings import ChangeSettings
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
+from raftdoc.database.default_collations import DefaultCollations
 from raftdoc.database.dependencies import NodeSettings, Platform
 from raftdoc.database.history import History
 from raftdoc.database.indexes.changes import IndexChanges
@@ -133,7 +134,8 @@ class Components:
         self.writes = writes = Writes(directory, router, placements, self.primary)
         self.shared_puts = SharedPuts(directory, router, placements, writes)
         self.collection_writes = CollectionWrites(placements, dispatcher, reads, writes)
-        collations = IndexCollations(directory, dispatcher, self.diagnostics.nodes)
+        self.default_collations = DefaultCollations(directory, dispatcher)
+        collations = IndexCollations(directory, dispatcher, self.diagnostics.nodes, self.default_collations)
         self.indexes = Indexes(directory, reads, writes, collations)
         self.index_changes = IndexChanges(placements, dispatcher, writes, collations)
         self.statuses = RequestStatuses(directory, reads, router, node.passed_time_ms)

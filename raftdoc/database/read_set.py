@@ -84,6 +84,7 @@ class ReadSet:
         since the first query. Then the first one had as many documents up to there, and needed no others.
         """
         body = prefix.last_one() | {"hint": self._read.body.get("hint")}
+        body = self._store.collations.exact(body) if self._read.body.get("collation") else body
         read = await self._store.aside_if_large(0, _repeatable, body, is_brief=is_brief(body))
         if read is None:
             return None

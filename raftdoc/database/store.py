@@ -51,8 +51,9 @@ from raftdoc.levels import KINDS_SINCE
 from raftdoc.limits import LIST_BYTES_MAX, NS_PER_MS, NS_PER_S
 from raftdoc.query.collections.options import check_options, level_of, new_options
 from raftdoc.query.indexes.definition import EXPIRY_INDEX_NAME, IndexFields
+from raftdoc.query.plans.inline_cost import is_brief
 from raftdoc.query.reads.answers import Work, find_work
-from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.prepared import PreparedRead, lacks_collation
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.query.sort import by_id_if_natural
 from raftdoc.query.spill import Spill
@@ -86,6 +87,7 @@ class Store:
         self.views = Views(components.dispatcher, components.results)
         self.access = components.authenticator
         self.results = components.results
+        self.collations = components.default_collations
         self.shared_puts = components.shared_puts
         self.history = components.history
         self.intents = components.intents
@@ -222,7 +224,14 @@ class Store:
             spec = replace(spec, sort=by_id_if_natural(spec.sort))
         if spec.collation is not None and self._must_omit(spec.collation, database):
             spec = replace(spec, collation=None)
-        return await self._dispatcher.do(CHANGE, request, database, collection, spec)
+        if not spec.takes_default:
+            return await self._dispatcher.do(CHANGE, request, database, collection, spec)
+
+        def send(collation: JsonValue) -> Awaitable[Changed]:
+            own = spec if collation is None else replace(spec, collation=collation, following=())
+            return self._dispatcher.do(CHANGE, request, database, collection, own)
+
+        return await self.collations.applied(request, database, collection, send)
 
     async def run_query(
         self, request: Request, database: str, collection: str, work: Work[Found], *, max_time_ms: int | None
@@ -240,10 +249,28 @@ class Store:
     async def run_without_views(
         self, request: Request, database: str, collection: str, work: Work[Found], *, max_time_ms: int | None
     ) -> Found:
+        """Run a query over a collection, with its default collation. Raises as `run_as_given` does."""
+        if not isinstance(work, PreparedRead) or not lacks_collation(*work.value[:2]):
+            return await self.run_as_given(request, database, collection, work, max_time_ms=max_time_ms)
+        read: PreparedRead[Found] = work
+
+        async def send(collation: JsonValue) -> Found:
+            own = read
+            if collation is not None:
+                body = {**read.value.body, "collation": collation}
+                own = await self.aside_if_large(0, read.with_body, body, is_brief=is_brief(body))
+            return await self.run_as_given(request, database, collection, own, max_time_ms=max_time_ms)
+
+        return await self.collations.applied(request, database, collection, send)
+
+    async def run_as_given(
+        self, request: Request, database: str, collection: str, work: Work[Found], *, max_time_ms: int | None
+    ) -> Found:
         """Run a query over a collection as it is now. Only a `PreparedRead` can travel to another node.
 
         Raises:
             IsView: the query names a view, or joins one.
+            DefaultCollation: the collection has one, and the query names none.
             UpgradeUnfinished: it has pending writes, and the cluster version is 1; or it asks for a tail too early.
         """
         if self._directory.level < KINDS_SINCE and isinstance(work, PreparedRead):
@@ -533,7 +560,11 @@ async def find_texts(
     """Return the same as `find`, but do not parse the documents."""
     try:
         page = await store.run_query(
-            request, database, collection, PreparedRead.of(parse_find(body), find_work), max_time_ms=None
+            request,
+            database,
+            collection,
+            PreparedRead.of(parse_find(store.collations.exact(body)), find_work),
+            max_time_ms=None,
         )
     except NotFound as error:
         if error.what != "collection":

@@ -36,6 +36,7 @@
     │   ├── OnePartOnly                 409  it does not work in a database with several shards
     │   ├── IsView                      409  a view is written to, or read by id
     │   ├── PositionLost                409  a tailable cursor has fallen behind its capped collection
+    │   ├── DefaultCollation            409  a query of a transaction does not name the collation of its collection
     │   ├── CollationTablesDiffer       409  the nodes would make different keys for an index
     │   ├── Unfinished                  409  the database is being restored
     │   ├── UnfinishedOutput            409  an $out has broken off, or cannot be finished like this
@@ -165,6 +166,7 @@ from raftdoc.errors.state import (
     CollationTablesDiffer,
     Conflict,
     DatabaseReplaced,
+    DefaultCollation,
     DuplicateKey,
     IsView,
     KeyExpired,
@@ -204,6 +206,7 @@ __all__ = [
     "DataDirectoryLocked",
     "DatabaseReplaced",
     "DeadlineExceeded",
+    "DefaultCollation",
     "DiskFailed",
     "DiskFull",
     "Draining",

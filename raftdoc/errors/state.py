@@ -78,6 +78,17 @@ class PositionLost(Conflict):
     mongo_code: ClassVar[int] = 136
 
 
+class DefaultCollation(Conflict):
+    """A request without a collation has met a collection with one. It is sent again with that one."""
+
+    code = "default_collation"
+    title = "The request has to name the collation of its collection"
+
+    @classmethod
+    def of(cls, name: str) -> DefaultCollation:
+        return cls(f"{name} has a default collation: a query in a transaction must name it, or another one")
+
+
 class CollationTablesDiffer(Conflict):
     code = "collation_tables_differ"
     title = "The nodes have different tables for collations"

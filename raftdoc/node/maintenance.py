@@ -94,7 +94,8 @@ class Maintenance:
         deletions = self._engine.unflushed_deletion_count()
         unflushed_keys = self._engine.unflushed_key_count() + (FLUSH_DELETION_WEIGHT - 1) * deletions
         frees_much = self._can_free_much()
-        if frees_much or self._is_flush_due(applied_bytes, unflushed_keys):
+        if frees_much or self._node.flushes_wanted or self._is_flush_due(applied_bytes, unflushed_keys):
+            self._node.flushes_wanted = max(0, self._node.flushes_wanted - 1)
             # If the flush fails, the next one starts after the same amount again.
             self._flushed_bytes, self._flushed_keys = applied_bytes, unflushed_keys
             if frees_much:

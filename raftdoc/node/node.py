@@ -128,6 +128,8 @@ class Node:
         """The cluster version, according to the local catalog."""
         self.access_index = Index(0)
         """The catalog index of the newest known change of access that may have revoked a right."""
+        self.flushes_wanted = 0
+        """So many flushes follow each other, although none is due. They shorten the log."""
         self.renamed_at: dict[GroupId, Index] = {}
         """For the groups of renamed databases, the catalog index of the rename."""
         self._now_ns = clock.now_ns

@@ -54,6 +54,7 @@ class Collection:
     order: Order | None = None
     """The order of its inserts. None: it is not capped."""
     is_view: bool = False
+    has_collation: bool = False
     is_described_anew: bool = False
     """Whether this slice has changed the descriptor."""
 
@@ -77,6 +78,7 @@ class Collection:
             self.rules,
             self.order and self.order.copy(),
             self.is_view,
+            self.has_collation,
         )
 
     def set_options(self, options: bytes) -> None:
@@ -142,6 +144,7 @@ class Collection:
 def new_collection(keys: GroupKeys, name: str, id_: int, created_ms: int, options: bytes) -> Collection:
     """Return a collection without documents and indexes."""
     collection = Collection(name, id_, created_ms, options, keys.document_prefix(id_), rules=rules_of(options))
+    collection.has_collation = b'"collation":' in options and "collation" in orjson.loads(options)
     if b'"view_on":' in options or b'"cap_bytes":' in options:
         parsed = orjson.loads(options)
         collection.is_view = "view_on" in parsed

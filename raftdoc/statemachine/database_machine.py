@@ -427,10 +427,15 @@ class DatabaseMachine:
             raise IsView.of(collection)
         return None
 
+    def has_collation(self, collection: str) -> bool | None:
+        """Return whether a collection has a default collation. None: it does not exist."""
+        found = self._collections.get(collection)
+        return None if found is None else found.has_collation
+
     def look_up(self, collection: str, filter: Mapping[str, JsonValue]) -> Lookup | None:
         """Return which document a unique index has for a filter; None: that needs a query."""
         found = self._collections.get(collection)
-        if found is None or self._closed is not None or self._service is not None:
+        if found is None or found.has_collation or self._closed is not None or self._service is not None:
             return None
         return look_up(self._engine, found, filter)
 

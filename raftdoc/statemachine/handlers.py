@@ -128,6 +128,9 @@ DATABASE_HANDLERS: Final[Mapping[Op, Handlers]] = {
     Op.CREATE_INDEXES: Handlers(
         index_definitions.create_indexes, on_primary=shards.noted(shards.when_free(shards.create_indexes_on_primary))
     ),
+    Op.REBUILD_INDEX: Handlers(
+        index_definitions.rebuild_index, on_primary=shards.noted(index_definitions.rebuild_index)
+    ),
     Op.SET_INDEX: Handlers(index_definitions.set_index, on_primary=shards.noted(shards.set_index_on_primary)),
     Op.DROP_INDEX: Handlers(indexes.drop_index),
     Op.BUILD_INDEX: Handlers(indexes.build_index),

@@ -204,6 +204,10 @@ class CollectionReader:
         return self._collection.document_count
 
     @property
+    def has_collation(self) -> bool:
+        return self._collection.has_collation
+
+    @property
     def document_bytes(self) -> int:
         return self._collection.document_bytes
 

@@ -7,6 +7,7 @@
     shell              the interactive shell
     dev                a cluster on one machine
     membership         starts changes to the members of a cluster, and follows them
+    collations         suspends the indexes with a collation, and builds them again
     status             formats the status of a cluster
     diagnostics        fetches and formats diagnostics
     batches            the timeout of a batch, and the loop that resends its undecided lines

@@ -50,6 +50,7 @@ _COLLECTION_OPTIONS: Final[Schema] = {
     "time_series": {"type": "object", "description": "`time_field`, `meta_field`, `granularity`, `bucket_s`."},
     "clustered": {"type": "object", "description": "A collection whose documents can expire by a date in `_id`."},
     "expire_after_s": {"type": ["integer", "null"], "minimum": 0, "description": "For a time series, or `clustered`."},
+    "collation": {"type": "object", "description": "The collation of queries and indexes that name none."},
     "annotations": {"type": ["object", "null"], "description": "It is kept and shown, and has no effect."},
 }
 

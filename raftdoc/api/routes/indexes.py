@@ -62,6 +62,11 @@ _CHANGES: Final[Schema] = {
     "prepare_unique": _INDEX_OPTIONS["prepare_unique"],
     "expire_after_s": COUNT_OR_NULL | {"description": "Null: documents do not expire any more."},
     "unique": {"enum": [True], "description": "A ready unique index with the same fields and options takes its place."},
+    "suspended": {
+        "type": "boolean",
+        "description": "With a collation. True removes the entries, so that the nodes can get other tables; false "
+        "builds them again.",
+    },
 }
 
 PARAMETERS: Final[dict[str, Parameter]] = {

@@ -354,6 +354,11 @@ class Queries:
         if output is not None:
             if limit is not None:
                 raise InvalidRequest(f"{output.name} has no pages: leave out limit and cursor", pointer="/limit")
+            if not output.is_by_id:
+                spec = request.body.get("collation") or await self._database.collations.of(
+                    call.request, database, collection
+                )
+                output = replace(output, collation=requests.collation_in({"collation": spec}))
             return await self._write(call, request, output)
         if call.request.idempotency is not None:
             raise InvalidRequest("Idempotency-Key can only be used with a pipeline that ends with $out or $merge")
@@ -578,9 +583,9 @@ class Queries:
         is_first = request.cursor is None and call.read_set is None
         # A snapshot does not change, so it has no read set.
         tells_read_set = is_of_transaction and is_first and request.kind in WITH_READ_SET and not request.at
+        # Safety: the client would not know which of its pending writes are below a view, or match under a collation.
         run = partial(
-            # Safety: the client would not know which of its pending writes are below a view.
-            self._database.run_without_views if is_of_transaction else self._database.run_query,
+            self._database.run_as_given if is_of_transaction else self._database.run_query,
             call.request,
             checked_database(database),
             checked_collection(collection),

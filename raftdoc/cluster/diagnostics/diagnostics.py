@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from raftdoc.cluster.diagnostics.activity import CANCEL, REQUESTS, Activity
@@ -9,7 +10,7 @@ from raftdoc.cluster.diagnostics.health import REPORT, ClusterHealth
 from raftdoc.cluster.diagnostics.indexes import INDEXES, IndexOverview
 from raftdoc.cluster.diagnostics.nodes import NodeReplies, Nodes, Topic
 from raftdoc.cluster.diagnostics.slow import SET, SLOW, SlowLog
-from raftdoc.cluster.diagnostics.tables import TABLES, tables_here
+from raftdoc.cluster.diagnostics.tables import SHORTEN, TABLES, shorten_here, tables_here
 from raftdoc.cluster.members.status import Status
 from raftdoc.limits import NODE_GROUPS_MAX
 from raftdoc.node.background_tasks import BackgroundTasks
@@ -48,6 +49,7 @@ class Diagnostics:
             SLOW: Topic(self.slow.slow_here),
             SET: Topic(self.slow.set_here),
             TABLES: Topic(tables_here, is_same_for_all=True),
+            SHORTEN: Topic(partial(shorten_here, node)),
         }
 
     async def past(self, request: Request, since_ms: int, *, only: str | None) -> NodeReplies:

@@ -25,7 +25,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import Outcome
 
-CHANGEABLE: Final = (*SWITCHES, "expire_after_s", "unique")
+CHANGEABLE: Final = (*SWITCHES, "expire_after_s", "unique", "suspended")
 
 
 class CreatedIndexes(NamedTuple):
@@ -87,7 +87,7 @@ class IndexChanges:
     async def change(
         self, request: Request, database: str, collection: str, name: str, changes: dict[str, Any]
     ) -> ChangedIndex:
-        """Change options of an index without a build. Null removes one.
+        """Change options of an index without a build. Null removes one. `suspended: false` does begin a build.
 
         Raises:
             InvalidQuery, UnknownOption: the index cannot have them.
@@ -99,11 +99,19 @@ class IndexChanges:
                 raise UnknownOption(detail, pointer=f"/{escaped(member)}")
             if member == "unique" and value is not True:
                 raise invalid_index(f"unique can only be changed to true, not to {shown(value)}", "/unique")
-        command = commands.set_index(collection, name, changes, idempotency=request.idempotency)
+        if "suspended" not in changes:
+            command = commands.set_index(collection, name, changes, idempotency=request.idempotency)
+        elif len(changes) > 1 or not isinstance(changes["suspended"], bool):
+            raise invalid_index("suspended must be true or false, and the only change", "/suspended")
+        else:
+            tables = None if changes["suspended"] else await self._collations.tables(request)
+            command = commands.rebuild_index(collection, name, tables, idempotency=request.idempotency)
         with named_index(name):
             outcome = await self._writes.write(request, database, command, collection=collection)
         with applied():
             status = index_of(await self._after(request, database, collection), name)
+            if "suspended" in changes:
+                await self._collations.shorten_logs(request)
             return ChangedIndex(outcome, parse_index_definition(orjson.loads(outcome.data)), status)
 
     async def _after(self, request: Request, database: str, collection: str) -> list[IndexStatus]:

@@ -1,4 +1,4 @@
-"""Gives a new index with a collation its tables: those that all nodes have."""
+"""Gives a new index the default collation of its collection, and the tables that all nodes have."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from contextlib import suppress
 from typing import Any
 
 from raftdoc.cluster.diagnostics.nodes import Nodes
-from raftdoc.cluster.diagnostics.tables import common_tables
+from raftdoc.cluster.diagnostics.tables import SHORTEN, common_tables
+from raftdoc.database.default_collations import DefaultCollations
 from raftdoc.database.rpcs import INDEXES
 from raftdoc.errors import CollationTablesDiffer, NotFound, UpgradeUnfinished
 from raftdoc.query.indexes.definition import IndexDefinition
@@ -19,10 +20,23 @@ from raftdoc.routing.requests import Request
 
 
 class IndexCollations:
-    def __init__(self, directory: Directory, dispatcher: RpcDispatcher, nodes: Nodes) -> None:
+    def __init__(
+        self, directory: Directory, dispatcher: RpcDispatcher, nodes: Nodes, defaults: DefaultCollations
+    ) -> None:
         self._directory = directory
         self._dispatcher = dispatcher
         self._nodes = nodes
+        self._defaults = defaults
+
+    async def tables(self, request: Request) -> str:
+        """Return the version of the tables for a new build. Raises CollationTablesDiffer."""
+        if self._directory.level < COLLATIONS_SINCE:
+            raise UpgradeUnfinished(COLLATIONS_SINCE, self._directory.level)
+        return await common_tables(self._nodes, request)
+
+    async def shorten_logs(self, request: Request) -> None:
+        """Have the nodes delete the log entries that were applied with earlier tables."""
+        await self._nodes.ask(request, SHORTEN)
 
     async def definition_of(
         self, request: Request, database: str, collection: str, specification: Mapping[str, Any], pointer: str = ""
@@ -36,11 +50,12 @@ class IndexCollations:
         asked = {name: value for name, value in specification.items() if name != "tables"}
         definition = parse_index_definition(asked, pointer)
         if definition.collation is None:
-            return definition._replace(is_simple_by_choice=False)
-        if self._directory.level < COLLATIONS_SINCE:
-            raise UpgradeUnfinished(COLLATIONS_SINCE, self._directory.level)
+            default = await self._defaults.of(request, database, collection)
+            if default is None or definition.is_simple_by_choice:
+                return definition._replace(is_simple_by_choice=default is not None)
+            definition = parse_index_definition(asked | {"collation": default}, pointer)
         try:
-            definition = definition._replace(tables=await common_tables(self._nodes, request))
+            definition = definition._replace(tables=await self.tables(request))
         except CollationTablesDiffer:
             # Programs ask for their indexes whenever they start, also during an upgrade.
             if not await self._is_suspended(request, database, collection, definition):

@@ -25,12 +25,14 @@ from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
 from raftdoc.query.context import Budget, Context
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.expressions.expression import evaluate
+from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.reads.answers import Steps, find_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.query.updates.pipeline import run_update_pipeline
+from raftdoc.query.values.collation import Collation, under
 from raftdoc.query.values.order import identity_key
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.requests import Request
@@ -110,6 +112,7 @@ class Merging:
         """Draws a seed of `$rand` for each document."""
         self._read_count = 1
         """The number of documents to read next. It doubles while they are small."""
+        self._collation = None if output.is_by_id else output.collation
         self.index: str | None = None
         """The unique index by which documents are found; None: they are found by their ids."""
 
@@ -133,11 +136,12 @@ class Merging:
             index = status.info.definition
             # An index whose build is running or has failed may have several documents for a value.
             is_unique = index.unique and index.partial is None and index.state == "ready"
-            if is_unique and {name for name, _ in index.fields} == fields:
+            if is_unique and index.collation == output.collation and {name for name, _ in index.fields} == fields:
                 self.index = index.name
                 return
         detail = (
-            f"$merge can find documents by {', '.join(sorted(fields))} only if a unique index has just these fields"
+            f"$merge can find documents by {', '.join(sorted(fields))} only if a unique index has just these fields, "
+            "and the collation of the pipeline"
         )
         raise InvalidQuery(detail, pointer=f"{output.pointer}/on", mongo_code=NOT_UNIQUE)
 
@@ -181,7 +185,10 @@ class Merging:
         item = tried[-1].item
         refused = next(each for each in made if update_steps.insert(each.id, each.text) == item.step)
         # Safety: one read finds the inserted document or the counterpart. Between two reads, that could come and go.
-        read = parse_find({"filter": {"$and": [self._filter(refused), *self._row_filter]}, "projection": {"_id": 1}})
+        body: dict[str, Any] = {"filter": {"$and": [self._filter(refused), *self._row_filter]}}
+        if self._collation is not None:
+            body = {"filter": self._filter(refused), "exact_filter": {"$and": [{}, *self._row_filter]}}
+        read = parse_find(self._collated(body | {"projection": {"_id": 1}}))
         pending = encode_transaction([], tried, bytes_max=self._bytes_max, answer=TRIAL)
         output, query = self._output, PreparedRead.of(replace(read, pending=pending), find_work)
         try:
@@ -212,10 +219,11 @@ class Merging:
             half = len(made) // 2
             return await self._found(made[:half]) + await self._found(made[half:])
         ids: dict[Hashable, DocumentId] = {}
+        key_of_value = under(self._collation, identity_key)
         for document in documents:
             for value in values_at(document, path):
-                ids[identity_key(value)] = check_id(document["_id"])
-        return [ids.get(identity_key(value)) for value in values]
+                ids[key_of_value(value)] = check_id(document["_id"])
+        return [ids.get(key_of_value(value)) for value in values]
 
     async def _found_alone(self, made: Made) -> DocumentId | None:
         documents, _ = await self._find(self._filter(made))
@@ -228,7 +236,11 @@ class Merging:
         output = self._output
         shown = {"_id": 1} if path[0] == "_id" else {"_id": 1, ".".join(path): 1}
         body = {"filter": filter, "projection": shown, "limit": limit}
-        return await find(self._store, self._request.step(), output.database, output.collection, body)
+        return await find(self._store, self._request.step(), output.database, output.collection, self._collated(body))
+
+    def _collated(self, body: dict[str, Any]) -> dict[str, Any]:
+        own = {} if self._collation is None else {"collation": self._collation.specification()}
+        return self._store.collations.exact(body | own)
 
     def _filter(self, made: Made) -> dict[str, JsonValue]:
         return {name: {"$eq": value} for name, value in self._fields(made).items()}
@@ -238,16 +250,18 @@ class Merging:
         output = self._output
         while id is not None:
             stored = await get(self._store, self._request.step(), output.database, output.collection, id)
-            if output.is_by_id or await self._passes(stored, [self._filter(made)]):
+            if output.is_by_id or await self._passes(stored, [self._filter(made)], self._collation):
                 return stored if await self._passes(stored, self._row_filter) else None
             # Safety: another document may have got the values since the search.
             id = await self._found_alone(made)
         return None
 
-    async def _passes(self, stored: StoredDocument | None, filters: Sequence[JsonValue]) -> bool:
+    async def _passes(
+        self, stored: StoredDocument | None, filters: Sequence[JsonValue], collation: Collation | None = None
+    ) -> bool:
         if stored is None or not filters:
             return stored is not None
-        filter_, body = parse_filter({"$and": [*filters]}), stored.body
+        filter_, body = parse_filter({"$and": [*filters]}, reading=Reading(collation)), stored.body
         return await self._store.aside_if_large(len(body), lambda: filter_.matches(orjson.loads(body)))
 
     def _items(

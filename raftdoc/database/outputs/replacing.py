@@ -328,7 +328,9 @@ class Replacing:
     async def _pages(self, options: dict[str, object]) -> AsyncIterator[list[bytes]]:
         """Yield all documents that are to be replaced, as a query with these options returns them."""
         writable = filter_of(self._progress.step(), Verb.WRITE, self._output.database, self._output.collection)
-        read = requests.parse_find({"filter": writable, "limit": LIST_LIMIT_MAX, **options})
+        read = requests.parse_find(
+            self._store.collations.exact({"filter": writable, "limit": LIST_LIMIT_MAX, **options})
+        )
         while True:
             await self._progress.keep_lease()
             # These are the documents that the caller may write, even if it may not read them: as in a merge, it is

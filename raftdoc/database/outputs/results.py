@@ -29,6 +29,7 @@ from raftdoc.query.external_sort import ExternalSorter
 from raftdoc.query.reads.answers import Steps
 from raftdoc.query.spill import Spill
 from raftdoc.query.spool import Spool
+from raftdoc.query.values.collation import under
 from raftdoc.routing.pacing import SLICE_BYTES
 from raftdoc.routing.requests import Request
 
@@ -74,7 +75,7 @@ class MadeDocuments:
             id = new_id(self._count) if parsed.id is None else parsed.id
             if not output.is_by_id:
                 # Not as JSON: 1 and 1.0 find the same document, so they have to keep their order.
-                key = encode_key(key_of(output, value))
+                key = under(output.collation, encode_key)(key_of(output, value))
             elif parsed.id is None:
                 # Each attempt gives it another id, but its sort key has to stay the same, whatever else the pipeline
                 # returns by then. No key of an id begins so.

@@ -15,6 +15,7 @@ from raftdoc.query.aggregate import Pipeline, split_writing
 from raftdoc.query.expressions.compile import check_outer
 from raftdoc.query.expressions.expression import Expression, parse_expression
 from raftdoc.query.updates.pipeline import parse_update_pipeline
+from raftdoc.query.values.collation import Collation
 from raftdoc.read_sets.dependencies import joined_by
 
 Matched = Literal["replace", "keepExisting", "merge", "fail"]
@@ -50,6 +51,8 @@ class Output:
     """The pipeline reads what is written: after a part of it, it would return something else for the rest."""
     finishes: str | None = None
     """The staging collection of the target, if this `$out` does nothing but copy that."""
+    collation: Collation | None = None
+    """That of the pipeline. A `$merge` by other fields than the id finds documents under it."""
 
     @property
     def reads_under_lease(self) -> bool:

@@ -163,7 +163,9 @@ class Staging:
 
     async def _count(self, name: str, filter: JsonValue = None) -> int:
         request = self._progress.own_step()
-        work = PreparedRead.of(requests.parse_count({"filter": filter}), answers.count_work)
+        work = PreparedRead.of(
+            requests.parse_count(self._store.collations.exact({"filter": filter})), answers.count_work
+        )
         with unless_missing():
             answer = await self._store.run_query(request, self._output.database, name, work, max_time_ms=None)
             return int(answer.members["count"])

@@ -23,7 +23,7 @@ from raftdoc.database.reads.memory_breaker import MemoryBreaker, can_hold_much
 from raftdoc.document import JsonValue, check_id, id_text
 from raftdoc.document.key import decode_key
 from raftdoc.document.tagged import date_value
-from raftdoc.errors import DeadlineExceeded, DuplicateKey, Fatal, RaftdocError
+from raftdoc.errors import DeadlineExceeded, DefaultCollation, DuplicateKey, Fatal, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, SCAN_SLICE_MS
 from raftdoc.node.node import Node
@@ -32,7 +32,7 @@ from raftdoc.query.early_results import computed_at
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, is_brief
 from raftdoc.query.reads.answers import FindAnswer, Work
 from raftdoc.query.reads.paging import Rest
-from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.prepared import PreparedRead, lacks_collation
 from raftdoc.query.reads.requests import GetManyQuery
 from raftdoc.query.spill import Spill, SpillFile, SpillStore
 from raftdoc.read_sets.dependencies import joined_by
@@ -91,6 +91,7 @@ class Queries:
         *,
         max_time_ms: int | None,
         body: JsonValue = None,
+        takes_default: bool = False,
     ) -> Answer:
         """Return what the work answers over a collection as it is now.
 
@@ -101,6 +102,7 @@ class Queries:
         Raises:
             NotFound: the database or the collection.
             DeadlineExceeded: the request's deadline or max_time_ms passed.
+            DefaultCollation: the collection has one, and the read names none; other work says so by `takes_default`.
             InvalidQuery, InvalidCursor: whatever the work raises.
         """
         started_ns = self._now_ns()
@@ -123,6 +125,10 @@ class Queries:
             )
             documents = reader.collection(collection, row_filter)
             request.note_order(documents)
+            if documents.has_collation and (
+                lacks_collation(*work.value[:2]) if isinstance(work, PreparedRead) else takes_default
+            ):
+                raise DefaultCollation.of(collection)
             steps = work(documents, context)
             if isinstance(work, PreparedRead):
                 steps = computed_at(self._directory.level, work.value.body, steps)

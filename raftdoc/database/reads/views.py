@@ -24,7 +24,8 @@ from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.paging import Paging
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.viewed import as_pipeline, found_stages, values_in
-from raftdoc.query.values.collation import is_simple
+from raftdoc.query.values.collation import specification_of
+from raftdoc.read_sets.collations import under_any_collation
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.requests import Request
 
@@ -44,14 +45,13 @@ class Views:
 
     async def expanded(
         self, request: Request, database: str, collection: str, stages: list[Any], collation: Any
-    ) -> tuple[str, list[Any]]:
-        """Return a collection and a pipeline that name no view, and give the caller the same documents as these.
+    ) -> tuple[str, dict[str, Any]]:
+        """Return a collection, and a pipeline with its collation, that name no view and give the same documents.
 
         Raises:
             AccessDenied: the caller may not read one of the views, or what they read.
+            InvalidQuery: a view has another collation than the read.
         """
-        if not is_simple(collation):
-            raise InvalidQuery("a view has the collation simple", pointer="/collation", mongo_code=NOT_FOR_VIEWS)
         views: dict[str, View] = {}
         names = [*dict.fromkeys([collection, *joined_names(stages)])]
         for name in names:
@@ -59,10 +59,14 @@ class Views:
             step = self._dispatcher.own_step(request)
             step.consistency, step.min_index = request.consistency, request.min_index
             for info in await self._dispatcher.do(rpcs.COLLECTIONS, step, database, name):
+                if name == collection and collation is None:
+                    collation = info.options.get("collation")
                 if (view := view_of(info.options)) is not None:
+                    _check_collation(name, view, collation, readable)
                     views[name] = view if readable is None else View(view.source, [*view.stages, {"$match": readable}])
                     names += [each for each in dict.fromkeys(view.reads) if each not in names]
-        return expanded(collection, stages, views)
+        source, stages = expanded(collection, stages, views)
+        return source, {"pipeline": stages, "collation": collation or specification_of(None)}
 
     async def read(self, run: Run, request: Request, database: str, collection: str, read: PreparedRead[Any]) -> Any:
         """Return the answer to a read that names a view, or joins one. Its kind is one of `KINDS`.
@@ -76,11 +80,11 @@ class Views:
             stages = found_stages(body, _offset_of(read.query), read.query.limit + 1)
         else:
             stages = as_pipeline(kind, body)
-        source, stages = await self.expanded(request, database, collection, stages, body.get("collation"))
+        source, members = await self.expanded(request, database, collection, stages, body.get("collation"))
         knows_costs = reads_all(request, database, source)
         if not knows_costs and (kind == "explain" or body.get("max_docs_examined") is not None):
             raise AccessDenied(f"you may read some documents of {source} only, and the costs would tell of the others")
-        asked = {name: body[name] for name in requests.AGGREGATE_MEMBERS if name in body} | {"pipeline": stages}
+        asked = {name: body[name] for name in requests.AGGREGATE_MEMBERS if name in body} | members
         parsed = replace(requests.parse_aggregate(asked), pending=pending)
         if kind == "explain":
             return await run(source, PreparedRead.of(replace(parsed, kind=kind), answers.explain_work))
@@ -102,6 +106,16 @@ class Views:
         self._results.close(found.rest)
         offset = (_offset_of(query) + len(found.documents)).to_bytes(OFFSET_BYTES, "big")
         return FindAnswer(found.documents, None if found.rest is None else Position("s", 0, offset, b"\0"), found.stats)
+
+
+def _check_collation(name: str, view: View, collation: Any, readable: Any) -> None:
+    """Refuse to read a view under another collation than its own, which could show more than its filters mean."""
+    if requests.collation_in({"collation": collation}) != requests.collation_in({"collation": view.collation}):
+        detail = f"the view {name} has another collation than this read: a read cannot change that of a view"
+        raise InvalidQuery(detail, pointer="/collation", mongo_code=NOT_FOR_VIEWS)
+    # Safety: the row filter becomes a stage, and would match more under the collation.
+    if view.collation is not None and readable is not None and under_any_collation(readable) != readable:
+        raise AccessDenied(f"the view {name} has a collation, so your row filter for it cannot have strings")
 
 
 def _offset_of(query: FindQuery) -> int:

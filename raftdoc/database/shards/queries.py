@@ -28,6 +28,7 @@ from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document.tagged import date_value
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import (
+    DefaultCollation,
     InvalidCursor,
     InvalidQuery,
     InvalidRequest,
@@ -45,7 +46,7 @@ from raftdoc.query.early_results import computed_at
 from raftdoc.query.plans.inline_cost import is_brief
 from raftdoc.query.reads.answers import FindAnswer, Steps
 from raftdoc.query.reads.paging import KEPT_SINCE, Bookmark, Pager, Paging, Rest
-from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.prepared import PreparedRead, lacks_collation
 from raftdoc.query.sharded.rows import chunk_pager
 from raftdoc.query.sharded.share import Again, Needed, Shards, ShareAnswer, ShareContext, Terms
 from raftdoc.query.sharded.share import ShardedQuery as Plan
@@ -505,6 +506,8 @@ class ShardedQueries:
             with self._queries.spilling() as spill:
                 context = Context(budget=_budget(shared, spill, is_on_loop=is_on_loop), gathered=gathered)
                 documents = reader.collection(collection, row_filter, taken_for=distribution)
+                if documents.has_collation and lacks_collation(*shared.value[:2]):
+                    raise DefaultCollation.of(collection)
                 request.note_order(documents)
                 # One shard at a time: together they are no faster, and other requests would wait for a slice of each.
                 async with turn:

@@ -100,6 +100,11 @@ class UpdateSpec:
         return not is_simple(self.collation)
 
     @property
+    def takes_default(self) -> bool:
+        """Whether the default collation of its collection applies. It does not to a document that the caller named."""
+        return self.collation is None and self.named is None
+
+    @property
     def only_id(self) -> DocumentId | None:
         """The id of the one document that the filter can match. None: it names none, or others may equal it."""
         id = named_id(self.filter)

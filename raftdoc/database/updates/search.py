@@ -133,7 +133,13 @@ class Search:
 
     def _query(self, work: Work[Answer]) -> Awaitable[Answer]:
         return self._queries.run(
-            self._request, self._database, self._collection, work, max_time_ms=None, body=self._plan.spec.filter
+            self._request,
+            self._database,
+            self._collection,
+            work,
+            max_time_ms=None,
+            body=self._plan.spec.filter,
+            takes_default=self._plan.spec.takes_default,
         )
 
     def _first_work(self, reader: DocumentReader, context: Context) -> Generator[_Match | None, None, None]:

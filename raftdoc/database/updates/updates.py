@@ -145,7 +145,9 @@ class Updates:
         )
         work = partial(statement_batch.decide, chain([first], following))
         try:
-            decided = await self._queries.run(request, database, collection, work, max_time_ms=None)
+            decided = await self._queries.run(
+                request, database, collection, work, max_time_ms=None, takes_default=first.spec.takes_default
+            )
         except (NotFound, DeadlineExceeded, Cancelled, Unavailable):
             # Alone, the statement meets this too, and knows what an earlier attempt means for it.
             return None

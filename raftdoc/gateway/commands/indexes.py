@@ -113,8 +113,10 @@ class Indexes:
     async def create_indexes(self, command: Command) -> Body:
         collection = command.collection()
         ignores_unknown = command.flag("ignoreUnknownIndexOptions")
+        default = await self._database.collations.of(command.request, command.database, collection)
         specifications = [
-            specification_of(each, ignores_unknown=ignores_unknown) for each in command.list_of("indexes")
+            specification_of(each, ignores_unknown=ignores_unknown, default=default)
+            for each in command.list_of("indexes")
         ]
         if not specifications:
             raise CommandRefused("Must specify at least one index to create", BAD_VALUE)

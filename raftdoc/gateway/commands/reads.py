@@ -50,6 +50,7 @@ from raftdoc.query.reads.requests import ReadRequest
 from raftdoc.query.reads.viewed import as_pipeline, found_stages, values_in
 from raftdoc.query.sort import NATURAL, by_id_if_natural
 from raftdoc.query.stages.stage import WRONG_STAGE_FORM
+from raftdoc.query.values.collation import has_text
 from raftdoc.read_sets.dependencies import joined_by
 from raftdoc.statemachine.outcome import StoredDocument
 
@@ -132,6 +133,8 @@ class Reads:
         return self._find_by_id_in(transaction, command, collection, id)
 
     async def _find_by_id_in(self, transaction: Transaction, command: Command, collection: str, id: DocumentId) -> Body:
+        if has_text(id) and await self._pending.default_collation(transaction, command, collection):
+            return await self._find(command, collection, {"_id": id}, None, 0)
         try:
             got = await self._pending.read(transaction, command, collection, id)
         except IsView:
@@ -192,10 +195,10 @@ class Reads:
 
     async def _in_view(self, command: Command, collection: str, stages: list[Any], body: dict[str, Any]) -> FindAnswer:
         """Return the first page of a pipeline that reads a view. `body` has the other members of the read."""
-        source, stages = await self._database.views.expanded(
+        source, members = await self._database.views.expanded(
             command.request, command.database, collection, stages, command.collation()
         )
-        asked = {name: body[name] for name in requests.AGGREGATE_MEMBERS if name in body} | {"pipeline": stages}
+        asked = {name: body[name] for name in requests.AGGREGATE_MEMBERS if name in body} | members
         return await self._over(command, source, asked)
 
     def _run_find(
@@ -212,6 +215,8 @@ class Reads:
     def _find_by_id(self, command: Command, collection: str, id: DocumentId) -> CommandResult:
         """Answer a find by id, the most frequent query: without a plan, and synchronously if this node leads."""
         namespace = command.namespace(collection)
+        if has_text(id) and self._database.collations.has_one(command.database, collection):
+            return self._find(command, collection, {"_id": id}, None, command.integer("limit", 0))
         try:
             found = self._database.get_document(command.request, command.database, collection, id)
         except NotFound:
@@ -239,6 +244,11 @@ class Reads:
             document = None
         except IsView:
             return await self._find(command, command.collection(), command.json("filter"), None, 1)
+        if document is None and has_text(filter_ := command.json("filter")):
+            # The node may not have known that another id is equal under the default collation.
+            collection = command.collection()
+            if self._database.collations.has_one(command.database, collection) is not False:
+                return await self._find(command, collection, filter_, None, command.integer("limit", 0))
         return _one_batch(namespace, [] if document is None else await self.converted(command, [document.body]))
 
     async def run(
@@ -279,13 +289,16 @@ class Reads:
         given = {name: value for name, value in body.items() if value is not None}
         if "collation" in command.body:
             given = command.with_collation(given)
+        transaction = self._transactions.around(command)
+        if transaction is not None and "collation" not in given:
+            default = await self._pending.default_collation(transaction, command, collection)
+            given |= {} if default is None else {"collation": default}
         request = await self._parser.run(
             partial(parse, given),
             command.size,
             command.request.deadline_ns,
             at_once_bytes=QUERY_PARSED_AT_ONCE_BYTES_MAX,
         )
-        transaction = self._transactions.around(command)
         if transaction is None:
             return request
         return replace(request, pending=await self._pending.for_read(transaction, command, collection, given))

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Final
 
 from raftdoc.collators import tables_version
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.codec.values import json_of
 from raftdoc.gateway.protocol.failures import CommandRefused
-from raftdoc.query.values.collation import Collation, parse_collation, specification_of
+from raftdoc.query.values.collation import MEMBERS, parse_collation, specification_of
 
 VERSION_OF_MONGODB: Final = "57.1"
 """Each collation in a dump or a listing of MongoDB has it. It is accepted, so that those can be used again."""
@@ -35,6 +36,6 @@ def collation_of(given: object) -> dict[str, Any] | None:
     return specification_of(collation)
 
 
-def shown_collation(collation: Collation) -> dict[str, Any]:
+def shown_collation(specification: Mapping[str, Any]) -> dict[str, Any]:
     """Return a collation as MongoDB lists it. Its version is MongoDB's too, so that MongoDB can restore a dump."""
-    return {**collation.specification(), "version": VERSION_OF_MONGODB}
+    return {**{name: specification[name] for name in MEMBERS}, "version": VERSION_OF_MONGODB}

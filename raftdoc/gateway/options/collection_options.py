@@ -12,6 +12,7 @@ from bson.int64 import Int64
 
 from raftdoc.errors.mongo_codes import BAD_VALUE, CANNOT_CREATE_INDEX, FAILED_TO_PARSE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import bson_of, json_of
+from raftdoc.gateway.options.collations import collation_of, shown_collation
 from raftdoc.gateway.options.field_types import (
     BOOLEAN,
     NUMBER,
@@ -31,6 +32,7 @@ from raftdoc.gateway.protocol.framing import Body
 from raftdoc.query.collections.options import CAP_BYTES_MAX, CAP_DOCUMENTS_MAX, RULING
 from raftdoc.query.indexes.definition import ID_INDEX_NAME
 from raftdoc.query.validation.rules import MODERATE, OFF, REFUSE, STRICT, WARN
+from raftdoc.query.values.collation import is_simple
 
 ACTIONS: Final = {"error": REFUSE, "warn": WARN, "errorAndLog": REFUSE}
 """The values of `validationAction`, and raftdoc's names for them."""
@@ -82,8 +84,10 @@ def created_options(command: Body, now_ms: int) -> dict[str, Any]:
         options["annotations"] = annotations
     if "timeseries" in body:
         options["time_series"] = new_time_series(body["timeseries"])
+    if not is_simple(collation := collation_of(body.get("collation"))):
+        options["collation"] = collation
     if "idIndex" in body:
-        _check_id_index(body["idIndex"], body.get("collation"))
+        _check_id_index(body["idIndex"], options.get("collation"))
     for kind in _EXCLUDED.keys() & body.keys():
         for name in body.keys() & _EXCLUDED[kind]:
             raise CommandRefused(f"{kind} and {name} cannot be used together", INVALID_OPTIONS)
@@ -260,7 +264,7 @@ def _check_id_index(index: Body, collation: object) -> None:
         raise CommandRefused("idIndex must have the key {_id: 1}, and a whole number as its version", BAD_VALUE)
     if not index["name"] or coerced(version) not in (1, 2):
         raise CommandRefused("idIndex must have a name, and the version 1 or 2", CANNOT_CREATE_INDEX)
-    if "collation" in index and index["collation"] != (collation or {"locale": "simple"}):
+    if "collation" in index and collation_of(index["collation"]) != (collation or {"locale": "simple"}):
         raise CommandRefused("idIndex must have the collation of its collection", BAD_VALUE)
 
 
@@ -287,6 +291,8 @@ def listed_options(options: Mapping[str, Any]) -> Body:
         listed |= {"max": options["cap_documents"]} if "cap_documents" in options else {}
     if "view_on" in options:
         listed |= {"viewOn": options["view_on"], "pipeline": bson_of(options["pipeline"])}
+    if "collation" in options:
+        listed["collation"] = shown_collation(options["collation"])
     if "time_series" in options:
         listed["timeseries"] = shown_time_series(options["time_series"])
     if "clustered" in options:

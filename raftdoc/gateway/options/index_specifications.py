@@ -64,8 +64,8 @@ LONG: Final = ("long", 18)
 """The name and the number of a type, as `$type` takes them."""
 
 
-def specification_of(given: Any, *, ignores_unknown: bool = False) -> dict[str, Any] | None:
-    """Return an index specification in raftdoc's form, or None for the `_id` index.
+def specification_of(given: Any, *, ignores_unknown: bool = False, default: Any = None) -> dict[str, Any] | None:
+    """Return an index specification in raftdoc's form, or None for the `_id` index. `default` is a collation.
 
     Raises:
         CommandRefused: it is not valid, or this kind of index is not supported.
@@ -74,8 +74,10 @@ def specification_of(given: Any, *, ignores_unknown: bool = False) -> dict[str, 
     fields = _fields(given["key"])
     specification = _options(given, ignores_unknown=ignores_unknown)
     if fields.keys() == {"_id"} and fields["_id"] != HASHED_WORD:
-        _check_of_id(fields, specification)
+        _check_of_id(fields, specification, default)
         return None
+    if default is not None:
+        specification.setdefault("collation", default)
     if "v" in given and number_in(given["v"]) not in ((2,) if any(map(is_wildcard, fields)) else (1, 2)):
         raise CommandRefused(f"this index cannot have the version {shown_bson(given['v'])}", CANNOT_CREATE_INDEX)
     if given.get("name") in (ID_INDEX_NAME, "*"):
@@ -138,11 +140,11 @@ def _options(given: Body, *, ignores_unknown: bool) -> dict[str, Any]:
     return options
 
 
-def _check_of_id(fields: dict[str, int | str], options: dict[str, Any]) -> None:
+def _check_of_id(fields: dict[str, int | str], options: dict[str, Any], default: Any) -> None:
     if fields["_id"] != 1:
         raise CommandRefused("the index of _id is ascending, and can be read backwards", BAD_VALUE)
-    if not is_simple(options.get("collation")):
-        raise CommandRefused("the index of _id can only have the collation simple", BAD_VALUE)
+    if options.get("collation", default) != default and (default is not None or not is_simple(options["collation"])):
+        raise CommandRefused("the index of _id can only have the collation of its collection", BAD_VALUE)
     for name, own in INDEX_MEMBERS.items():
         if own in ONLY_OF_OTHERS and own in options:
             raise CommandRefused(f"the index of _id cannot have {name}", INVALID_INDEX_OPTION)
@@ -224,5 +226,8 @@ def shown_index(definition: IndexDefinition) -> Body:
     own = definition.specification()
     options = {name: bson_of(own[member]) for name, member in INDEX_MEMBERS.items() if member in own}
     if definition.collation is not None:
-        options["collation"] = shown_collation(definition.collation)
+        options["collation"] = shown_collation(own["collation"])
+    elif definition.is_simple_by_choice:
+        # Without it, the restore of a dump would give the index the collation of its collection.
+        options["collation"] = own["collation"]
     return {"v": 2, "key": dict(definition.fields), "name": shown_name(definition), **options}

@@ -30,7 +30,10 @@ async def run_without_input(database: Database, command: Command, pipeline: list
     """Return the first page of what a pipeline makes of no documents, or of those that it begins with."""
     gone: set[str] = set()
     while (collection := await _any_collection(database, command, gone)) is not None:
-        parse = partial(requests.parse_aggregate, command.with_collation({"pipeline": taking_nothing(pipeline)}))
+        parse = partial(
+            requests.parse_aggregate,
+            database.collations.exact(command.with_collation({"pipeline": taking_nothing(pipeline)})),
+        )
         request = await database.aside_if_large(command.size, parse)
         work: answers.Work[answers.FindAnswer] = PreparedRead.of(request, answers.aggregate_work).paged(
             FIRST_PAGE, database.level

@@ -71,7 +71,9 @@ LONG_MEMBERS: Final = ("filter", "query", "pipeline", "update", "arrayFilters", 
 
 IN_SNAPSHOTS: Final = frozenset({"find", "aggregate", "distinct"})
 
-WITH_COLLATION: Final = frozenset({"find", "aggregate", "count", "distinct", "findAndModify", "findandmodify"})
+WITH_COLLATION: Final = frozenset(
+    {"find", "aggregate", "count", "distinct", "findAndModify", "findandmodify", "create"}
+)
 """Commands that can have a collation; updates and deletions say it in each statement."""
 
 

@@ -95,6 +95,10 @@ class HeldWrites:
             RaftdocError: it cannot be done.
         """
         await self._begin(transaction, command)
+        if wanted.takes_default and (
+            default := await self._pending.default_collation(transaction, command, collection)
+        ):
+            wanted = replace(wanted, collation=default)
         filter_ = narrowed(command.request, command.database, collection, wanted.filter, reveals=wanted.reveals)
         parse = partial(
             _plan,

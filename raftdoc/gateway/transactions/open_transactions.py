@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 from raftdoc.database.reads.queries import refused_write
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead, TransactionWrite
@@ -99,6 +99,8 @@ class Transaction:
     conflicts_before: int = 0
     """How many transactions of its session have met a conflict in a row on this node, just before it."""
     has_conflict: bool = False
+    collations: dict[str, dict[str, Any] | None] = field(default_factory=dict)
+    """The default collations of the collections that it has used."""
     written: dict[str, WriteSet] = field(default_factory=dict)
     """By collection."""
     written_bytes: int = 0

@@ -17,7 +17,7 @@ from raftdoc.database.store import unless_missing
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.document import DocumentId, JsonValue, id_key
-from raftdoc.errors import Compacted, InvalidQuery, IsView, NotFound, QueryOverBudget
+from raftdoc.errors import Compacted, Conflict, DefaultCollation, InvalidQuery, IsView, NotFound, QueryOverBudget
 from raftdoc.gateway.protocol.failures import snapshot_too_old
 from raftdoc.gateway.request.command import Command
 from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions, overtaken, seeing
@@ -69,6 +69,13 @@ class Pending:
         self._transactions = transactions
         self._bytes_max = bytes_max
 
+    async def default_collation(self, transaction: Transaction, command: Command, collection: str) -> JsonValue:
+        """Return that of a collection, or None. A read has to name it, because its read set depends on it."""
+        if collection not in transaction.collations:
+            found = await self._database.collations.of(command.request, transaction.database, collection)
+            transaction.collations[collection] = found
+        return transaction.collations[collection]
+
     async def get(self, transaction: Transaction, request: Request, collection: str, id: DocumentId) -> Got | None:
         """Return a document without a query. The caller notes the read. None: only a query can do that."""
         if request.caller is not None and request.caller.rights.has_filters:
@@ -112,7 +119,7 @@ class Pending:
             read_set = ReadSet(self._database, request, database, collection, search.read)
         try:
             with seeing():
-                answer = await self._database.run_without_views(request, database, collection, work, max_time_ms=None)
+                answer = await self._database.run_as_given(request, database, collection, work, max_time_ms=None)
                 if read_set is not None:
                     search.reads = await read_set.of(answer, search.limit)
             return answer
@@ -120,6 +127,8 @@ class Pending:
             # The caller reads the collections below the view instead.
             search.reads, request.joined_reads = [], None
             raise
+        except DefaultCollation:
+            raise overtaken(Conflict(f"another collection has got the name {collection}")) from None
         finally:
             for name, filter in read_by(collection, search.read.body) if search.reads is None else search.reads:
                 self._transactions.note_read(transaction, name, filter, request)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -14,6 +15,7 @@ from raftdoc.gateway.request.command import Command
 from raftdoc.gateway.request.databases import in_database
 from raftdoc.gateway.request.new_ids import object_id
 from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.query.reads.requests import collation_in
 
 
 class Outputs:
@@ -33,6 +35,11 @@ class Outputs:
         """
         rest, output = split_output(pipeline, command.database, collection or "")
         if output is not None:
+            if not output.is_by_id:
+                spec = command.collation() or await self._database.collations.of(
+                    command.request, command.database, collection or ""
+                )
+                output = replace(output, collation=collation_in({"collation": spec}))
             concern = command.body.get("readConcern")
             if isinstance(concern, dict) and concern.get("level") == "linearizable":
                 detail = f"{output.name} cannot be used with a 'linearizable' read concern level"

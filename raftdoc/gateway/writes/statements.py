@@ -112,6 +112,9 @@ class Statements:
         # A statement that goes by itself is planned where it is done. Without a database, nothing would check it there.
         is_alone = len(given) == 1 and self._database.primary_of(command.database) is not None
         now_ms = None if is_alone or command.is_in_transaction else self._database.wall_ms()
+        if now_ms is not None and await self._database.collations.of(command.request, command.database, collection):
+            # Apply compares by code point, so each statement needs a search.
+            now_ms = None
         read = partial(_read, given, want, first, now_ms)
         at_once = QUERY_PARSED_AT_ONCE_BYTES_MAX
         found = await self._parser.run(read, command.size, command.request.deadline_ns, at_once_bytes=at_once)

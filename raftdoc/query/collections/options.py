@@ -25,6 +25,7 @@ from raftdoc.query.validation.fault import as_text
 from raftdoc.query.validation.rules import MODERATE, OFF, REFUSE, STRICT, WARN
 from raftdoc.query.validation.schema import compile_schema
 from raftdoc.query.validation.validator import compile_validator
+from raftdoc.query.values.collation import parse_collation
 
 SPREADING: Final = ("near", "whole")
 """The options that decide where each document of a sharded database is."""
@@ -147,6 +148,7 @@ OPTIONS: Final[Mapping[str, Option]] = MappingProxyType(
         "time_series": Option(_check_time_series, needs=("time_series",)),
         "clustered": Option(partial(_check_members, {"name": _check_text}), is_fixed=True),
         "expire_after_s": Option(partial(_check_count, 0, TTL_S_MAX), needs=("time_series", "clustered")),
+        "collation": Option(lambda value, name: parse_collation(value, f"/{name}"), is_fixed=True),
         "annotations": Option(_check_object),
     }
 )
@@ -200,6 +202,8 @@ def new_options(options: Mapping[str, Any]) -> dict[str, Any]:
     if len(kinds := [name for name in KINDS if name in given]) > 1:
         raise InvalidRequest(f"a collection cannot have both {kinds[0]} and {kinds[1]}", pointer=f"/{kinds[1]}")
     first = first_options(given)
+    if "collation" in first and (collation := parse_collation(first.pop("collation"), "/collation")) is not None:
+        first["collation"] = collation.specification()
     if "cap_bytes" in first:
         # One group has to decide the order of all inserts.
         first["whole"] = True

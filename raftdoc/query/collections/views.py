@@ -30,6 +30,7 @@ class View(NamedTuple):
     source: str
     """The collection or the view that it reads."""
     stages: list[Any]
+    collation: Any = None
 
     @property
     def reads(self) -> list[str]:
@@ -39,7 +40,7 @@ class View(NamedTuple):
 
 def view_of(options: Mapping[str, Any]) -> View | None:
     """Return the view that the options of a collection define, or None."""
-    return View(options["view_on"], options["pipeline"]) if "view_on" in options else None
+    return View(options["view_on"], options["pipeline"], options.get("collation")) if "view_on" in options else None
 
 
 def check_pipeline(stages: Any, pointer: str) -> None:

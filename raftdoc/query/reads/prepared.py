@@ -23,6 +23,14 @@ from raftdoc.query.reads.long_finds import long_find_work
 from raftdoc.query.reads.paging import KEPT_SINCE, Paging
 from raftdoc.query.reads.requests import Query, ReadRequest, ViolationsQuery
 
+WITH_COLLATION: Final = frozenset({"find", "count", "distinct", "aggregate", "explain"})
+"""The kinds of reads that compare strings under a collation."""
+
+
+def lacks_collation(kind: str, body: Mapping[str, Any]) -> bool:
+    """Return whether the default collation of its collection applies to a read."""
+    return kind in WITH_COLLATION and body.get("collation") is None
+
 
 class Page(NamedTuple):
     """The wanted page of a query, if it differs from that in the body."""

@@ -113,6 +113,11 @@ def set_index(collection: str, name: str, changes: dict[str, Any], *, idempotenc
     return encode(Op.SET_INDEX, idempotency, collection, name, encode_options(changes))
 
 
+def rebuild_index(collection: str, name: str, tables: str | None, *, idempotency: Idempotency | None = None) -> bytes:
+    """Build an index with a collation again for other tables, or suspend it with None. Outcome: as for `set_index`."""
+    return encode(Op.REBUILD_INDEX, idempotency, collection, name, tables)
+
+
 def drop_index(collection: str, name: str, *, idempotency: Idempotency | None = None) -> bytes:
     """Drop an index at once. Its entries are removed later. Outcome: ok; index_not_found; collection_not_found."""
     return encode(Op.DROP_INDEX, idempotency, collection, name)

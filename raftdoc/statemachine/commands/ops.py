@@ -142,6 +142,8 @@ class Op(IntEnum):
     PUT_MANY = Row(12, level=3, traits=Trait.WRITES | Trait.OVERWRITES)
     """collection, [[idempotency key, fingerprint, id key, document]]. The handler of PUT does each, with its checks of
     locks and shards"""
+    REBUILD_INDEX = Row(16, level=3, traits=Trait.DEFINES)
+    """collection, name, the version of the tables for its collation | nil"""
     SET_ORDER = Row(19, level=3, traits=Trait.OWN_ENTRY)
     """collection, [[id key, number of its insert]]"""
     COPY_CAPPED = Row(20, level=3, traits=Trait.DEFINES | Trait.OWN_ENTRY)

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from raftdoc.document.json_writer import encode_json
-from raftdoc.errors import InvalidRequest, PatchConflict, TooLarge
+from raftdoc.errors import DefaultCollation, InvalidRequest, PatchConflict, TooLarge
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
 from raftdoc.statemachine.changes.log import DELETE, INSERT, REPLACE, UPDATE
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, revision_of
@@ -282,8 +282,13 @@ def modify(target: DatabaseSlice, command: Command) -> Outcome:
         check_room(target)
         check_index_room(target.staged)
     upserts = bool(fields.step[-1]) and fields.step[0] in (StepKind.REPLACE, StepKind.UPDATE)
-    if target.collection(fields.collection) is None and not upserts:
+    collection = target.collection(fields.collection)
+    if collection is None and not upserts:
         return Outcome("collection_not_found", time_ms=time_ms)
+    if collection is not None and collection.has_collation and fields.aim == Aim.FILTERED:
+        # The proposer has not known the collection. It has to search under the collation.
+        reason = {"detail": DefaultCollation.of(collection.name).detail}
+        raise Undecided(Outcome(DefaultCollation.code, data=reason, time_ms=time_ms))
     run = Run(
         target,
         fields.collection,

@@ -2,7 +2,7 @@
 
     records         an index and its stored entries
     handlers        CREATE_INDEX, DROP_INDEX, BUILD_INDEX and EXPIRE
-    definitions     CREATE_INDEXES (all or none) and SET_INDEX
+    definitions     CREATE_INDEXES (all or none), SET_INDEX and REBUILD_INDEX
     maintenance     updates the indexes for one write
     growth          the same bytes for a long array that has grown, faster
     holders         finds duplicates in an index that is not unique yet

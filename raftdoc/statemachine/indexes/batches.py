@@ -97,7 +97,7 @@ def _batches(staged: Staged, collection: Collection, id_keys: list[bytes], bodie
     indexes = [index for index in collection.indexes if index.definition.state != "failed"]
     if not indexes:
         return []
-    if any(index.built_to is not None for index in indexes):
+    if any(index.built_to is not None or index.definition.is_suspended for index in indexes):
         return None
     documents = _decoded(staged, indexes, id_keys, bodies)
     if documents is None:

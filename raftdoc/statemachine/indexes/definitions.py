@@ -107,6 +107,25 @@ def set_index(target: DatabaseSlice, command: Command) -> Outcome:
     return Outcome(OK, data=encode_json(before.specification()), time_ms=time_ms)
 
 
+def rebuild_index(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, name, index_name, tables = command
+    time_ms, collection = target.staged.time_ms, target.collection(name)
+    if collection is None:
+        return Outcome("collection_not_found", time_ms=time_ms)
+    index = collection.index(index_name)
+    if index is None:
+        return Outcome("index_not_found", time_ms=time_ms)
+    before = index.definition
+    # Safety: a suspended index counts as ready, so its documents must have been found to fit.
+    if before.collation is None or (tables is None and before.state != "ready"):
+        detail = f"only a ready index with a collation can be suspended, and {index_name} is not one"
+        return Outcome("conflict", data={"detail": detail}, time_ms=time_ms)
+    if before.tables != tables or before.state == "failed":
+        remove_index(target, collection, index)
+        add_index(target, collection, before._replace(tables=tables, multikey_paths=(False,) * len(before.fields)))
+    return Outcome(OK, data=encode_json(before.specification()), time_ms=time_ms)
+
+
 def _twin_of(wanted: IndexDefinition, indexes: Sequence[CollectionIndex]) -> CollectionIndex | None:
     """Return the ready index that has the entries of a definition. A unique index stores them in another form."""
     ready = [each for each in indexes if each.definition.state == "ready" and each.definition.tables == wanted.tables]

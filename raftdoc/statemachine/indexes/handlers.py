@@ -71,7 +71,9 @@ def request_id(staged: Staged) -> str:
 
 def add_index(target: DatabaseSlice, collection: Collection, definition: IndexDefinition, cohort: str = "") -> None:
     """Add an index that the collection does not have. It is built by later commands, if there are documents."""
-    has_documents = collection.document_count or _prepared_documents(target, collection)
+    has_documents = not definition.is_suspended and (
+        collection.document_count or _prepared_documents(target, collection)
+    )
     state: IndexState = "building" if has_documents else "ready"
     definition = definition._replace(id=collection.next_index_id, state=state)
     collection.next_index_id += 1

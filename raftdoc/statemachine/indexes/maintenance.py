@@ -20,6 +20,7 @@ from raftdoc.document import decode_key
 from raftdoc.document.json_writer import encode_json, is_same_json
 from raftdoc.document.path import MISSING
 from raftdoc.errors import DuplicateKey, NotIndexable
+from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
 from raftdoc.limits import INDEX_KEY_BYTES_MAX, INDEX_SHARE_MAX
 from raftdoc.query.indexes.collated import as_written
 from raftdoc.query.indexes.keys import decode_values
@@ -107,6 +108,8 @@ def maintain(
     for index in indexes:
         is_accepted = is_decided and index.definition.state == "ready"
         try:
+            if index.definition.collation is not None and not is_decided:
+                _check_not_suspended(index, before, after)
             work = DocumentWork(None, level) if is_accepted else making
             plan = grown.get(index.prefix) or _plan(index, before, after, removing, work)
             if index.definition.unique or (index.definition.prepare_unique and index.definition.state == "ready"):
@@ -150,6 +153,17 @@ def _concerned_of_large(
     indexes = [each for each in indexes if each.maker.members is None or _differ(each.maker.members, *documents)]
     found = [(index, added_entries(staged, index, id_key, *documents)) for index in indexes]
     return indexes, {index.prefix: _Plan(index, NO_ENTRIES, added) for index, added in found if added is not None}
+
+
+def _check_not_suspended(index: CollectionIndex, before: dict[str, Any] | None, after: dict[str, Any] | None) -> None:
+    """Refuse a write that may give a document a new key in a unique index that cannot check it now."""
+    definition = index.definition
+    if not definition.is_suspended or not definition.rejects_duplicates or after is None:
+        return
+    members = frozenset([path.partition(".")[0] for path, _ in definition.fields])
+    if before is None or definition.partial is not None or _differ(members, before, after):
+        detail = f"the unique index {definition.name} is suspended until `raftdoc cluster rebuild-collations` has run"
+        raise NotIndexable(detail, index=definition.name, mongo_code=CANNOT_CREATE_INDEX)
 
 
 def _concerned(

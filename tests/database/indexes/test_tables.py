@@ -1,0 +1,99 @@
+"""A node never applies to an index with other tables, and a suspended index lets all nodes get new ones."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftdoc.cluster.diagnostics import tables
+from raftdoc.cluster.diagnostics.nodes import Topic
+from raftdoc.document import encode_json
+from raftdoc.errors import CollationTablesDiffer, DuplicateKey, NotIndexable, WrongCollationTables
+from raftdoc.ids import GroupId, Incarnation
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.indexes import records
+from raftdoc.storage.keyspace import GroupKeys
+from tests.conformance.database import Database
+from tests.database.world import World
+
+INDEX: dict[str, Any] = {"name": "i", "fields": {"a": 1}, "collation": {"locale": "en", "strength": 2}}
+
+
+def get_tables(monkeypatch: pytest.MonkeyPatch, version: str) -> None:
+    for module in (tables, records):
+        monkeypatch.setattr(module, "tables_version", lambda: version)
+
+
+async def put(world: World, id: int, **members: Any) -> None:
+    text = encode_json({"_id": id, **members})
+    await world.database("n1").put_document(world.request(), "shop", "c", id, text, if_match=None, if_none_match=False)
+
+
+async def change(world: World, *, suspended: bool) -> None:
+    await world.database("n1").change_index(world.request(), "shop", "c", "i", {"suspended": suspended})
+
+
+def machines(world: World) -> list[DatabaseMachine]:
+    found = [replica.machine for id in world.processes for replica in world.node(id).replicas.values()]
+    return [machine for machine in found if isinstance(machine, DatabaseMachine)]
+
+
+async def built(world: World) -> Any:
+    await world.until("it is built", lambda: not any(machine.index_builds() for machine in machines(world)))
+    status = await world.database("n1").get_index(world.request(), "shop", "c", "i")
+    return status.info.definition.tables, status.info.entry_count
+
+
+def test_a_node_with_other_tables_neither_applies_to_an_index_nor_loads_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    get_tables(monkeypatch, "1")
+    database = Database()
+    database.add_index("c", INDEX | {"tables": "1"})
+    get_tables(monkeypatch, "2")
+    with pytest.raises(WrongCollationTables, match="suspend-collations"):
+        DatabaseMachine(database.engine, GroupKeys(GroupId(7), Incarnation(1)))
+    with pytest.raises(WrongCollationTables):
+        Database().add_index("c", INDEX | {"tables": "1"})
+
+
+@pytest.mark.usual_cases(1)
+@pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["unique", "shards"])
+async def test_a_suspended_index_is_built_again_when_all_nodes_have_the_new_tables(
+    monkeypatch: pytest.MonkeyPatch, options: dict[str, Any]
+) -> None:
+    get_tables(monkeypatch, "1")
+    async with World(3) as world:
+        await world.database("n1").create_database(world.request(), "shop", options)
+        await put(world, 1, a="Tea")
+        # A restore sends the tables of the backup.
+        await world.database("n1").create_index(
+            world.request(), "shop", "c", INDEX | {"unique": not options, "tables": "0"}
+        )
+        assert await built(world) == ("1", 1)
+        await change(world, suspended=True)
+        assert await built(world) == (None, 0)
+        await put(world, 1, a="Tea", b=1)
+        if not options:
+            with pytest.raises(NotIndexable, match="suspended"):
+                await put(world, 2, a="TEA")
+        await world.until("the logs are short", lambda: not any(world.node(id).flushes_wanted for id in world.ids))
+
+        get_tables(monkeypatch, "2")
+        nodes = world.database("n3").diagnostics.nodes
+        nodes.topics = {**nodes.topics, tables.TABLES: Topic(lambda _: "1")}
+        with pytest.raises(CollationTablesDiffer, match="n3 has ICU 1"):
+            await change(world, suspended=False)
+        with pytest.raises(CollationTablesDiffer):
+            await world.database("n1").create_index(world.request(), "shop", "other", INDEX)
+        await world.stop(world.ids[2])
+        await world.start(world.ids[2])
+        await change(world, suspended=False)
+        assert await built(world) == ("2", 1)
+        if not options:
+            with pytest.raises(DuplicateKey):
+                await put(world, 2, a="TEA")
+        # The new node must not get the log entries for the old tables.
+        await world.join("n4")
+        await world.remove("n2", via="n1")
+        await world.stop(world.ids[1])
+        await put(world, 3, a="ink")

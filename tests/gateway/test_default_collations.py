@@ -1,0 +1,133 @@
+"""A default collation applies wherever a request names none, and no collation widens a row filter or a view."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from pymongo import AsyncMongoClient, UpdateOne
+from pymongo.errors import DuplicateKeyError, OperationFailure
+
+from raftdoc.access.grants import Grant, Verb
+from raftdoc.client.client import AsyncClient
+from raftdoc.database.default_collations import DefaultCollations
+from raftdoc.gateway.server import GatewayServer
+from tests.database.world import World
+
+from .test_serial_order import own
+from .users import PASSWORD, add_user
+
+__all__ = ["own"]
+
+FOLDED = {"locale": "en", "strength": 2}
+SIMPLE = {"locale": "simple"}
+COUNT = {"$inc": {"n": 1}}
+TEAS = [{"_id": "a", "sku": "Tea"}, {"_id": "B", "sku": "tea"}, {"_id": "c", "sku": "ink"}]
+
+
+async def ids(cursor: Any) -> list[Any]:
+    return [each["_id"] async for each in cursor]
+
+
+@pytest.mark.usual_cases(1)
+@pytest.mark.parametrize("is_behind", [False, True], ids=["known", "behind"])
+async def test_a_request_without_a_collation_takes_that_of_its_collection(
+    own: AsyncClient, client: Any, monkeypatch: pytest.MonkeyPatch, is_behind: bool
+) -> None:
+    if is_behind:
+        monkeypatch.setattr(DefaultCollations, "has_one", lambda *_: None)
+    teas = await client.shop.create_collection("teas", collation=FOLDED)
+    await teas.insert_many(TEAS)
+    assert await ids(teas.find().sort("_id").batch_size(1)) == ["a", "B", "c"]
+    assert await teas.count_documents({"sku": "TEA"}) == await own["shop"]["teas"].count_documents({"sku": "TEA"}) == 2
+    assert await teas.count_documents({"sku": "TEA"}, collation=SIMPLE) == 0
+    assert (await teas.update_many({"sku": "TEA"}, COUNT)).modified_count == 2
+    assert (await teas.update_one({"_id": "A"}, COUNT, upsert=True)).modified_count == 1
+    assert (await teas.update_one({"sku": "INK"}, COUNT)).modified_count == 1
+    assert (await teas.bulk_write([UpdateOne({"_id": id}, COUNT) for id in "AbC"])).modified_count == 3
+    assert await teas.distinct("n") == [2, 3]
+    assert await own["shop"]["teas"].get("A") is None
+    if not is_behind:
+        assert await ids(teas.find({"_id": "A"})) == ["a"]
+
+
+async def test_an_index_takes_the_collation_of_its_collection(client: Any) -> None:
+    teas = await client.shop.create_collection("teas", collation=FOLDED)
+    await teas.create_index("sku", unique=True)
+    await teas.create_index("code", unique=True, collation=SIMPLE)
+    await teas.insert_many([{"_id": 1, "sku": "Tea", "code": "x"}, {"_id": 2, "sku": "Ink", "code": "X"}])
+    with pytest.raises(DuplicateKeyError):
+        await teas.insert_one({"sku": "TEA"})
+    assert await ids(teas.find({"code": "x"})) == [1, 2]
+    await client.shop.news.insert_one({"sku": "TEA", "n": 1})
+    merge = [{"$unset": "_id"}, {"$merge": {"into": "teas", "on": "sku"}}]
+    with pytest.raises(OperationFailure, match="collation"):
+        await client.shop.news.aggregate(merge)
+    await client.shop.news.aggregate(merge, collation=FOLDED)
+    assert await ids(teas.find({"n": 1})) == [1]
+
+
+async def test_a_view_is_read_only_under_its_own_collation(client: Any, orders: Any) -> None:
+    await orders.insert_many(TEAS)
+    stages = [{"$match": {"sku": "tea"}}]
+    exact = await client.shop.create_collection("exact", viewOn="orders", pipeline=stages)
+    folded = await client.shop.create_collection("folded", viewOn="orders", pipeline=stages, collation=FOLDED)
+    assert (await ids(exact.find()), await ids(folded.find().sort("_id"))) == (["B"], ["a", "B"])
+    for read in (exact.distinct("_id", collation=FOLDED), orders.aggregate([{"$unionWith": "folded"}])):
+        with pytest.raises(OperationFailure) as refusal:
+            await read
+        assert refusal.value.code == 167
+
+
+@pytest.mark.usual_cases(1)
+@pytest.mark.parametrize("is_default", [False, True], ids=["named", "default"])
+@pytest.mark.parametrize("is_driver", [False, True], ids=["client", "driver"])
+async def test_a_transaction_depends_on_all_that_is_equal_under_its_collation(
+    own: AsyncClient, client: Any, is_driver: bool, is_default: bool
+) -> None:
+    await own["shop"].create_collection("teas", {"collation": FOLDED} if is_default else {})
+    asked, counts = {} if is_default else {"collation": FOLDED}, list[int]()
+
+    async def function(database: Any, **session: Any) -> None:
+        for number in range(8):
+            written = database["teas"].insert_one({"_id": number, "sku": "tea" if number else "ink"}, **session)
+            if is_driver:
+                await written
+        counts.append(await database["teas"].count_documents({"sku": "TEA"}, **asked, **session))
+        if len(counts) == 1:
+            await own["shop"]["teas"].insert_one({"sku": "Tea"})
+
+    if is_driver:
+        async with client.start_session() as session:
+            await session.with_transaction(lambda session: function(client.shop, session=session))
+    else:
+        await own["shop"].transaction(function)
+    assert counts == [7, 8]
+
+
+@pytest.mark.usual_cases(1)
+@pytest.mark.parametrize("is_default", [False, True], ids=["named", "default"])
+async def test_no_collation_widens_a_row_filter(
+    own: AsyncClient, client: Any, world: World, gateway: GatewayServer, is_default: bool
+) -> None:
+    await own["shop"].create_collection("teas", {"collation": FOLDED} if is_default else {})
+    await client.shop.teas.insert_many([{"_id": 1, "owner": "bob"}, {"_id": 2, "owner": "BOB"}])
+    await client.shop.teas.create_index("owner", collation=FOLDED)
+    await client.shop.create_collection("shown", viewOn="teas", pipeline=[], collation=FOLDED)
+    his: Any = {"owner": "bob"}
+    await add_user(world, "ada", "root")
+    grants = Grant("shop", "teas", {Verb.READ: his, Verb.WRITE: his}), Grant("shop", "shown", {Verb.READ: his})
+    await add_user(world, "bob", grants=grants)
+    asked: Any = {} if is_default else {"collation": FOLDED}
+    async with AsyncMongoClient[Any]("127.0.0.1", gateway.port, username="bob", password=PASSWORD) as bob:
+        teas, join = bob.shop.teas, {"from": "teas", "localField": "owner", "foreignField": "owner", "as": "j"}
+        assert await ids(teas.find({"owner": "Bob"}, **asked)) == [1]
+        assert await teas.count_documents({"owner": "Bob"}, hint="owner_1", **asked) == 1
+        assert await ids(await teas.aggregate([{"$lookup": join}, {"$unwind": "$j"}], **asked)) == [1]
+        assert (await teas.update_many({"owner": "Bob"}, COUNT, **asked)).matched_count == 1
+        assert await teas.find_one_and_delete({"_id": 2}, **asked) is None
+        assert (await teas.find_one_and_update({}, COUNT, sort=[("_id", -1)], **asked))["_id"] == 1
+        async with bob.start_session() as session, await session.start_transaction():
+            assert (await teas.delete_many({"owner": "Bob"}, session=session, **asked)).deleted_count == 1
+        with pytest.raises(OperationFailure, match="row filter"):
+            await bob.shop.shown.find_one()
