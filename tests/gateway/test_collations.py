@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from bson.int64 import Int64
 from pymongo.errors import DuplicateKeyError, OperationFailure
 
 WITHOUT_CASE = {"locale": "en", "strength": 2}
-ASKED = {"collation": WITHOUT_CASE}
+ASKED = {"collation": {"locale": "en", "strength": Int64(2)}}
 
 
 async def ids(cursor: Any) -> list[Any]:

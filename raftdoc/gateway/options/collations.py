@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import isfinite
 from typing import Any, Final
+
+from bson.decimal128 import Decimal128
 
 from raftdoc.collators import tables_version
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.codec.values import json_of
+from raftdoc.gateway.options.field_types import number_in
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.query.values.collation import MEMBERS, parse_collation, specification_of
 
@@ -25,7 +29,7 @@ def collation_of(given: object) -> dict[str, Any] | None:
     """
     if given is None or given == {}:
         return None
-    spec = json_of(given)
+    spec: Any = {name: _plain(value) for name, value in given.items()} if type(given) is dict else json_of(given)
     version = spec.pop("version", None) if isinstance(spec, dict) else None
     collation = parse_collation(spec, "/collation")
     if version is not None and not isinstance(version, str):
@@ -34,6 +38,16 @@ def collation_of(given: object) -> dict[str, Any] | None:
         detail = f"the version of the collation is {version}, and that of this node is {tables_version()}: leave it out"
         raise CommandRefused(detail, OTHER_VERSION)
     return specification_of(collation)
+
+
+def _plain(value: object) -> Any:
+    """Return a member as JSON. Every number is whole, as in MongoDB, and no type is valid that JSON lacks."""
+    if value is None or type(value) in (bool, str):
+        return value
+    number = number_in(value)
+    if number is None:
+        return []
+    return 0 if not isfinite(number) else round(number) if isinstance(value, Decimal128) else int(number)
 
 
 def shown_collation(specification: Mapping[str, Any]) -> dict[str, Any]:

@@ -84,6 +84,8 @@ def created_options(command: Body, now_ms: int) -> dict[str, Any]:
         options["annotations"] = annotations
     if "timeseries" in body:
         options["time_series"] = new_time_series(body["timeseries"])
+    if body.get("collation") == {}:
+        raise CommandRefused("the collation of a collection needs a locale", MISSING_FIELD)
     if not is_simple(collation := collation_of(body.get("collation"))):
         options["collation"] = collation
     if "idIndex" in body:
