@@ -38,15 +38,15 @@ def test_the_index_that_a_slow_query_misses_is_found_and_created(look: Look, raf
     expect(page.locator("tr").filter(has_text=raftdoc_database.name)).to_contain_text("kind_1")
 
 
-def test_a_slow_query_is_not_run_again_without_its_collation(look: Look) -> None:
-    query = {"filter": {"city": "PORTO"}, "collation": {"locale": "en", "strength": 2}}
+def test_a_slow_query_is_not_run_again_without_its_variables(look: Look) -> None:
+    query = {"filter": {"city": "PORTO"}, "let": {"least": 5}}
     request = {"id": "n1-1", "node": "n1", "operation": "find", "database": "shop", "collection": "orders"}
     requests = [{**request, "started_ms": 0, "took_ms": 200, "status": 200, "query": query}]
     answer = {"slow_ms": 100, "requests": requests, "unreachable": []}
     look.page.route("**/diagnostics/slow", lambda route: route.fulfill(json=answer, headers={"Raftdoc-Node": "n1"}))
     slow = look.at("operations/slow").locator(".slow > li")
     expect(slow).to_contain_text("PORTO")
-    assert "The page cannot run it again: only MongoDB clients can send collation." in slow.inner_text()
+    assert "The page cannot run it again: only MongoDB clients can send let." in slow.inner_text()
     expect(slow.get_by_role("button")).to_have_count(0)
 
 

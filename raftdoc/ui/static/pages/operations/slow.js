@@ -10,7 +10,7 @@ import { planView, readsAll } from "../../widgets/plan.js";
 import { field, lookAgain, missing, placeLink, words } from "./common.js";
 
 const LOOK_MS = 5_000;
-const EXPLAINED = ["filter", "sort", "projection", "limit", "skip", "hint", "pipeline"];
+const EXPLAINED = ["filter", "collation", "sort", "projection", "limit", "skip", "hint", "pipeline"];
 
 /**
  * @param {HTMLElement} view
