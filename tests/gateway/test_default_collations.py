@@ -47,6 +47,8 @@ async def test_a_request_without_a_collation_takes_that_of_its_collection(
     assert (await teas.bulk_write([UpdateOne({"_id": id}, COUNT) for id in "AbC"])).modified_count == 3
     assert await teas.distinct("n") == [2, 3]
     assert await own["shop"]["teas"].get("A") is None
+    await own["shop"]["teas"].patch("a", {"n": 0})
+    assert (await own["shop"]["teas"].update_one({"_id": "A"}, COUNT, collation=SIMPLE)).matched_count == 0
     if not is_behind:
         assert await ids(teas.find({"_id": "A"})) == ["a"]
 

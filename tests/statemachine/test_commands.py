@@ -104,6 +104,7 @@ EXAMPLES = [
     (commands.set_collection("c", {"schema": None}), [39, 2, None, "c", b'{"schema":null}']),
     (commands.drop_collection("c"), [33, 1, None, "c"]),
     (commands.rename_collection("c", "d", drop_target=True), [49, 2, None, "c", "d", True]),
+    (commands.rebuild_index("c", "b_1", "77.1"), [16, 3, None, "c", "b_1", "77.1"]),
     (commands.set_order("c", [(A, 7)]), [19, 3, None, "c", [[A, 7]]]),
     (commands.copy_capped("c", "d", 4096), [20, 3, None, "c", "d", 4096]),
     (commands.sweep(10), [34, 1, None, 10]),

@@ -75,6 +75,10 @@ class Views:
             NotFound: the collection below the view does not exist.
         """
         kind, body, _, pending = read.value
+        if body.get("exact_filter") is not None:
+            raise InvalidQuery(
+                "a query of a view cannot have exact_filter", pointer="/exact_filter", mongo_code=NOT_FOR_VIEWS
+            )
         if kind == "find":
             # One more document than the page holds shows whether there is another page.
             stages = found_stages(body, _offset_of(read.query), read.query.limit + 1)

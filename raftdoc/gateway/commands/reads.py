@@ -134,7 +134,7 @@ class Reads:
 
     async def _find_by_id_in(self, transaction: Transaction, command: Command, collection: str, id: DocumentId) -> Body:
         if has_text(id) and await self._pending.default_collation(transaction, command, collection):
-            return await self._find(command, collection, {"_id": id}, None, 0)
+            return await self._find(command, collection, command.json("filter"), None, command.integer("limit", 0))
         try:
             got = await self._pending.read(transaction, command, collection, id)
         except IsView:
@@ -216,7 +216,7 @@ class Reads:
         """Answer a find by id, the most frequent query: without a plan, and synchronously if this node leads."""
         namespace = command.namespace(collection)
         if has_text(id) and self._database.collations.has_one(command.database, collection):
-            return self._find(command, collection, {"_id": id}, None, command.integer("limit", 0))
+            return self._find(command, collection, command.json("filter"), None, command.integer("limit", 0))
         try:
             found = self._database.get_document(command.request, command.database, collection, id)
         except NotFound:

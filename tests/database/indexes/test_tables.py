@@ -8,8 +8,9 @@ import pytest
 
 from raftdoc.cluster.diagnostics import tables
 from raftdoc.cluster.diagnostics.nodes import Topic
+from raftdoc.database.store import find
 from raftdoc.document import encode_json
-from raftdoc.errors import CollationTablesDiffer, DuplicateKey, NotIndexable, WrongCollationTables
+from raftdoc.errors import CollationTablesDiffer, DuplicateKey, NotIndexable, UpgradeUnfinished, WrongCollationTables
 from raftdoc.ids import GroupId, Incarnation
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.indexes import records
@@ -97,3 +98,17 @@ async def test_a_suspended_index_is_built_again_when_all_nodes_have_the_new_tabl
         await world.remove("n2", via="n1")
         await world.stop(world.ids[1])
         await put(world, 3, a="ink")
+
+
+async def test_an_older_cluster_stores_no_collation() -> None:
+    async with World(1, old=["n1"], old_level=2) as world:
+        await world.create()
+        await put(world, 1, a="Tea")
+        store, asked = world.database("n1"), {"collation": INDEX["collation"]}
+        with pytest.raises(UpgradeUnfinished):
+            await store.create_index(world.request(), "shop", "c", INDEX)
+        with pytest.raises(UpgradeUnfinished):
+            await store.create_collection(world.request(), "shop", "other", asked)
+        for collation, count in ((INDEX["collation"], 1), ({"locale": "simple"}, 0)):
+            found, _ = await find(store, world.request(), "shop", "c", {"filter": {"a": "TEA"}, "collation": collation})
+            assert len(found) == count
