@@ -35,7 +35,7 @@ async def test_an_option_can_be_a_long(orders: Any) -> None:
     await orders.insert_many([{"_id": number, "a": [1, 2]} for number in range(3)])
     await db.command("delete", "orders", deletes=[{"q": {}, "limit": one, "hint": {"a": one}}])
     await db.command("update", "orders", updates=[{"q": {}, "u": {"$set": {"b": 1}}, "multi": one}])
-    stages = [{"$sort": {"_id": one}}, {"$skip": 1}, {"$project": {"b": one}}]
+    stages = [{"$sort": {"_id": one}}, {"$skip": one}, {"$limit": one}, {"$project": {"b": one}}]
     assert await (await orders.aggregate(stages)).to_list() == [{"_id": 2, "b": 1}]
 
 
