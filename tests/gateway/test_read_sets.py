@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from itertools import product
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
 from raftdoc.client.client import AsyncClient
 from raftdoc.database.read_set import ReadSet
+from raftdoc.query.aggregate import parse_pipeline
+from raftdoc.query.context import Budget, Context
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.portable import portable_part
 from raftdoc.query.joined_reads import BYTES_MAX, LISTED_MAX, JoinedReads
 from raftdoc.query.reads.answers import aggregate_work
 from raftdoc.query.reads.prepared import PreparedRead
@@ -195,6 +200,36 @@ async def test_a_node_without_a_replica_learns_what_was_joined() -> None:
         work = PreparedRead.of(read, aggregate_work)
         answer = await database.run_query(request, "shop", "shelves", work, max_time_ms=None)
         assert await read_set.of(answer) == [("shelves", {}), ("books", {"shelf": {"$in": [1]}})]
+
+
+class Lists(NamedTuple):
+    """Collections in memory, without indexes."""
+
+    by_name: dict[str, dict[int, Any]]
+
+    def documents(self, collection: str) -> list[Any]:
+        return [document for _, document in sorted(self.by_name[collection].items())]
+
+    def finder(self, collection: str) -> None:
+        return None
+
+
+def test_no_change_outside_the_read_set_of_a_join_changes_its_result() -> None:
+    random, spared_count = Random(1), 0
+    for _ in range(150):
+        stored = {name: {id: {"_id": id, **some_document(random)} for id in range(4)} for name in ("left", "right")}
+        stages, inputs = [some_join(random)], [some_document(random) for _ in range(random.randint(1, 2))]
+        join, reads = parse_pipeline(stages, ""), JoinedReads()
+        result = [*filter(None, join.run(inputs, Context(reader=Lists(stored), budget=Budget(joined_reads=reads))))]
+        checks = [(name, parse_filter(portable_part(each) or {})) for name, each in reads.filters()]
+        for name, id in product(stored, range(5)):
+            new = {"_id": id, **some_document(random)}
+            versions = [new, stored[name].get(id, new)]
+            if not any(check.matches(each) for of, check in checks if of == name for each in versions):
+                changed = Lists(stored | {name: stored[name] | {id: new}})
+                assert [*filter(None, join.run(inputs, Context(reader=changed)))] == result, (stages, inputs, new)
+                spared_count += any(of == name for of, _ in checks)
+    assert spared_count > 100
 
 
 def test_values_that_no_filter_can_list_widen_the_read_set() -> None:

@@ -15,6 +15,7 @@ from bson.timestamp import Timestamp
 from pymongo import AsyncMongoClient
 from pymongo.errors import DuplicateKeyError, OperationFailure, PyMongoError
 
+from raftdoc.access.grants import parse_grants
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidRequest, InvalidUse
 from raftdoc.errors import UpgradeUnfinished
@@ -30,6 +31,7 @@ from tests.database.world import World
 from tests.simulation.histories import operation
 
 from .test_serial_order import own
+from .users import PASSWORD, add_user
 
 __all__ = ["own"]
 
@@ -215,6 +217,45 @@ async def test_there_are_no_snapshots_before_the_upgrade_is_finished() -> None:
         await world.create("shop")
         with pytest.raises(UpgradeUnfinished):
             await world.database("n1").history.snapshot(world.request(), "shop")
+
+
+@pytest.mark.extended
+async def test_a_node_without_a_replica_reads_snapshots_and_learns_the_time_of_its_writes() -> None:
+    async with World(4) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {})
+        (node,) = set(world.members) - set(database.components.placements.of(database.primary_of("shop")).hosts)
+        async with driver_of(world, node) as driver:
+            shop = driver.shop
+            await shop.stock.insert_many(STOCK)
+            await shop.orders.insert_one({"_id": 1, "sku": "b"})
+            async with transaction(shop) as session:
+                await turn_over(shop)
+                await check_reads_as_before(shop, session)
+                await shop.stock.delete_one({"_id": "c"}, session=session)
+            async with await shop.stock.watch() as stream, driver.start_session() as session:
+                await shop.stock.update_one({"qty": 2}, {"$inc": {"qty": 1}}, session=session)
+                assert (await stream.next())["clusterTime"] == session.operation_time
+
+
+@pytest.mark.extended
+async def test_a_row_filter_holds_in_a_snapshot(world: World, shop: Any) -> None:
+    few = {"filter": {"qty": {"$lt": 3}}}
+    await add_user(world, "ada", "root")
+    await add_user(world, "bob", grants=parse_grants([{"database": "shop", "verbs": {"read": few, "write": few}}]))
+    host, port = next(iter(shop.client.nodes))
+    async with AsyncMongoClient(host, port, username="bob", password=PASSWORD) as bob:
+        stock = bob.shop.stock
+        async with bob.start_session(snapshot=True) as reader, bob.start_session() as writer:
+            await writer.start_transaction()
+            for _ in range(2):
+                for session in (reader, writer):
+                    assert await stock.find({}, session=session).to_list() == STOCK[:2]
+                    assert await stock.find_one({"_id": "c"}, session=session) is None
+                await stock.delete_one({"_id": "b"})
+            await stock.update_many({"qty": {"$ne": 2}}, {"$set": {"qty": 0}}, session=writer)
+            await writer.commit_transaction()
+        assert await stock.distinct("qty") == [0]
 
 
 # Histories -----------------------------------------------------------------------------------------

@@ -31,6 +31,7 @@ from raftdoc.limits import MIB
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.changes.log import split_transaction
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import ChangeKind
 from tests.database.world import World
@@ -167,7 +168,7 @@ async def test_changes_of_a_transaction_over_shards_carry_its_name(world: World)
     while len(events) < len(IDS):
         events += await feed.next("n2", most=1)
     assert sorted(orjson.loads(event.id) for event in events) == sorted(IDS)
-    assert len({event.over_groups for event in events}) == 1
+    assert len({split_transaction(event.over_groups)[0] for event in events}) == 1
     assert events[0].over_groups
     await put(world, "n1", IDS[0], 7)
     assert [event.over_groups for event in await feed.next("n2")] == [b""]
