@@ -12,7 +12,7 @@ from raftdoc.document import encode_key
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.portable import is_portable
 from raftdoc.query.reads.prefixes import Prefix, prefix_of
-from raftdoc.query.reads.requests import parse_aggregate
+from raftdoc.query.reads.requests import parse_aggregate, parse_find
 from raftdoc.query.sort import parse_sort
 
 SCALARS: list[Any] = [None, 0, 1, 1.0, 2.5, {"$numberDecimal": "1"}, "", "a", "é", True, False, {"x": 1}, {"x": 2}]
@@ -57,3 +57,9 @@ def test_the_filter_leaves_out_only_later_documents_and_without_arrays_all_of_th
 def test_only_a_limit_that_counts_stored_documents_narrows_a_pipeline(pipeline: list[Any], count: int | None) -> None:
     prefix = prefix_of(parse_aggregate({"pipeline": pipeline}), None)
     assert (prefix and prefix.skip + prefix.limit) == count
+
+
+def test_the_search_for_the_last_document_has_every_filter_of_the_find() -> None:
+    prefix = prefix_of(parse_find({"filter": {"a": 1}, "exact_filter": {"b": 2}, "skip": 2}), 3)
+    assert prefix is not None
+    assert prefix.last_one() == {"filter": {"$and": [{"a": 1}, {"b": 2}]}, "sort": {}, "skip": 4, "limit": 1}

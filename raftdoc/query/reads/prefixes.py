@@ -88,7 +88,7 @@ def prefix_of(read: ReadRequest[Any], limit: int | None) -> Prefix | None:
         return _of_pipeline(query)
     if limit is None:
         return None
-    filter = read.body.get("filter") or {}
+    filter = _all_of([spec for name in ("filter", "exact_filter") if (spec := read.body.get(name))])
     if not isinstance(query, FindQuery):
         return Prefix(filter, None, 0, limit, shows_order=False)
     prefix, projection = Prefix(filter, query.sort, query.skip, limit, shows_order=True), query.projection
@@ -102,8 +102,11 @@ def _of_pipeline(query: AggregateQuery) -> Prefix | None:
     if head.limit is None:
         return None
     specs: list[Any] = [stage.spec for stage in stages[: head.filter_count] if isinstance(stage, Match)]
-    filter = {"$and": specs} if len(specs) > 1 else next(iter(specs), {})
-    return Prefix(filter, head.sort, head.skip, head.limit, shows_order=not head.rest.stages)
+    return Prefix(_all_of(specs), head.sort, head.skip, head.limit, shows_order=not head.rest.stages)
+
+
+def _all_of(filters: list[Any]) -> dict[str, Any]:
+    return {"$and": filters} if len(filters) > 1 else next(iter(filters), {})
 
 
 def _value_at(document: dict[str, Any], path: Path) -> Any:
