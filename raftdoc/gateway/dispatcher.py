@@ -28,6 +28,7 @@ from raftdoc.gateway.commands.operations import Operations, lists_operations
 from raftdoc.gateway.commands.profiles import Profiles
 from raftdoc.gateway.commands.reads import Reads
 from raftdoc.gateway.commands.replica_sets import ReplicaSets
+from raftdoc.gateway.commands.server_info import ServerInfo
 from raftdoc.gateway.commands.writes import Writes
 from raftdoc.gateway.monitoring.profiler import Profiler, is_about_profile
 from raftdoc.gateway.monitoring.server_status import ServerStatus
@@ -114,6 +115,7 @@ class Dispatcher:
         self.profiler = Profiler(database)
         rows = {
             **greetings.rows(),
+            **ServerInfo(database, settings, lambda: self._rows).rows(),
             **logins.rows(),
             **Reads(database, settings, self.cursors, parser, self.transactions, self.usage).rows(),
             **Writes(database, settings, parser, self.transactions).rows(),

@@ -28,9 +28,16 @@ ACTIONS: Final[Mapping[Verb, tuple[str, ...]]] = MappingProxyType(
 )
 IMPLIED: Final[Mapping[Verb, tuple[str, ...]]] = MappingProxyType(
     {
-        Verb.READ: ("listCollections", "listIndexes", "collStats", "dbStats", "changeStream", "killCursors"),
+        Verb.READ: ("listCollections", "listIndexes", "collStats", "dbStats", "dbHash", "changeStream", "killCursors"),
         Verb.SCHEMA: ("collMod", "dropDatabase", "renameCollectionSameDB"),
-        Verb.MONITOR: ("getParameter", "getLog", "getCmdLineOpts", "replSetGetConfig"),
+        Verb.MONITOR: (
+            "getParameter",
+            "getLog",
+            "getCmdLineOpts",
+            "getDefaultRWConcern",
+            "hostInfo",
+            "replSetGetConfig",
+        ),
         Verb.ADMIN: ("viewUser", "viewRole", "changePassword", "killop", "enableProfiler"),
     }
 )

@@ -1,6 +1,7 @@
 """The command handlers. Each module's `rows` declares its commands, and `gateway.dispatcher` joins them into one table.
 
-    greetings    hello and the other commands that describe the server
+    greetings    hello and the other commands that a client may send before it logs in
+    server_info  getParameter, hostInfo, listCommands and the like
     logins       authentication
     reads        find, aggregate, count, distinct, getMore
     batches      the cursor batches of these reads

@@ -13,15 +13,16 @@ from bson.binary import Binary
 from bson.int64 import Int64
 
 from raftdoc.access.grants import Verb
+from raftdoc.auth.permissions import require_whole
 from raftdoc.database.database import Database
-from raftdoc.document import JsonValue
+from raftdoc.document import JsonValue, encode_json
 from raftdoc.errors import (
     NOT_NOW,
     NotFound,
 )
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.codec.values import json_of
-from raftdoc.gateway.monitoring.collection_stats import collection_stats
+from raftdoc.gateway.monitoring.collection_stats import collection_stats, index_bytes_of
 from raftdoc.gateway.options.collection_options import listed_options
 from raftdoc.gateway.options.field_types import NUMBER, coerced
 from raftdoc.gateway.protocol.failures import (
@@ -31,6 +32,7 @@ from raftdoc.gateway.protocol.failures import (
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import Batch, Cursors
 from raftdoc.gateway.request.command import Command, Row, checked_namespace, shown_bson
+from raftdoc.gateway.request.listed_indexes import listed
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.replica import FULL_AND_BEHIND
 from raftdoc.query.filters.filter import parse_filter
@@ -70,6 +72,7 @@ class Catalog:
             "listCollections": Row(self.list_collections, frozenset({"filter", "nameOnly", "cursor"})),
             "dbStats": stats,
             "dbstats": stats,
+            "dbHash": Row(self.database_hash, frozenset({"collections"}), read, is_of_database=True),
             "collStats": Row(self.collection_stats, frozenset({"scale"}), read),
             "collstats": Row(self.collection_stats, frozenset({"scale"}), read),
         }
@@ -127,17 +130,50 @@ class Catalog:
         scale = command.integer("scale", 1) or 1
         infos = await self._collections(command)
         count, size = sum(info.document_count for info in infos), sum(info.document_bytes for info in infos)
-        view_count = sum("view_on" in info.options for info in infos)
+        stored = [info.name for info in infos if "view_on" not in info.options]
+        index_count = 0
+        for start in range(0, len(stored), SIZED_AT_ONCE):
+            some = stored[start : start + SIZED_AT_ONCE]
+            index_count += sum(await fan_out(self._index_count(command, name) for name in some))
+        index_bytes = await index_bytes_of(self._database, command) if index_count > len(stored) else 0
+        sizes = {} if index_bytes is None else {"indexSize": index_bytes, "totalSize": size + index_bytes}
         return {
             "db": command.database,
-            "collections": len(infos) - view_count,
-            "views": view_count,
+            "collections": len(stored),
+            "views": len(infos) - len(stored),
             "objects": Int64(count),
             "avgObjSize": size / count if count else 0.0,
             "dataSize": size / scale,
             "storageSize": size / scale,
+            "indexes": index_count,
+            **{name: each / scale for name, each in sizes.items()},
+            "scaleFactor": scale,
             "ok": 1.0,
         }
+
+    async def _index_count(self, command: Command, collection: str) -> int:
+        """Return how many indexes a collection has, with that of its ids; 0 if it was dropped meanwhile."""
+        try:
+            return 1 + len(listed(await self._database.list_indexes(command.step(), command.database, collection)))
+        except NotFound:
+            return 0
+
+    async def database_hash(self, command: Command) -> Body:
+        """Return the checksums of HTTP. They tell whether two databases of raftdoc have the same documents."""
+        checked_namespace(command.database)
+        wanted = command.list_of("collections") if "collections" in command.body else []
+        if not all(type(name) is str for name in wanted):
+            raise CommandRefused("collections must be an array of names", TYPE_MISMATCH)
+        if command.request.caller is not None:
+            require_whole(command.request.caller, Verb.READ, command.database, "read")
+        try:
+            found = await self._database.checksums(command.request, command.database)
+        except NotFound:
+            found = {}
+        checksums = {name: found[name] for name in sorted(found.keys() & wanted if wanted else found)}
+        # Programs read the member `md5`, and only compare it.
+        whole = blake2b(encode_json(checksums), digest_size=16).hexdigest()
+        return {"host": command.session.server, "collections": checksums, "md5": whole, "ok": 1.0}
 
     # Collections ----------------------------------------------------------------------------------
 

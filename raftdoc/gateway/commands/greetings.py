@@ -1,4 +1,4 @@
-"""hello, buildInfo and the other commands that describe the server.
+"""hello, buildInfo and the other commands that a client may send before it logs in.
 
 The node introduces itself as a router of a sharded cluster (`mongos`), which is what it is: any node answers any
 request, and drivers spread their load over the nodes that they know. Or, if the operator wants it, as a member
@@ -10,15 +10,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from importlib.metadata import version
 from typing import Final
+from uuid import uuid4
 
+from bson.binary import Binary
 from bson.datetime_ms import DatetimeMS
 
-from raftdoc.access.grants import Verb
 from raftdoc.access.passwords import MECHANISM
 from raftdoc.database.database import Database
 from raftdoc.errors import NOT_NOW
-from raftdoc.errors.mongo_codes import INVALID_OPTIONS
-from raftdoc.gateway.commands.logins import MECHANISMS, Logins
+from raftdoc.gateway.commands.logins import Logins
 from raftdoc.gateway.options.drivers import driver_of
 from raftdoc.gateway.protocol.compression import COMPRESSORS
 from raftdoc.gateway.protocol.failures import SHUTDOWN_IN_PROGRESS, CommandRefused
@@ -33,7 +33,6 @@ from raftdoc.limits import MONGO_DOCUMENT_BYTES_MAX, MONGO_MESSAGE_BYTES_MAX
 SESSION_MINUTES: Final = 30
 INFORMING_MS: Final = 2000
 """How long the hello of a member of a replica set waits for a majority. Drivers give up after 10 seconds or more."""
-PARAMETERS: Final = frozenset({"featureCompatibilityVersion", "authenticationMechanisms", "enableTestCommands"})
 
 HELLO_FIELDS: Final = frozenset(
     {
@@ -77,15 +76,15 @@ class Greetings:
             "refreshSessions": nothing,
             "killSessions": nothing,
             "killAllSessions": nothing,
-            "startSession": nothing,
-            "getParameter": Row(self.get_parameter, PARAMETERS, (Verb.MONITOR,)),
-            "getLog": Row(self.get_log, needs=(Verb.MONITOR,)),
-            "getCmdLineOpts": Row(self.get_options, needs=(Verb.MONITOR,)),
+            "startSession": Row(self.start_session, is_for_anybody=True),
         }
 
     def nothing(self, command: Command) -> Body:
         """Answer a command that needs no work."""
         return {"ok": 1.0}
+
+    def start_session(self, command: Command) -> Body:
+        return {"id": {"id": Binary.from_uuid(uuid4())}, "timeoutMinutes": SESSION_MINUTES, "ok": 1.0}
 
     def redirect(self, command: Body, failure: Body) -> Body:
         """Return the answer to a failed command. In a replica set, it can send the next attempt to the primary."""
@@ -176,22 +175,3 @@ class Greetings:
 
     async def address(self, command: Command) -> Body:
         return {"you": command.session.address, "ok": 1.0}
-
-    async def get_parameter(self, command: Command) -> Body:
-        """Return parameters: those that are asked for by name, or all."""
-        wanted = command.body[command.name]
-        known = {
-            "featureCompatibilityVersion": {"version": f"{DIALECT[0]}.{DIALECT[1]}"},
-            "authenticationMechanisms": [*MECHANISMS],
-            "enableTestCommands": False,
-        }
-        found = {name: value for name, value in known.items() if wanted == "*" or command.body.get(name)}
-        if not found:
-            raise CommandRefused("no option found to get", INVALID_OPTIONS)
-        return {**found, "ok": 1.0}
-
-    async def get_log(self, command: Command) -> Body:
-        return {"totalLinesWritten": 0, "log": [], "ok": 1.0}
-
-    async def get_options(self, command: Command) -> Body:
-        return {"argv": ["raftdoc"], "parsed": {}, "ok": 1.0}

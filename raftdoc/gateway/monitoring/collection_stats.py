@@ -73,6 +73,16 @@ async def collection_stats(
     return stats
 
 
+async def index_bytes_of(database: Database, command: Command) -> int | None:
+    """Return the estimated bytes of a database's indexes, or None if one is hidden, or a node is missing."""
+    caller = command.request.caller
+    if (caller is not None and not caller.rights.may(Verb.MONITOR)) or database.level < CALLS_SINCE:
+        return None
+    rows, unreachable = await database.diagnostics.indexes.list(command.step(), command.database)
+    sizes = [row["bytes"] for row in rows if row["state"] != "failed"]
+    return None if unreachable or None in sizes else sum(sizes)
+
+
 def _cap(options: dict[str, Any], scale: int) -> dict[str, Any]:
     if "cap_bytes" not in options:
         return {"capped": False}

@@ -25,6 +25,7 @@ ABSENT: Final = (
         Absent(name, ("authenticationRestrictions",), "logins are not restricted by address: use a firewall")
         for name in ("createUser", "updateUser", "createRole", "updateRole")
     ),
+    Absent("fsync", ("lock",), "writes cannot be stopped: take a backup, which is consistent without a lock"),
     Absent("profile", ("filter",), "filter the entries when you read `system.profile`"),
     Absent("usersInfo", ("showCredentials",), "only an encrypted backup has the keys of passwords"),
     Absent("usersInfo", ("filter",), "list the users, and filter them in your program"),
@@ -41,6 +42,8 @@ INSTEAD: Final[Mapping[str, str]] = MappingProxyType(
         "dropAllRolesFromDatabase": "drop each with dropRole",
         **dict.fromkeys(("grantPrivilegesToRole", "revokePrivilegesFromRole"), "set all privileges with updateRole"),
         **dict.fromkeys(("grantRolesToRole", "revokeRolesFromRole"), "a role cannot inherit from other roles"),
+        "validate": "replicas compare their digests by themselves: see raftdoc diagnostics health",
+        "setParameter": "a node is configured by its settings",
         "shardCollection": "a database is sharded when it is created, with the option parts",
     }
 )

@@ -1,0 +1,108 @@
+"""What shells, admin tools and frameworks ask about a node: its machine, its parameters and its commands."""
+
+from __future__ import annotations
+
+import os
+import platform
+import sys
+from collections.abc import Callable, Mapping
+from types import MappingProxyType
+from typing import Final
+
+from bson.datetime_ms import DatetimeMS
+
+from raftdoc.access.grants import Verb
+from raftdoc.database.database import Database
+from raftdoc.errors.mongo_codes import INVALID_OPTIONS
+from raftdoc.gateway.commands.logins import MECHANISMS
+from raftdoc.gateway.protocol.failures import CommandRefused
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.protocol.versions import DIALECT
+from raftdoc.gateway.request.command import Command, Row
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.gateway.transactions.open_transactions import LIFE_S_MAX
+from raftdoc.limits import MIB
+
+PARAMETERS: Final[Mapping[str, object]] = MappingProxyType(
+    {
+        "featureCompatibilityVersion": {"version": f"{DIALECT[0]}.{DIALECT[1]}"},
+        "authenticationMechanisms": [*MECHANISMS],
+        "enableTestCommands": False,
+        "transactionLifetimeLimitSeconds": LIFE_S_MAX,
+    }
+)
+
+
+class ServerInfo:
+    def __init__(
+        self, database: Database, settings: GatewaySettings, commands: Callable[[], Mapping[str, Row]]
+    ) -> None:
+        """`commands` returns the whole table, of which these rows are a part."""
+        self._wall_ms = database.wall_ms
+        self._is_router = not settings.mongo_replica_set
+        self._commands = commands
+
+    def rows(self) -> Mapping[str, Row]:
+        monitor = (Verb.MONITOR,)
+        return {
+            # As in MongoDB, any other field names a parameter, whether or not there is one.
+            "getParameter": Row(self.get_parameter, needs=monitor, has_filter=True),
+            "getLog": Row(self.get_log, needs=monitor),
+            "getCmdLineOpts": Row(self.get_options, needs=monitor),
+            "getDefaultRWConcern": Row(self.get_concerns, frozenset({"inMemory"}), monitor),
+            "hostInfo": Row(self.host_info, needs=monitor),
+            "listCommands": Row(self.list_commands, is_for_anybody=True),
+            "fsync": Row(self.fsync),
+            # Programs tell a router from a member of a replica set by whether this command exists.
+            **({"isdbgrid": Row(self.is_router, is_for_anybody=True)} if self._is_router else {}),
+        }
+
+    def get_parameter(self, command: Command) -> Body:
+        """Return parameters: those that are asked for by name, or all."""
+        match command.body[command.name]:
+            case "*" | {"allParameters": True}:
+                return {**PARAMETERS, "ok": 1.0}
+        found = {name: value for name, value in PARAMETERS.items() if command.body.get(name)}
+        if not found:
+            raise CommandRefused("no option found to get", INVALID_OPTIONS)
+        return {**found, "ok": 1.0}
+
+    def get_log(self, command: Command) -> Body:
+        return {"totalLinesWritten": 0, "log": [], "ok": 1.0}
+
+    def get_options(self, command: Command) -> Body:
+        return {"argv": ["raftdoc"], "parsed": {}, "ok": 1.0}
+
+    def get_concerns(self, command: Command) -> Body:
+        """Return the concerns of a command that names none. No command gets weaker ones."""
+        return {
+            "defaultReadConcern": {"level": "majority"},
+            "defaultWriteConcern": {"w": "majority", "wtimeout": 0},
+            "defaultWriteConcernSource": "implicit",
+            "defaultReadConcernSource": "implicit",
+            "ok": 1.0,
+        }
+
+    def host_info(self, command: Command) -> Body:
+        system = {
+            "currentTime": DatetimeMS(self._wall_ms()),
+            "hostname": command.session.server,
+            "cpuAddrSize": sys.maxsize.bit_length() + 1,
+            "memSizeMB": os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // MIB,
+            "numCores": os.cpu_count(),
+            "cpuArch": platform.machine(),
+        }
+        described = {"type": platform.system(), "name": platform.system(), "version": platform.release()}
+        return {"system": system, "os": described, "extra": {}, "ok": 1.0}
+
+    def list_commands(self, command: Command) -> Body:
+        rows = self._commands()
+        shown = {name: {"help": "", "requiresAuth": not rows[name].is_for_anybody} for name in sorted(rows)}
+        return {"commands": shown, "ok": 1.0}
+
+    def fsync(self, command: Command) -> Body:
+        """Confirm that all acknowledged writes are on disk. No write is acknowledged before it is."""
+        return {"numFiles": 1, "ok": 1.0}
+
+    def is_router(self, command: Command) -> Body:
+        return {"isdbgrid": 1, "hostname": command.session.server, "ok": 1.0}
