@@ -160,6 +160,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "transactions: DECIDE keeps its operation time, and FINISH logs its changes with it",
                 "documents: names may begin with `$`, and filters and indexes may have those of a DBRef",
                 "documents: the `_id` may be null, empty, `.`, `..`, a DBRef, or have up to 2 KiB",
+                "documents: one fits the limit of 16 MiB also if only its BSON does, and commands are longer for that",
                 "idempotency: the command REMEMBER, by which the attempts of an insert agree on ids that rise",
             ),
         ),

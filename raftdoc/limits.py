@@ -33,8 +33,11 @@ WALL_CLOCK_SKEW_MS_MAX: Final = 10_000
 LOOP_BLOCK_MS_MAX: Final = 5
 
 # Documents --------------------------------------------------------------------------------------
-DOCUMENT_BYTES_MAX: Final = 1 * MIB
-DOCUMENT_BYTES_CEILING: Final = 16 * MIB
+DOCUMENT_BYTES_MAX: Final = 16 * MIB
+"""MongoDB's limit, and the highest value of the setting. A document may fit it as JSON or as BSON."""
+DOCUMENT_BYTES_CEILING: Final = 30 * MIB
+"""The JSON of a document that fits only as BSON: binary data grows by a third, an ObjectId in an array by three
+quarters."""
 DOCUMENT_ROOM_BYTES: Final = 32 * KIB
 """The room in a request besides its document: the `_id`, at most twice and with escapes, and the operation."""
 DOCUMENT_TEXT_FACTOR: Final = 3
@@ -228,8 +231,10 @@ INSERT_INDEX_BYTES_MAX: Final = 128 * MIB
 """After this many, a command that creates many documents refuses the rest of them."""
 APPLY_WORK_BYTES_MAX: Final = 512 * KIB
 """After commands have changed this many bytes of documents, the next entries wait for the next call."""
-COMMAND_BYTES_MAX: Final = 17 * MIB
+COMMAND_BYTES_MAX: Final = 31 * MIB
 """A transaction may be longer: see `statemachine/transactions/transaction_limits.py`."""
+EARLY_COMMAND_BYTES_MAX: Final = 17 * MIB
+"""The same below cluster version 3."""
 UNCOMMITTED_BYTES_MAX_GROUP: Final = 48 * MIB
 UNCOMMITTED_BYTES_MAX_NODE: Final = 128 * MIB
 APPLY_LAG_ENTRIES_MAX: Final = 4096

@@ -27,6 +27,8 @@ It does not know collections, storage or the query language.
     field_names   which names that begin with `$` a document can have
     strict_json   the JSON parser, with `json_fault` for the position of an error
     json_writer   the canonical form of JSON
+    bson_size     the size of a value in BSON
+    pieces        decodes long JSON without holding the GIL for long
     members       decodes only the members that a caller needs
     path          dotted paths, and what they reach through arrays
     patch         JSON Patch and JSON Merge Patch

@@ -7,7 +7,7 @@ A document is kept as *normal* bytes: its JSON as `json_writer` writes it, `_id`
 (`strict_json.parse_normal`) are taken as they are. What is left to look for in them is reserved names.
 
 The length of a document is that of its normal bytes without the `_id`: the path of a request can name it as well. So
-what can be read can be written again, on any way.
+what can be read can be written again, on any way. At the highest limit, a document also fits if its BSON does.
 """
 
 from __future__ import annotations
@@ -17,12 +17,14 @@ from typing import Final, NamedTuple, TypeGuard
 
 import orjson
 
+from raftdoc.document.bson_size import bson_size
 from raftdoc.document.field_names import STREAM_NAMES, TYPE_NAMES, dollar_name_in
 from raftdoc.document.json_writer import encode_json, encode_to_keep
 from raftdoc.document.key import encode_key
 from raftdoc.document.later_types import RESERVED_NAMES, TYPES_LEVEL, UNTAGGED, tag_at
 from raftdoc.document.names import NAMES_SINCE
 from raftdoc.document.number_forms import with_plain_longs, with_stored_numbers
+from raftdoc.document.pieces import decode_json
 from raftdoc.document.strict_json import (
     NOT_NORMAL,
     TooDeep,
@@ -38,6 +40,7 @@ from raftdoc.document.value import NULL_ID, DocumentId, JsonValue
 from raftdoc.errors import InvalidDocument, InvalidId, InvalidName, TooLarge, escaped
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import (
+    DOCUMENT_BYTES_CEILING,
     DOCUMENT_BYTES_MAX,
     DOCUMENT_DEPTH_MAX,
     DOCUMENT_ID_BYTES_MAX,
@@ -69,6 +72,9 @@ _TO_CHECK = re.compile(
 surely valid. A name follows `{` or `,`, and a quotation mark in a string follows a backslash."""
 _WHITE_SPACE: Final = b" \t\r\n"
 
+BSON_SIZE_LEVEL: Final = 3
+"""From this cluster version on, a document may fit its limit as BSON."""
+
 RESERVED: Final = "is reserved"
 """In the refusal of a name, before what the name is reserved for."""
 
@@ -96,6 +102,11 @@ def parse_document(body: bytes, *, bytes_max: int = DOCUMENT_BYTES_MAX, level: i
     return _checked(value, normal, bytes_max, level)
 
 
+def json_bytes_max(bytes_max: int, level: int = LEVEL_MAX) -> int:
+    """Return the longest JSON that a document within a limit may have."""
+    return DOCUMENT_BYTES_CEILING if bytes_max >= DOCUMENT_BYTES_MAX and level >= BSON_SIZE_LEVEL else bytes_max
+
+
 def text_room(bytes_max: int) -> int:
     """Return how much longer the text of a document may be than the document: by its `_id`, white space and escapes."""
     return (DOCUMENT_TEXT_FACTOR - 1) * bytes_max + DOCUMENT_ROOM_BYTES
@@ -107,7 +118,7 @@ def check_text_length(text: bytes, bytes_max: int, what: str = "the document") -
     Raises:
         TooLarge: it is.
     """
-    excess = len(text) - bytes_max - DOCUMENT_ROOM_BYTES
+    excess = len(text) - json_bytes_max(bytes_max) - DOCUMENT_ROOM_BYTES
     if excess <= 0:
         return
     if len(text) <= bytes_max + text_room(bytes_max):
@@ -120,9 +131,9 @@ def check_text_length(text: bytes, bytes_max: int, what: str = "the document") -
 def _checked(value: dict[str, JsonValue], normal: bytes, bytes_max: int, level: int) -> ParsedDocument:
     if len(normal) > bytes_max:
         id_bytes = len(_ID_FIELD) + len(encode_value(value["_id"])) + len(b",") if "_id" in value else 0
-        if len(normal) - id_bytes > bytes_max:
+        if len(normal) - id_bytes > bytes_max and not _fits_as_bson(value, normal, bytes_max, level):
             raise TooLarge("the document", limit=bytes_max, came=len(normal) - id_bytes)
-    if _TO_CHECK.search(normal):
+    if may_have_dollar_names(normal):
         _check_names(value, level)
         if name := next((name for name in STREAM_NAMES if name in value), None):
             raise InvalidName(f"the field name {name!r} {RESERVED} for the end of a stream", pointer=_step(name))
@@ -130,9 +141,17 @@ def _checked(value: dict[str, JsonValue], normal: bytes, bytes_max: int, level: 
     return ParsedDocument(normal, check_id(value["_id"]) if "_id" in value else None)
 
 
+def _fits_as_bson(value: dict[str, JsonValue], normal: bytes, bytes_max: int, level: int) -> bool:
+    if len(normal) > json_bytes_max(bytes_max, level):
+        return False
+    # A tagged scalar has a size only if it is valid.
+    _check_names(value, level)
+    return bson_size({name: member for name, member in value.items() if name != "_id"}) <= bytes_max
+
+
 def may_have_dollar_names(normal: bytes) -> bool:
     """Return False if no name in normal bytes begins with `$`, except the tags of usual dates and object ids."""
-    return _TO_CHECK.search(normal) is not None
+    return ord("$") in normal and _TO_CHECK.search(normal) is not None
 
 
 def document_of(
@@ -214,11 +233,11 @@ def encode_value(value: JsonValue) -> bytes:
 def with_id(normal: bytes, id: DocumentId) -> bytes:
     """Return normal bytes of a document with this `_id` first, whatever `_id` was in it."""
     head = b'{"_id":' + encode_json(id)
-    if _ID_FIELD not in normal:
-        return head + b"}" if normal == b"{}" else head + b"," + normal[1:]
     if normal.startswith(head) and normal[len(head)] in b",}":
         return normal
-    fields = orjson.loads(normal)
+    if _ID_FIELD not in normal:
+        return head + b"}" if normal == b"{}" else head + b"," + normal[1:]
+    fields = decode_json(normal)
     fields.pop("_id", None)
     return encode_to_keep({"_id": id, **fields})
 
@@ -232,6 +251,13 @@ def stored_id(normal: bytes | memoryview) -> bytes | None:
                 return bytes(normal[start : token.start()])
             depth += (token[0] == b"{") - (token[0] == b"}")
     return None
+
+
+def id_json(document: bytes) -> bytes:
+    """Return the JSON of a stored document's id as it is written today, without reading the rest."""
+    id = stored_id(document)
+    assert id is not None, document[:60]
+    return encode_json(orjson.loads(id))
 
 
 def id_key(id: DocumentId) -> bytes:

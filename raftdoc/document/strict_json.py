@@ -19,11 +19,14 @@ import orjson
 
 from raftdoc.document.json_fault import find_fault, integer_problem, name_problem, number_problem
 from raftdoc.document.json_writer import DIGITS_TO_ZEROS, encode_json, string_text
+from raftdoc.document.pieces import AT_ONCE_BYTES_MAX, decode_in_pieces
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import MalformedJson
 from raftdoc.limits import DOCUMENT_DEPTH_MAX
 
 POSITION_SEARCH_MAX: Final = 64 * 1024
+_PAIRS_AT_ONCE_MAX: Final = 10_000
+"""A longer object is built by a loop in Python, which lets other threads have the GIL."""
 _NO_BRACKETS: Final = bytes(byte for byte in range(256) if chr(byte) not in '[]{}"')
 _NINETEEN_DIGITS: Final = b"0" * 19
 _INTEGER_LENGTH_FREE: Final = 18
@@ -59,8 +62,8 @@ def parse_normal(body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> Any:
     more, would come out shorter or otherwise. Left to look for are depth, and an integer between int64 and 2^64.
     """
     try:
-        value = orjson.loads(body)
-    except orjson.JSONDecodeError:
+        value = orjson.loads(body) if len(body) <= AT_ONCE_BYTES_MAX else decode_in_pieces(body)
+    except ValueError:
         return NOT_NORMAL
     # The depth first: orjson reads deeper than it writes.
     if is_too_deep(value, body, depth_max=depth_max) or encode_json(value) != body or may_have_large_integers(body):
@@ -70,6 +73,9 @@ def parse_normal(body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> Any:
 
 def may_have_large_integers(normal: bytes) -> bool:
     """Return whether there may be an integer outside int64."""
+    if len(normal) > AT_ONCE_BYTES_MAX:
+        starts = range(0, len(normal), AT_ONCE_BYTES_MAX - len(_NINETEEN_DIGITS))
+        return any(may_have_large_integers(normal[start : start + AT_ONCE_BYTES_MAX]) for start in starts)
     return _NINETEEN_DIGITS in normal.translate(DIGITS_TO_ZEROS)
 
 
@@ -94,9 +100,12 @@ def parse_strictly(body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> JsonV
 
 def is_too_deep(value: JsonValue, body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> bool:
     """Return whether value has more than depth_max levels of arrays and objects."""
-    if body.count(b"{") + body.count(b"[") <= depth_max or not isinstance(value, dict | list):
+    # Each search in a long text would hold the GIL. The walk below lets it go.
+    if len(body) <= AT_ONCE_BYTES_MAX and (
+        body.count(b"{") + body.count(b"[") <= depth_max or _is_surely_shallow(body, depth_max)
+    ):
         return False
-    if _is_surely_shallow(body, depth_max):
+    if not isinstance(value, dict | list):
         return False
     containers: list[Any] = [value]
     for _ in range(depth_max):
@@ -152,7 +161,7 @@ def _has_lone_surrogate(value: JsonValue) -> bool:
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    value = dict(pairs)
+    value = dict(pairs) if len(pairs) <= _PAIRS_AT_ONCE_MAX else dict(pair for pair in pairs)
     if len(value) != len(pairs):
         names: set[str] = set()
         for name, _ in pairs:

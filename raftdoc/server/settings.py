@@ -380,10 +380,10 @@ class Settings:
         "sends faster",
     )
     document_bytes_max: int = setting(
-        values.byte_count(1 * limits.KIB, limits.DOCUMENT_BYTES_CEILING),
+        values.byte_count(1 * limits.KIB, limits.DOCUMENT_BYTES_MAX),
         limits.DOCUMENT_BYTES_MAX,
         BYTES,
-        "largest document; above it a write is refused (413). The same on every node",
+        "largest document, at most 16MiB; above it a write is refused (413). The same on every node",
     )
     idempotency_retention_ms: int = setting(
         values.milliseconds(1000, 365 * 24 * 3600 * 1000),

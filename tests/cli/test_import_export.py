@@ -154,7 +154,7 @@ def test_a_document_that_is_too_large_is_named_by_its_line_and_the_others_are_cr
     assert (code, said) == (1, "2999 created, 1 refused")
     assert count(client, "large") == 2999
     said = raftdoc(raftdoc_cluster, "import", DATABASE, "large", str(path)).stderr
-    assert "line 1501: the document is over the limit of 1048576 bytes" in said
+    assert "line 1501: the document is over the limit of 16777216 bytes" in said
 
 
 @pytest.mark.extended

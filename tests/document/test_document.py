@@ -26,7 +26,7 @@ from raftdoc.document.strict_json import POSITION_SEARCH_MAX, is_too_deep
 from raftdoc.document.tagged import date_ms_of
 from raftdoc.document.value import NULL_ID
 from raftdoc.errors import InvalidDocument, InvalidId, InvalidName, InvalidRequest, MalformedJson, TooLarge
-from raftdoc.limits import DOCUMENT_BYTES_MAX, DOCUMENT_DEPTH_MAX, DOCUMENT_ID_BYTES_MAX
+from raftdoc.limits import DOCUMENT_DEPTH_MAX, DOCUMENT_ID_BYTES_MAX, MIB
 from tests.long import examples
 
 from .values import id_scalars, json_values, names, plain_values
@@ -243,20 +243,22 @@ def test_many_brackets_side_by_side_are_not_depth() -> None:
 
 @pytest.mark.extended
 def test_the_length_is_that_of_the_normal_form_without_the_id() -> None:
-    text = "\u0436" * ((DOCUMENT_BYTES_MAX - len('{"a":""}')) // 2)
+    text = "\u0436" * ((MIB - len('{"a":""}')) // 2)
     for id in ({}, {"_id": "i" * 512}, {"_id": {"a": 1, "b": "\u0436"}}):
         for spaces in (None, 2):
-            assert parse_document(json.dumps({**id, "a": text}, indent=spaces).encode()).id == id.get("_id")
-            with pytest.raises(TooLarge, match=f"{DOCUMENT_BYTES_MAX} bytes: it has {1 + DOCUMENT_BYTES_MAX}$"):
-                parse_document(json.dumps({**id, "a": text + "x"}, indent=spaces).encode())
+            assert parse_document(json.dumps({**id, "a": text}, indent=spaces).encode(), bytes_max=MIB).id == id.get(
+                "_id"
+            )
+            with pytest.raises(TooLarge, match=f"{MIB} bytes: it has {1 + MIB}$"):
+                parse_document(json.dumps({**id, "a": text + "x"}, indent=spaces).encode(), bytes_max=MIB)
     with pytest.raises(TooLarge, match="the limit of 30 bytes: it has 64"):
         parse_document(b'{"a":[1e15,1e15,1e15]}', bytes_max=30)
 
 
-@pytest.mark.parametrize("text", [b"[1] ," * (DOCUMENT_BYTES_MAX // 3), b" " * 4 * DOCUMENT_BYTES_MAX])
+@pytest.mark.parametrize("text", [b"[1] ," * (MIB // 3), b" " * 4 * MIB])
 def test_a_text_that_is_too_long_for_a_document_is_not_parsed(text: bytes) -> None:
-    with pytest.raises(TooLarge, match=f"{DOCUMENT_BYTES_MAX} bytes: it has {len(text)}$"):
-        parse_document(text)
+    with pytest.raises(TooLarge, match=f"{MIB} bytes: it has {len(text)}$"):
+        parse_document(text, bytes_max=MIB)
 
 
 @pytest.mark.parametrize(

@@ -98,13 +98,13 @@ async def test_a_document_that_is_too_large_is_refused_alone(orders: Any) -> Non
 
 @pytest.mark.extended
 async def test_a_document_of_the_greatest_length_can_be_read_and_written_again(orders: Any) -> None:
-    # As BSON it is six times as long.
-    longest = {"list": [1] * (DOCUMENT_BYTES_MAX // 2 - 5)}
+    # As JSON it is a third longer.
+    longest = {"data": bytes(DOCUMENT_BYTES_MAX - 32)}
     await orders.insert_one({"_id": 1, **longest})
     found = await orders.find_one()
     assert (await orders.replace_one({"_id": 1}, found)).matched_count == 1
     with pytest.raises(WriteError, match=f"limit of {DOCUMENT_BYTES_MAX} bytes: it has"):
-        await orders.replace_one({"_id": 1}, found | {"more": 1})
+        await orders.update_one({"_id": 1}, {"$set": {"more": "x" * 32}})
 
 
 async def test_an_answer_that_no_driver_would_take_is_an_error_that_says_so(

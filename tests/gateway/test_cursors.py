@@ -17,7 +17,7 @@ from raftdoc.gateway.reads.cursors import BATCH_BYTES, HELD_BYTES_MAX, IDLE_S_MA
 from raftdoc.gateway.request.command import Command, Session
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.transactions.open_transactions import Transactions
-from raftdoc.limits import DOCUMENT_BYTES_MAX, MONGO_DOCUMENT_BYTES_MAX, NS_PER_S
+from raftdoc.limits import MIB, MONGO_DOCUMENT_BYTES_MAX, MONGO_MESSAGE_BYTES_MAX, NS_PER_S
 from raftdoc.query.reads.answers import FindAnswer, Stats
 from tests.database.world import World
 
@@ -133,9 +133,10 @@ async def test_a_batch_that_a_busy_node_refused_is_there_when_it_is_asked_for_ag
     assert (await cursors.go_on(command(), id, NAMESPACE, None))["cursor"]["nextBatch"] == [2]
 
 
-def test_a_batch_is_never_longer_than_one_of_mongodb() -> None:
-    """Some drivers take no longer answer than a document can be. Numbers take up to six times as long in BSON."""
-    assert 6 * (BATCH_BYTES + DOCUMENT_BYTES_MAX) < MONGO_DOCUMENT_BYTES_MAX
+def test_a_batch_fits_a_message_with_the_largest_document_at_its_end() -> None:
+    """Numbers take up to six times as long in BSON. With documents of 1 MiB, a batch is no longer than MongoDB's."""
+    assert 6 * (BATCH_BYTES + MIB) < MONGO_DOCUMENT_BYTES_MAX
+    assert 6 * BATCH_BYTES + MONGO_DOCUMENT_BYTES_MAX < MONGO_MESSAGE_BYTES_MAX
 
 
 async def test_a_pipeline_holds_only_the_documents_that_it_counts() -> None:

@@ -11,11 +11,10 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
-import orjson
-
 from raftdoc.database.changes.scope import Scope
 from raftdoc.database.changes.token import Joint, Reached
 from raftdoc.document import decode_key, encode_json
+from raftdoc.document.document import id_json
 from raftdoc.document.types import KEY_STRING
 from raftdoc.errors import Compacted
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
@@ -352,4 +351,4 @@ def _id_of(id_key: bytes, document: bytes | None) -> bytes:
     """Return an id as JSON: as it stands in the document, because a key does not tell 1 from 1.0."""
     if id_key[0] == KEY_STRING or document is None:
         return encode_json(decode_key(id_key)[0])
-    return encode_json(orjson.loads(document)["_id"])
+    return id_json(document)

@@ -6,8 +6,6 @@ from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-import orjson
-
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import filter_of
 from raftdoc.database.outputs.spec import Change, Output
@@ -19,6 +17,7 @@ from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, JsonValue, check_id, document_of, encode_json, id_key
 from raftdoc.document.later_types import as_stored_at
 from raftdoc.document.path import MISSING, Path, is_index, values_at
+from raftdoc.document.pieces import decode_json
 from raftdoc.errors import DuplicateKey, InvalidQuery, NotFound, PreconditionFailed, UpdateRefused
 from raftdoc.errors.mongo_codes import IMMUTABLE_FIELD
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
@@ -212,7 +211,7 @@ class Merging:
         if others or any(map(is_index, path)):
             return await fan_out([self._found_alone(each) for each in made])
         # One query for all of them.
-        values = [key_of(self._output, orjson.loads(each.text))[0] for each in made]
+        values = [key_of(self._output, decode_json(each.text))[0] for each in made]
         documents, is_more = await self._find({".".join(path): {"$in": values}}, len(values), path)
         if is_more and 0 < len(documents) < len(values):
             # Long arrays have filled the page. The documents behind it must not count as missing.
@@ -262,7 +261,7 @@ class Merging:
         if stored is None or not filters:
             return stored is not None
         filter_, body = parse_filter({"$and": [*filters]}, reading=Reading(collation)), stored.body
-        return await self._store.aside_if_large(len(body), lambda: filter_.matches(orjson.loads(body)))
+        return await self._store.aside_if_large(len(body), lambda: filter_.matches(decode_json(body)))
 
     def _items(
         self, made: Sequence[Made], present: Sequence[StoredDocument | None], bytes_left: int, budget: Budget
@@ -294,7 +293,7 @@ class Merging:
             raise DuplicateKey(f"$merge found the key {key}, and whenMatched is fail", key=key)
         if output.matched == "keepExisting":
             return None
-        old = orjson.loads(stored.body)
+        old = decode_json(stored.body)
         id, merged = check_id(old["_id"]), self._merged(old, made)
         if "_id" in merged and id_key(check_id(merged["_id"])) != id_key(id):
             at = f"{output.pointer}/whenMatched"
@@ -307,7 +306,7 @@ class Merging:
 
     def _merged(self, old: dict[str, Any], made: Made) -> dict[str, Any]:
         """Return what a document becomes that is there."""
-        matched, new = self._output.matched, orjson.loads(made.text)
+        matched, new = self._output.matched, decode_json(made.text)
         if not made.has_own_id:
             del new["_id"]
         if isinstance(matched, Change):
@@ -324,5 +323,5 @@ class Merging:
         return encode_json(self._fields(made)).decode()
 
     def _fields(self, made: Made) -> dict[str, JsonValue]:
-        values = key_of(self._output, orjson.loads(made.text))
+        values = key_of(self._output, decode_json(made.text))
         return {".".join(path): value for path, value in zip(self._output.on, values, strict=True)}

@@ -14,13 +14,12 @@ from functools import partial
 from hashlib import blake2b
 from typing import Final, TypeVar
 
-import orjson
-
 from raftdoc.database.outputs.merging import Made, key_of
 from raftdoc.database.outputs.spec import Output
 from raftdoc.database.store import Store
 from raftdoc.document import DocumentId, document_of, encode_json, encode_key, id_key, id_text, with_id
 from raftdoc.document.later_types import as_stored_at
+from raftdoc.document.pieces import decode_json
 from raftdoc.document.value import id_value, stored_as_id
 from raftdoc.errors import DuplicateKey
 from raftdoc.limits import MIB
@@ -70,7 +69,7 @@ class MadeDocuments:
         """
         store, output, slice_bytes = self._store, self._output, 0
         for text in documents:
-            value = await store.aside_if_large(len(text), partial(orjson.loads, as_stored_at(store.level, text)))
+            value = await store.aside_if_large(len(text), partial(decode_json, as_stored_at(store.level, text)))
             parsed = await store.aside_if_large(len(text), partial(document_of, value, bytes_max=bytes_max))
             id = new_id(self._count) if parsed.id is None else parsed.id
             if not output.is_by_id:

@@ -31,6 +31,8 @@ from raftdoc.database.updates.results import FORGOTTEN, Changed, change_of_one
 from raftdoc.database.updates.updates import Updates
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, JsonValue, check_id, encode_json, id_key, id_text, id_value
+from raftdoc.document.document import id_json
+from raftdoc.document.pieces import decode_json
 from raftdoc.errors import (
     Cancelled,
     DeadlineExceeded,
@@ -245,13 +247,13 @@ class FoundChanges:
 
 
 def _id_of(document: bytes) -> DocumentId:
-    return check_id(orjson.loads(document)["_id"])
+    return check_id(orjson.loads(id_json(document)))
 
 
 def _still_matching(plan: Plan, id: DocumentId, stored: StoredDocument, queried: bytes) -> Found | None:
     """Return a document if it still matches, and keeps its position in the sort. `queried` is the version that the
     query returned."""
-    document = orjson.loads(stored.body)
+    document = decode_json(stored.body)
     if not plan.matches(document, was_found=stored.body == queried):
         return None
     if stored.body != queried and plan.has_moved_back(document, queried):
@@ -261,7 +263,7 @@ def _still_matching(plan: Plan, id: DocumentId, stored: StoredDocument, queried:
 
 def _is_in_the_way(plan: Plan, stored: StoredDocument, writable: JsonValue) -> bool:
     """Return whether the document that has the id of an upsert makes it a duplicate."""
-    document = orjson.loads(stored.body)
+    document = decode_json(stored.body)
     # If the caller may not write that document, apply refuses the upsert, as it does in an unsharded database.
     may_write = writable is None or filter_of_grants(encode_json(writable)).matches(document)
     return may_write and not plan.matches(document)
@@ -273,7 +275,7 @@ def _answers(plan: Plan, found: Found | None, id: DocumentId, after: bytes) -> t
     if plan.spec.answer is not ReturnDocument.NONE:
         before = NOTHING if found is None else encode_json(found.document)
         shown = before if plan.spec.answer is ReturnDocument.BEFORE else after
-        kept["document"] = orjson.loads(plan.shown(shown, before=None if found is None else found.document))
+        kept["document"] = decode_json(plan.shown(shown, before=None if found is None else found.document))
     answer = OWN_ANSWER + encode_json(kept)
     if len(answer) <= TRANSACTION_ANSWER_BYTES_MAX:
         return answer, answer

@@ -12,12 +12,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Sequence
 from typing import Final, NamedTuple
 
-import orjson
-
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.reads.queries import Queries
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId
+from raftdoc.document.pieces import decode_json
 from raftdoc.errors import NotFound, PreconditionFailed, RaftdocError
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
@@ -106,7 +105,7 @@ def _result(modification: Modification, stored: StoredDocument, now_ms: int) -> 
     """Return the write of what the change makes of a document; None: it is for apply to say what becomes of it."""
     try:
         change = Change(modification.changes[modification.step[3]], bytes_max=modification.bytes_max, now_ms=now_ms)
-        document = orjson.loads(stored.body)
+        document = decode_json(stored.body)
         if not change.matches(document):
             return None
         changed = change.changed(document, is_insert=False) or stored.body

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import orjson
 
 from raftdoc.document import DocumentId, JsonValue, can_be_id, check_id, document_of, id_key, id_value
+from raftdoc.document.document import json_bytes_max
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.later_types import as_stored_at
 from raftdoc.document.names import NAMES_SINCE
@@ -442,7 +443,7 @@ class Plan:
 
     def _applied(self, document: dict[str, JsonValue], *, is_insert: bool) -> dict[str, JsonValue]:
         assert self._update is not None
-        bytes_max = self.spec.bytes_max
+        bytes_max = json_bytes_max(self.spec.bytes_max)
         return self._update.apply(
             document, filter=self._placing, context=self.context, is_insert=is_insert, bytes_max=bytes_max
         )

@@ -13,6 +13,7 @@ from raftdoc.database.updates.plan import Plan
 from raftdoc.database.updates.progress import resume_of
 from raftdoc.document import DocumentId
 from raftdoc.document.json_writer import encode_json
+from raftdoc.document.pieces import decode_json
 from raftdoc.document.value import stored_as_id
 from raftdoc.errors import (
     AnswerForgotten,
@@ -95,7 +96,7 @@ def _change_of_one(outcome: Outcome, plan: Plan) -> Changed:
         return first
     if "results" in data:
         for result in decode_results(data["results"]):
-            answer = orjson.loads(data["answer"])
+            answer = decode_json(data["answer"])
             if FORGOTTEN in answer:
                 raise AnswerForgotten(NOT_KEPT)
             changed.revision = result.revision

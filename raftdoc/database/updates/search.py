@@ -11,12 +11,11 @@ from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from typing import Final, NamedTuple
 
-import orjson
-
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.reads.queries import Queries
 from raftdoc.database.updates.plan import STEP_EFFORT_MAX, Found, Plan
 from raftdoc.document import DocumentId, id_key
+from raftdoc.document.pieces import decode_json
 from raftdoc.errors import DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError, Unavailable
 from raftdoc.ids import GroupId
 from raftdoc.limits import KIB
@@ -259,7 +258,7 @@ class Search:
 
     def _has_value_of_upsert(self, index: IndexDefinition, stored: StoredDocument) -> bool:
         maker = index.key_maker()
-        old, new = [maker.entries(orjson.loads(body)).entries for body in (stored.body, self._plan.upserted())]
+        old, new = [maker.entries(decode_json(body)).entries for body in (stored.body, self._plan.upserted())]
         self._plan.rest()
         return not old.keys().isdisjoint(new)
 
@@ -383,7 +382,7 @@ class Search:
     def _matching(self, stored: Sequence[StoredDocument], queried: bytes | None) -> list[Found]:
         found = []
         for each in stored:
-            document = orjson.loads(each.body)
+            document = decode_json(each.body)
             if each.body == queried or self._plan.matches(document):
                 size, effort = len(each.body), self._plan.effort(each.body)
                 found.append(Found(id_key(document["_id"]), each.revision, document, size, effort))

@@ -15,7 +15,6 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 import bson
-import orjson
 from bson.errors import BSONError
 from bson.raw_bson import RawBSONDocument
 from bson.timestamp import Timestamp
@@ -28,6 +27,7 @@ from raftdoc.database.changes.scope import Scope, Subject
 from raftdoc.database.changes.token import Holder, Joint, Reached, encode_token
 from raftdoc.database.database import Database
 from raftdoc.document import JsonValue
+from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import timestamp_value
 from raftdoc.errors import AccessDenied, Compacted, DatabaseReplaced, InvalidCursor, NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
@@ -483,7 +483,7 @@ def _read(text: bytes) -> Any:
 
     Only HTTP clients write these. A stream that refused such a document could never continue behind it.
     """
-    value = orjson.loads(text)
+    value = decode_json(text)
     return _without_nul(value) if NUL in text else value
 
 

@@ -5,6 +5,7 @@
     references    keeps the decoder from rewriting a DBRef
     documents     converts whole documents, and their `_id`
     losses        finds BSON that the decoder would silently change
+    pieces        decodes long BSON without holding the GIL for long
     encoding      encodes many JSON documents as BSON at once
     cache         keeps the BSON of frequently read documents
     converter     builds a response batch: from the cache, on the event loop or in a thread

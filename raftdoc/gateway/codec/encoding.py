@@ -15,9 +15,9 @@ from itertools import accumulate
 from typing import Any, Final
 
 import bson
-import orjson
 from bson.errors import BSONError
 
+from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import UTC_TIME
 from raftdoc.errors import InvalidDocument
 from raftdoc.gateway.codec.values import NUL, READERS, bson_document
@@ -81,7 +81,7 @@ def _pieces(texts: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
 
 def _encode_piece(texts: Sequence[bytes]) -> list[bytes]:
     joined = b"[%b]" % b",".join(texts)
-    documents = orjson.loads(joined)
+    documents = decode_json(joined)
     # The search for one byte is many times faster.
     if ord("\\") in joined and NUL in joined:
         for text in texts:

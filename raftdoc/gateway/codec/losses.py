@@ -75,18 +75,22 @@ def find_loss(documents: bytes, decoded: Sequence[Mapping[str, Any]]) -> str | N
             return f"the field {name.decode()!r} is {NAMES[kind]}, which cannot be kept"
         if known is not None:
             if name in known:
-                return f"the field {name.decode()!r} is twice in one object, of which only one could be kept"
+                return twice(name.decode())
             known.add(name)
         at = name_end + 1
         if kind == _REGEX and (dropped := _dropped_options(documents, at)):
             return f"there is no option {chr(dropped[0])!r} for regular expressions"
         if kind in _NESTED:
-            ends.append(at + _size(documents, at))
+            ends.append(at + size_at(documents, at))
             names.append(None if kind == _ARRAY else set())
             at += 4
         else:
-            at += _value_size(documents, at, kind)
+            at += value_size(documents, at, kind)
     return None
+
+
+def twice(name: str) -> str:
+    return f"the field {name!r} is twice in one object, of which only one could be kept"
 
 
 def _dropped_options(documents: bytes, at: int) -> bytes:
@@ -96,28 +100,28 @@ def _dropped_options(documents: bytes, at: int) -> bytes:
 
 def _step_out(documents: bytes, at: int, ends: list[int]) -> int:
     if not ends:
-        ends.append(at + _size(documents, at))
+        ends.append(at + size_at(documents, at))
         return at + 4
     if ends.pop() != at + 1:
         raise ValueError("a document does not end where it says")
     return at + 1
 
 
-def _value_size(documents: bytes, at: int, kind: int) -> int:
+def value_size(documents: bytes, at: int, kind: int) -> int:
     if kind in _FIXED:
         return _FIXED[kind]
     if kind in _WITH_SIZE:
-        return _size(documents, at)
+        return size_at(documents, at)
     if kind in _TEXT:
-        return 4 + _size(documents, at)
+        return 4 + size_at(documents, at)
     if kind == _BINARY:
-        return 5 + _size(documents, at)
+        return 5 + size_at(documents, at)
     if kind != _REGEX:
         raise ValueError(f"unknown type {kind:#x}")
     return documents.index(0, documents.index(0, at) + 1) + 1 - at
 
 
-def _size(documents: bytes, at: int) -> int:
+def size_at(documents: bytes, at: int) -> int:
     size = int.from_bytes(documents[at : at + 4], "little", signed=True)
     if size < 0:
         raise ValueError(f"a length of {size}")

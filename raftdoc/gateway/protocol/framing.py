@@ -17,9 +17,11 @@ import bson
 from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.errors import BSONError
 
+from raftdoc.document.pieces import AT_ONCE_BYTES_MAX
 from raftdoc.errors import RaftdocError
 from raftdoc.gateway.codec.encoding import DocumentArray
 from raftdoc.gateway.codec.losses import find_loss
+from raftdoc.gateway.codec.pieces import PieceDecoder
 from raftdoc.gateway.codec.references import decode_documents
 from raftdoc.gateway.protocol import compression
 from raftdoc.gateway.protocol.compression import Compressor, Content
@@ -197,6 +199,9 @@ def _decoded(content: bytes) -> tuple[list[Body], str | None]:
     An undecodable value, such as a string in Latin-1, does not affect the next messages. So the client gets an error.
     """
     try:
+        if len(content) > AT_ONCE_BYTES_MAX:
+            decoder = PieceDecoder(content, AS_SENT)
+            return decoder.documents(), decoder.loss
         documents = decode_documents(content, AS_SENT)
         return documents, find_loss(content, documents)
     except (BSONError, ValueError, IndexError, RecursionError) as error:

@@ -32,7 +32,7 @@ HELD_BYTES_MAX: Final = 256 * MIB
 """The approximate limit of the documents and commands that all cursors hold."""
 BATCH_BYTES: Final = 3 * MIB // 2
 """The JSON size of a batch, without its last document. As BSON, numbers take up to six times that. MongoDB ends a batch
-at 16 MiB, and some drivers reject a longer response."""
+at 16 MiB, so only a large last document makes a response longer than that."""
 FIRST_BATCH: Final = 101
 """The default number of documents in the first batch."""
 FIRST_PAGE: Final = Paging(LIST_LIMIT_MAX, BATCH_BYTES)

@@ -22,6 +22,7 @@ from raftdoc.database.updates.plan import Plan, UpdateSpec
 from raftdoc.database.updates.results import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key, with_id
+from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import timestamp_at
 from raftdoc.document.value import stored_as_id
 from raftdoc.errors import Compacted, Conflict, DuplicateKey, InvalidCursor, NotFound, RaftdocError, TooLarge
@@ -360,12 +361,12 @@ def _note_answered(transaction: Transaction, request: Request) -> None:
 
 def _fields(text: bytes, names: Iterable[str]) -> bytes:
     """Return some fields of a document as JSON, in which 1 is not true."""
-    document = orjson.loads(text)
+    document = decode_json(text)
     return orjson.dumps({name: document[name] for name in names if name in document})
 
 
 def _matches(plan: Plan, text: bytes) -> bool:
-    return plan.matches(orjson.loads(text))
+    return plan.matches(decode_json(text))
 
 
 def _plan(wanted: UpdateSpec, now_ms: int, level: int, *, seed: int) -> Plan:
@@ -401,7 +402,7 @@ def _changed(
     bytes_max = limits.byte_count if change is None else limits.work_bytes
     shown, document, byte_count = b"null", None, 0
     for before in found:
-        document = orjson.loads(before)
+        document = decode_json(before)
         id, after = stored_as_id(document["_id"]), b"null"
         if wanted.is_delete:
             writes.append(HeldWrite(BulkItem(id, update_steps.delete(id_key(id)), None, 0), before, None))

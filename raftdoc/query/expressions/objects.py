@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from raftdoc.document.bson_size import bson_size
 from raftdoc.document.path import MISSING, is_object
 from raftdoc.errors import shown
 from raftdoc.query.accumulators.ends import merge_objects
 from raftdoc.query.expressions.compile import check_not_type_name, compile_operand
 from raftdoc.query.expressions.operands import check_count, check_members, compile_operands, is_nullish, nary
 from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value
-from raftdoc.query.values.bson_size import bson_size
 from raftdoc.query.values.extent import check_extent
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.type_names import type_name

@@ -14,6 +14,7 @@ import orjson
 
 from raftdoc.document import decode_key
 from raftdoc.document.path import MISSING
+from raftdoc.document.pieces import AT_ONCE_BYTES_MAX, decode_json
 from raftdoc.document.types import KEY_STRING
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidCursor
@@ -56,7 +57,7 @@ class Row(NamedTuple):
         if self.document is not None:
             return self.document
         assert self.body is not None, self.position
-        loaded: Document = orjson.loads(self.body)
+        loaded: Document = decode_json(self.body)
         return loaded
 
     def text(self) -> bytes:
@@ -166,7 +167,7 @@ def fetched(
                     yield None
                 if predicate is None:
                     yield Row(position, body, None)
-                elif predicate(document := orjson.loads(body)):
+                elif predicate(document := (orjson.loads if len(body) <= AT_ONCE_BYTES_MAX else decode_json)(body)):
                     yield Row(position, body, document)
                 byte_count += len(body)
             row_count += 1
@@ -233,7 +234,7 @@ def _by_id(
                     yield None
                 if predicate is None:
                     yield Row(Position(kind, 0, b"", key), body, None)
-                elif predicate(document := orjson.loads(body)):
+                elif predicate(document := (orjson.loads if len(body) <= AT_ONCE_BYTES_MAX else decode_json)(body)):
                     yield Row(Position(kind, 0, b"", key), body, document)
                 if budget.burst_left < BURST_STEPS_MAX:
                     row_count += PAUSE_ROWS * budget.rest()

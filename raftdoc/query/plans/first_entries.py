@@ -10,8 +10,7 @@ from bisect import bisect_right
 from operator import itemgetter
 from typing import Final
 
-import orjson
-
+from raftdoc.document.pieces import decode_json
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.entries import Chunks
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
@@ -48,7 +47,7 @@ def first_entries(
                 yield []
             if len(seen) < SEEN_IDS_PER_BYTE * len(body):
                 seen.add(entry.id_key)
-            keys = [key for key in maker.entries(orjson.loads(body)).entries if _is_in_ranges(key, plan)]
+            keys = [key for key in maker.entries(decode_json(body)).entries if _is_in_ranges(key, plan)]
             yield [entry] if entry.value_key == (max(keys) if plan.reverse else min(keys)) else []
 
 

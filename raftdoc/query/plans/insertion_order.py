@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable
 from typing import Final
 
-import orjson
-
+from raftdoc.document.pieces import decode_json
 from raftdoc.errors import InvalidCursor
 from raftdoc.limits import SCAN_SLICE_BYTES
 from raftdoc.query.plans.counters import Counters
@@ -87,7 +86,7 @@ def _rows(
             yield None
         if predicate is None:
             yield Row(position_of(number, id_key), body, None)
-        elif predicate(document := orjson.loads(body)):
+        elif predicate(document := decode_json(body)):
             yield Row(position_of(number, id_key), body, document)
         row_count, byte_count = row_count + 1, byte_count + len(body)
         if budget.rest() or row_count >= PAUSE_ROWS or byte_count >= SCAN_SLICE_BYTES:

@@ -11,9 +11,8 @@ from collections.abc import Generator, Iterable, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-import orjson
-
 from raftdoc.document.path import Path
+from raftdoc.document.pieces import decode_json
 from raftdoc.errors import InvalidQuery, NotIndexable
 from raftdoc.limits import MIB
 from raftdoc.query.indexes.definition import IndexDefinition
@@ -194,7 +193,7 @@ def _sample(reader: DocumentReader) -> Generator[None, None, Documents]:
             if passed_bytes > SAMPLE_BYTES_MAX // SAMPLE_STARTS:
                 break
         for key, body in islice(documents, SAMPLE // len(starts)):
-            found[key] = orjson.loads(body)
+            found[key] = decode_json(body)
             byte_count += len(body)
             if byte_count > SAMPLE_BYTES_MAX:
                 return list(found.values())

@@ -8,13 +8,18 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
-import orjson
-
 from raftdoc.document.json_writer import encode_json
+from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import date_ms_of
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
-from raftdoc.limits import DOCUMENT_ROOM_BYTES, LIST_BYTES_MAX, SCAN_SLICE_BYTES, VIOLATIONS_EXAMINED_MAX
+from raftdoc.limits import (
+    DOCUMENT_BYTES_CEILING,
+    DOCUMENT_ROOM_BYTES,
+    LIST_BYTES_MAX,
+    SCAN_SLICE_BYTES,
+    VIOLATIONS_EXAMINED_MAX,
+)
 from raftdoc.query.context import Budget, Context
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.plans.counters import Counters
@@ -108,13 +113,13 @@ def violations_work(query: ViolationsQuery) -> Work[FindAnswer]:
                 yield FindAnswer(found, Position("p", reader.epoch, b"", last), Stats(examined, 0, None))
                 return
             examined, last = examined + 1, key
-            if row_filter is not None and not row_filter.matches(orjson.loads(body)):
+            if row_filter is not None and not row_filter.matches(decode_json(body)):
                 yield None
                 continue
             fault = rules.fault(body, now_ms)
             if fault is not None:
                 told = {"pointer": fault.pointer, "rule": fault.rule, "detail": fault.text}
-                found.append(encode_json({"_id": orjson.loads(body)["_id"], **told}))
+                found.append(encode_json({"_id": decode_json(body)["_id"], **told}))
             yield None
         yield FindAnswer(found, None, Stats(examined, 0, None))
 
@@ -165,7 +170,7 @@ def collect_found(rows: Iterable[Sequence[Any] | None]) -> Generator[None, None,
             continue
         documents.append(row[1])
         byte_count += len(row[1])
-        # With its `_id`, the largest document is a little larger than the limit.
+        # The largest document is larger than the limit.
         if len(documents) > 1:
             check_size(byte_count, "/ids")
     return documents
@@ -187,10 +192,10 @@ def get_each(query: GetManyQuery, reader: DocumentReader, context: Context) -> I
             context.budget.on_loop = False
             yield None
         slice_bytes += len(body)
-        if row_filter is not None and not row_filter.matches(orjson.loads(body)):
+        if row_filter is not None and not row_filter.matches(decode_json(body)):
             continue
         if query.projection is not None:
-            body = encode_result(query.projection.apply(orjson.loads(body), everything, context))
+            body = encode_result(query.projection.apply(decode_json(body), everything, context))
             if context.budget.rest():
                 yield None
         yield position, body
@@ -231,8 +236,8 @@ def pipeline_answer(
             yield None
             continue
         text = write(document)
-        if len(text) > LIST_BYTES_MAX + DOCUMENT_ROOM_BYTES:
-            detail = f"a document of the result is more than {LIST_BYTES_MAX} bytes: use $unwind or $project"
+        if len(text) > DOCUMENT_BYTES_CEILING + DOCUMENT_ROOM_BYTES:
+            detail = f"a document of the result is more than {DOCUMENT_BYTES_CEILING} bytes: use $unwind or $project"
             raise QueryOverBudget(detail, pointer="/pipeline", mongo_code=NO_DISK_USE_ALLOWED)
         if pager.add(text):
             yield None
@@ -266,7 +271,7 @@ def check_result_size(byte_count: int, document_count: int) -> None:
         QueryOverBudget: it is larger than LIST_BYTES_MAX.
     """
     # With its `_id`, the largest document is a little larger than the limit. A pipeline can make far larger ones.
-    room = DOCUMENT_ROOM_BYTES if document_count == 1 else 0
+    room = DOCUMENT_BYTES_CEILING - LIST_BYTES_MAX + DOCUMENT_ROOM_BYTES if document_count == 1 else 0
     check_size(byte_count - room, "/pipeline")
 
 

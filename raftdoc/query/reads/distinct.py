@@ -11,10 +11,9 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any, Final
 
-import orjson
-
 from raftdoc.document.order import sort_key
 from raftdoc.document.path import MISSING, Path, elements_at
+from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.types import NUMBER_TAGS
 from raftdoc.document.value import JsonValue
@@ -113,7 +112,7 @@ def _add_document(
     counters.examine()
     counters.budget.on_loop &= len(body) <= LARGE_DOCUMENT_BYTES
     yield
-    values.add_all(elements_at(orjson.loads(body), path))
+    values.add_all(elements_at(decode_json(body), path))
 
 
 def _is_shortest(value: Any) -> bool:

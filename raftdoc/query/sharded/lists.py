@@ -7,9 +7,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-import orjson
-
 from raftdoc.document import id_key
+from raftdoc.document.pieces import decode_json
 from raftdoc.query.context import Context
 from raftdoc.query.plans.position_token import Position, decode_position
 from raftdoc.query.reader import DocumentReader
@@ -76,7 +75,7 @@ def violations_share(_: ViolationsQuery, limit: int, after: bytes | None) -> Sha
                 continue
             packer = Packer("/limit")
             for document in page.documents:
-                packer.add((id_key(orjson.loads(document)["_id"]), document))
+                packer.add((id_key(decode_json(document)["_id"]), document))
             reached = page.after or Position("p", reader.epoch, b"", NOWHERE)
             yield ShareAnswer(packer.chunks(), page.stats, page.after is None, reached.encode())
 

@@ -26,8 +26,7 @@ from functools import partial
 from math import expm1, log
 from typing import Final, NamedTuple
 
-import orjson
-
+from raftdoc.document.pieces import decode_json
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.query.aggregate import Pipeline
 from raftdoc.query.context import Context
@@ -183,7 +182,7 @@ def _split_page(
     def merge(answers: Answers, context: Context) -> Steps[FindAnswer | Again | Needed]:
         for step in page.merge(answers, context):
             if isinstance(step, FindAnswer):
-                documents = paced(map(orjson.loads, step.documents), context)
+                documents = paced(map(decode_json, step.documents), context)
                 yield from _answer(head.rest.stages, documents, step.stats, paging, context)
             else:
                 yield Again(of_pipeline(step.terms)) if isinstance(step, Again) else step
@@ -455,7 +454,7 @@ def _finish(
                 Pipeline(left).run(written, context), lambda: stats, paging, context.budget, bytes
             )
             return
-        documents: Items = (None if document is None else orjson.loads(document) for document in written)
+        documents: Items = (None if document is None else decode_json(document) for document in written)
     else:
         documents = _turned(form, rest[0], rows, context)
     yield from _answer(left, documents, stats, paging, context)

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-import orjson
-
 from raftdoc.document import encode_key
 from raftdoc.document.path import MISSING, Path, get_path, is_object, parse_path
+from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import date_ms_of
 from raftdoc.errors import QueryOverBudget, shown
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
@@ -77,7 +76,7 @@ class _Run:
         if stage.bounds is not None and not stage.partition_paths:
             yield from self._enter({}, stage.bounds[0], last)
         for row in sorter.rows():
-            document = None if row is None else orjson.loads(row[1])
+            document = None if row is None else decode_json(row[1])
             if document is not None and (position := self._position_of(document)) is not None:
                 first, last = position if first is None else first, position
                 start = stage.bounds[0] if stage.bounds is not None else first if stage.is_full else position

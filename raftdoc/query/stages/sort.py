@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-import orjson
-
 from raftdoc.document.path import is_object
+from raftdoc.document.pieces import decode_json
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import Value
 from raftdoc.query.external_sort import ExternalSorter
@@ -45,7 +44,7 @@ def add_document(sorter: ExternalSorter, key: bytes, document: Value) -> bool:
 
 def sorted_documents(sorter: ExternalSorter, context: Context) -> Items:
     """Return what `add_document` was given, in order, with pauses."""
-    return with_yield_points((None if entry is None else orjson.loads(entry[1]) for entry in sorter.rows()), context)
+    return with_yield_points((None if entry is None else decode_json(entry[1]) for entry in sorter.rows()), context)
 
 
 def build_sort(spec: Value, pointer: str, setting: Setting) -> SortStage:

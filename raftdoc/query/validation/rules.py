@@ -10,6 +10,7 @@ import orjson
 
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.later_types import TYPES_LEVEL, without_later_tags
+from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import date_value, tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidRequest
@@ -64,7 +65,7 @@ class CollectionRules:
         """Return whether this is a time series, and a document, given as JSON, has no date in its time field."""
         if self.time_field is None:
             return False
-        time = orjson.loads(body).get(self.time_field)
+        time = decode_json(body).get(self.time_field)
         return not isinstance(time, dict) or tag_of(time) != DATE_TAG
 
     def fault(
@@ -79,7 +80,7 @@ class CollectionRules:
         if compiled is None or compiled.level != level:
             compiled = self._compile(level)
         schema, names_id, validator, _ = compiled
-        document = orjson.loads(body)
+        document = decode_json(body)
         if validator is not None:
             if report is not None:
                 report(_steps_of(validator, body))

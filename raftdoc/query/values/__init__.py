@@ -9,7 +9,6 @@
     regex          PCRE patterns on RE2; `pattern_size` estimates their programs
     backtracking   the patterns that RE2 cannot run; `backtracking_syntax` translates them
     branch_index   finds the branches of a long `$or` that can be true
-    bson_size      the size of a value in BSON
 
 What a regular expression means, and which ones are refused, is decided in `regex.compile_pattern`.
 """

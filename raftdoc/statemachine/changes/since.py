@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from raftdoc.document import id_key
+from raftdoc.document.pieces import decode_json
 from raftdoc.errors import InvalidRequest
 from raftdoc.ids import Index
 from raftdoc.limits import CHANGES_UNREAD_MS_MAX
@@ -166,7 +167,7 @@ def _records(staged: Staged, after: int) -> Iterator[tuple[bytes, bytes]]:
 
 
 def parsed(*documents: bytes | None) -> list[Any]:
-    return [orjson.loads(document) for document in documents if document is not None]
+    return [decode_json(document) for document in documents if document is not None]
 
 
 def matches(filter: Filter | None, documents: Sequence[Any]) -> bool:

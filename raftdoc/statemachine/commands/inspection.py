@@ -8,7 +8,7 @@ import msgpack
 
 from raftdoc.errors import TooLarge, UpgradeUnfinished
 from raftdoc.levels import LEVEL_MAX
-from raftdoc.limits import COMMAND_BYTES_MAX
+from raftdoc.limits import COMMAND_BYTES_MAX, EARLY_COMMAND_BYTES_MAX
 from raftdoc.statemachine.commands.ops import (
     BULK_OPS,
     DEFINING_OPS,
@@ -40,8 +40,10 @@ def refuse_early(command: bytes, level: int) -> None:
         UpgradeUnfinished: the command needs a higher version than the cluster has.
         TooLarge: it is longer than any may be.
     """
-    if len(command) > COMMAND_BYTES_MAX:
-        bytes_max = limits_at(level).command_bytes if _is_of_transaction(command) else COMMAND_BYTES_MAX
+    if len(command) > EARLY_COMMAND_BYTES_MAX:
+        bytes_max = limits_at(level).command_bytes
+        if not _is_of_transaction(command):
+            bytes_max = min(bytes_max, COMMAND_BYTES_MAX)
         if len(command) > bytes_max:
             raise TooLarge("what is to be written at once", limit=bytes_max, came=len(command))
     if command[2] > level and command[1] != Op.RAISE_LEVEL:

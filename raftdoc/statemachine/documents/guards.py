@@ -15,6 +15,7 @@ import orjson
 
 from raftdoc.document import JsonValue
 from raftdoc.document.later_types import as_read_at
+from raftdoc.document.pieces import decode_json
 from raftdoc.errors import InvalidRequest
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.spec_size import SHORT, SizeLimits, check_spec_size
@@ -60,7 +61,7 @@ class Guards(NamedTuple):
             effort += filter_.condition_count * document.count(b",") // TESTS_PER_US
         self.staged.spend(effort)
         try:
-            return filter_.matches(orjson.loads(document))
+            return filter_.matches(decode_json(document))
         except InvalidRequest:
             return False
 

@@ -10,10 +10,11 @@ from typing import Final, TypeAlias, assert_never
 import orjson
 
 from raftdoc.document import JsonValue, compare, document_of, encode_value, id_value, parse_document
-from raftdoc.document.document import RESERVED
+from raftdoc.document.document import RESERVED, json_bytes_max
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.later_types import TYPES_LEVEL, UNTAGGED, as_read_at
 from raftdoc.document.patch import PatchOperation, apply_json_patch, apply_merge_patch, parse_json_patch
+from raftdoc.document.pieces import decode_json
 from raftdoc.errors import InvalidDocument, InvalidName, InvalidQuery, PatchConflict, TooLarge
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.query.context import Context
@@ -53,7 +54,7 @@ class Change:
         self._level = level
         if self._kind is ChangeKind.UPDATE:
             body = as_read_at(level, body)
-        self._body: JsonValue = orjson.loads(body)
+        self._body: JsonValue = decode_json(body)
         self._guard: Filter | None = (
             None if guard is None else parse_filter(orjson.loads(as_read_at(level, guard)), "/filter", limits=SHORT)
         )
@@ -119,7 +120,11 @@ class Change:
             context = Context(now=tagged_now(self._now_ms))
             try:
                 return parsed.apply(
-                    document, filter=self._guard, context=context, is_insert=is_insert, bytes_max=self._bytes_max
+                    document,
+                    filter=self._guard,
+                    context=context,
+                    is_insert=is_insert,
+                    bytes_max=json_bytes_max(self._bytes_max, self._level),
                 )
             except InvalidQuery as error:
                 if self._level < TYPES_LEVEL:

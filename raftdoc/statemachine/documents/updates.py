@@ -7,7 +7,9 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
+from raftdoc.document.document import id_json
 from raftdoc.document.json_writer import encode_json
+from raftdoc.document.pieces import decode_json
 from raftdoc.errors import DefaultCollation, InvalidRequest, PatchConflict, TooLarge
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
 from raftdoc.statemachine.changes.log import DELETE, INSERT, REPLACE, UPDATE
@@ -180,7 +182,7 @@ class Run:
         if old is None:
             return (NOT_FOUND, None) if base is None else self._insert(id_key, change, base, answer)
         self._target.staged.spend(effort_of_change(self._changes[number], old))
-        document = orjson.loads(_body(old))
+        document = decode_json(_body(old))
         if not change.matches(document):
             # A document has this id, so an upsert could only create a second one.
             return (NOT_FOUND if base is None else TAKEN), None
@@ -202,7 +204,7 @@ class Run:
     ) -> tuple[StepResult, bytes | None]:
         if collection is None or old is None:
             return NOT_FOUND, None
-        if number != NO_CHANGE and not self._change(number).matches(orjson.loads(_body(old))):
+        if number != NO_CHANGE and not self._change(number).matches(decode_json(_body(old))):
             return NOT_FOUND, None
         shown = self._shown(answer, old, b"null")
         revision = delete_document(self._target, collection, id_key, old)
@@ -317,7 +319,7 @@ def _created_id(target: DatabaseSlice, fields: Modify) -> bytes:
     assert collection is not None, fields.collection
     stored = target.staged.get(collection.prefix + fields.step[1])
     assert stored is not None, fields.step[1]
-    return encode_json(orjson.loads(_body(stored))["_id"])
+    return id_json(_body(stored))
 
 
 def write_many(target: DatabaseSlice, command: Command) -> Outcome:

@@ -14,11 +14,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-import orjson
-
 from raftdoc.document import decode_key
 from raftdoc.document.json_writer import encode_json, is_same_json
 from raftdoc.document.path import MISSING
+from raftdoc.document.pieces import decode_json
 from raftdoc.errors import DuplicateKey, NotIndexable
 from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
 from raftdoc.limits import INDEX_KEY_BYTES_MAX, INDEX_SHARE_MAX
@@ -90,8 +89,8 @@ def maintain(
     # An array is seldom on the path of an index that had none so far. But this document may be the first.
     step_count_max = element_count and element_count * sum([len(index.definition.fields) for index in indexes])
     staged.afford(step_count_max // INDEX_STEPS_PER_US)
-    before = None if old is None else orjson.loads(body)
-    after = None if new is None else orjson.loads(new)
+    before = None if old is None else decode_json(body)
+    after = None if new is None else decode_json(new)
     level, plans, failures = staged.progress.feature_level, [], []
     grown = NOT_GROWN
     if new is not None and before is not None and after is not None:
@@ -260,7 +259,7 @@ def add_document(
     body = stored[DOCUMENT_BODY:]
     target.staged.spend(_effort_at_most(index, body))
     try:
-        document, work = orjson.loads(body), DocumentWork(len(body), target.staged.progress.feature_level)
+        document, work = decode_json(body), DocumentWork(len(body), target.staged.progress.feature_level)
         entries, multikey_paths = index.maker.entries(document, work)
         if work.is_beyond_old_limits():
             # Safety: the entries of all indexes are removed in one write, so their limits hold for all together.
@@ -285,7 +284,7 @@ def is_indexable(staged: Staged, index: CollectionIndex, document: bytes) -> boo
     """Return whether a build could make the entries of a document (normal JSON)."""
     staged.spend(_effort_at_most(index, document))
     try:
-        index.maker.entries(orjson.loads(document), DocumentWork(len(document), staged.progress.feature_level))
+        index.maker.entries(decode_json(document), DocumentWork(len(document), staged.progress.feature_level))
     except NotIndexable:
         return False
     return True

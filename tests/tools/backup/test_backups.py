@@ -406,7 +406,7 @@ def test_a_document_that_is_too_large_for_this_cluster_is_named_with_the_setting
     """The cluster that it comes from had a higher limit. The command only named a line of its own request."""
     small = Record("insert", "pictures", 1, 0, "0", 1, 1, b'{"_id":1}', b"")
     large = small._replace(id="big", document=b'{"_id":"big","pixels":"%b"}' % (b"x" * DOCUMENT_BYTES_MAX))
-    told = r"document 'big' of pictures: .* limit of 1048576 bytes.* Raise document_bytes_max"
+    told = r"document 'big' of pictures: .* limit of 16777216 bytes.* Raise document_bytes_max"
 
     async def write() -> None:
         async with AsyncClient(raftdoc_cluster.urls) as client, NewDatabase(client, raftdoc_database.name) as new:

@@ -6,10 +6,9 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-import orjson
-
 from raftdoc.document import encode_key
 from raftdoc.document.path import MISSING, Path, is_object, mapped_value, parse_path
+from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import date_ms_of
 from raftdoc.errors import escaped
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
@@ -123,7 +122,7 @@ class _Partition:
         Raises:
             InvalidQuery: an operand fails, or the operands need too much memory.
         """
-        document = orjson.loads(text)
+        document = decode_json(text)
         for operand_of, inputs in self._columns:
             inputs.append(operand_of(document))
             self._meter.hold_bytes(OPERAND_BYTES + size_in_memory(inputs[-1]))
@@ -163,7 +162,7 @@ class _Partition:
                 results[place] = value
                 if self._is_pause_due(1 + byte_count * PAUSE_VALUES // SCAN_SLICE_BYTES):
                     yield None
-            yield orjson.loads(text)
+            yield decode_json(text)
             if self._is_pause_due(1 + len(text) * PAUSE_VALUES // SCAN_SLICE_BYTES):
                 yield None
 

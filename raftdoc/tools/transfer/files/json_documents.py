@@ -15,14 +15,14 @@ import orjson
 from raftdoc.document import parse_document
 from raftdoc.document.document import ParsedDocument, text_room
 from raftdoc.errors import InvalidName, InvalidRequest
-from raftdoc.limits import DOCUMENT_BYTES_CEILING
+from raftdoc.limits import DOCUMENT_BYTES_CEILING, DOCUMENT_BYTES_MAX
 from raftdoc.tools.transfer.files.bad_file import BadFile, Question, Record, Unclear
 from raftdoc.tools.transfer.files.extended_json import plain
 from raftdoc.tools.transfer.files.notes import Notes
 from raftdoc.tools.transfer.files.substitutes import RENAMED, with_tagged_doubles, without_scoped_code
 
 READ_BYTES: Final = 1024 * 1024
-TEXT_BYTES_MAX: Final = DOCUMENT_BYTES_CEILING + text_room(DOCUMENT_BYTES_CEILING)
+TEXT_BYTES_MAX: Final = DOCUMENT_BYTES_MAX + text_room(DOCUMENT_BYTES_MAX)
 SPACE: Final = " \t\r\n\x1e"
 """Between documents. The last character begins each one in a sequence of RFC 7464."""
 _PLACE: Final = re.compile(r"line (\d+), column (\d+): ")
@@ -71,9 +71,9 @@ def record_of(text: bytes, line: int, notes: Notes) -> Record:
 
 def _parse(text: bytes, line: int, notes: Notes) -> ParsedDocument:
     try:
-        return parse_document(text, bytes_max=DOCUMENT_BYTES_CEILING)
+        return parse_document(text, bytes_max=DOCUMENT_BYTES_MAX)
     except InvalidName:
-        parsed = parse_document(without_scoped_code(text), bytes_max=DOCUMENT_BYTES_CEILING)
+        parsed = parse_document(without_scoped_code(text), bytes_max=DOCUMENT_BYTES_MAX)
     notes.substitute(RENAMED, line)
     return parsed
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftdoc.cli.main import main
-from raftdoc.limits import DOCUMENT_BYTES_CEILING
+from raftdoc.limits import DOCUMENT_BYTES_MAX
 from raftdoc.tools.transfer.files.bad_file import BadFile, Unclear
 from raftdoc.tools.transfer.files.json_documents import READ_BYTES, TEXT_BYTES_MAX
 from tests.tools.transfer.files.reading_files import noted, read, written
@@ -88,7 +88,7 @@ def test_one_object_with_a_list_of_objects_is_asked_about(tmp_path: Path) -> Non
 
 @pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("indent", [None, 1])
-@pytest.mark.parametrize("text_bytes", [1, DOCUMENT_BYTES_CEILING, TEXT_BYTES_MAX])
+@pytest.mark.parametrize("text_bytes", [1, DOCUMENT_BYTES_MAX, TEXT_BYTES_MAX])
 def test_the_rows_of_couchdb_are_not_offered_as_documents(tmp_path: Path, text_bytes: int, indent: int | None) -> None:
     row = {"id": "a", "key": "a", "value": {"rev": "1-x"}, "doc": {"_id": "a", "text": "x" * text_bytes}}
     path = written(tmp_path, "a.json", json.dumps({"total_rows": 1, "offset": 0, "rows": [row]}, indent=indent))

@@ -1,0 +1,59 @@
+"""The size of a value in BSON, computed without encoding it."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from raftdoc.document.tagged import INT32_MAX, INT32_MIN, binary_of, code_of, regex_of, tag_of
+from raftdoc.document.types import TYPES_BY_TAG
+
+_FIXED_BYTES: Final = {
+    "long": 8,
+    "double": 8,
+    "date": 8,
+    "objectId": 12,
+    "decimal": 16,
+    "timestamp": 8,
+    "minKey": 0,
+    "maxKey": 0,
+}
+"""The sizes of tagged scalars."""
+_FRAME_BYTES: Final = 5
+"""A length of four bytes, and a final zero or a subtype."""
+_MEMBER_BYTES: Final = 2
+"""The type of a member, and the zero after its name."""
+
+
+def bson_size(value: Any) -> int:
+    """Return the bytes of a value in BSON, without its type and name. The caller has bounded its depth and size."""
+    kind = type(value)
+    if kind is str:
+        return _FRAME_BYTES + len(value.encode())
+    if kind is int:
+        return 4 if INT32_MIN <= value <= INT32_MAX else 8
+    if kind is float:
+        return 8
+    if kind is list:
+        return _FRAME_BYTES + _MEMBER_BYTES * len(value) + _digits_below(len(value)) + sum(map(bson_size, value))
+    if kind is not dict:
+        return 0 if value is None else 1
+    if (tag := tag_of(value)) is not None:
+        return _tagged_size(TYPES_BY_TAG[tag].name, value)
+    return _FRAME_BYTES + sum([_MEMBER_BYTES + len(name.encode()) + bson_size(each) for name, each in value.items()])
+
+
+def _digits_below(count: int) -> int:
+    """Return the digits of the numbers from 0 to count - 1, which are the names of an array's elements."""
+    return count + sum([count - 10**power for power in range(1, len(str(count)))])
+
+
+def _tagged_size(kind: str, value: dict[str, Any]) -> int:
+    if kind == "javascript":
+        return _FRAME_BYTES + len(code_of(value).encode())
+    if kind == "regex":
+        return sum([len(text.encode()) + 1 for text in regex_of(value)])
+    if kind == "binData":
+        subtype, data = binary_of(value)
+        # The old binary subtype repeats its length.
+        return _FRAME_BYTES + len(data) + (4 if subtype == 2 else 0)
+    return _FIXED_BYTES[kind]

@@ -1,0 +1,159 @@
+"""Measure how long a document of 16 MiB holds up the other clients of three nodes:
+
+    python -m tests.benchmarks.measure_large_documents [--shapes text,binary,...] [--steps insert,...] [--port 27117]
+
+Each shape is written, read and changed through a driver and over HTTP. Meanwhile one client for each node keeps reading
+a small document from that node, and another one writes small documents. For each step this prints, in milliseconds:
+
+    cpu     the most CPU time that a node used while one such read waited: the longest hold of its event loop or GIL
+    read    the longest wait of such a read
+    write   the longest wait of a small write to the same database
+
+Only `cpu` says something on a busy machine. The exit code is 1 if it is above 500 ms, or if a leader has changed. It
+needs Linux.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from datetime import datetime
+from functools import partial
+from http.client import HTTPConnection
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import bson
+import orjson
+from bson.raw_bson import RawBSONDocument
+from pymongo import MongoClient
+
+from raftdoc.gateway.codec.values import json_of
+from raftdoc.gateway.protocol.framing import AS_SENT
+from tests.cli.dev_process import DevProcess
+
+HELD_MS_MAX = 500
+SIZE = 16 * 1024 * 1024 - 1024
+DOCS = "/v1/dbs/shop/collections/{}/docs/{}"
+MOMENT = datetime(2026, 1, 1)
+
+SHAPES: dict[str, Callable[[], Any]] = {
+    "text": lambda: Random(1).randbytes(SIZE // 2).hex(),
+    "binary": lambda: Random(1).randbytes(SIZE),
+    "objects": lambda: [{"n": number, "s": "abc"} for number in range(SIZE // 31)],
+    "members": lambda: {f"{number:06x}": number for number in range(SIZE // 12)},
+    "numbers": lambda: [number / 4 for number in range(SIZE // 16)],
+    "typed": lambda: [{"by": bson.ObjectId(), "at": MOMENT, "s": "abc"} for _ in range(SIZE // 52)],
+}
+
+
+def ask(connection: HTTPConnection, method: str, path: str, body: bytes | None = None) -> bytes:
+    connection.request(method, path, body, {"Content-Type": "application/json", "Raftdoc-Timeout": "120s"})
+    response = connection.getresponse()
+    content = response.read()
+    assert response.status < 300, content[:300]
+    return content
+
+
+def cpu_ms(pid: int) -> float:
+    """Return the CPU time of a process without the threads of RocksDB, which never hold the GIL."""
+    threads = [each for each in Path(f"/proc/{pid}/task").iterdir() if "rocksdb" not in (each / "comm").read_text()]
+    return sum([int((each / "schedstat").read_text().split()[0]) for each in threads]) / 1e6
+
+
+class Neighbours:
+    """The other clients, and the worst that they have met."""
+
+    def __init__(self, ports_by_pid: dict[int, int]) -> None:
+        self.worst = dict.fromkeys(("cpu", "read", "write"), 0.0)
+        self._is_over = threading.Event()
+        tasks = [partial(self._repeat, port, "read", pid) for pid, port in ports_by_pid.items()]
+        tasks.append(partial(self._repeat, min(ports_by_pid.values()), "write", None))
+        self._threads = [threading.Thread(target=task) for task in tasks]
+        for thread in self._threads:
+            thread.start()
+
+    def _repeat(self, port: int, kind: str, pid: int | None) -> None:
+        with closing(HTTPConnection("127.0.0.1", port)) as connection:
+            while not self._is_over.wait(0.05):
+                began, used = time.monotonic(), 0.0 if pid is None else cpu_ms(pid)
+                if pid is None:
+                    ask(connection, "PUT", DOCS.format("small", 1), b"{}")
+                else:
+                    connection.request("GET", DOCS.format("small", 1), headers={"Raftdoc-Consistency": "stale"})
+                    connection.getresponse().read()
+                    self.worst["cpu"] = max(self.worst["cpu"], cpu_ms(pid) - used)
+                self.worst[kind] = max(self.worst[kind], (time.monotonic() - began) * 1000)
+
+    def close(self) -> None:
+        self._is_over.set()
+        for thread in self._threads:
+            thread.join()
+
+
+def steps_of(shape: str, driver: Any, http: HTTPConnection) -> Iterator[tuple[str, Callable[[], object]]]:
+    # Encoded ahead and never decoded: this process must not hold its own GIL while the neighbours wait.
+    encoded = bson.encode({"_id": "a", "v": SHAPES[shape]()})
+    document, text = RawBSONDocument(encoded), orjson.dumps(json_of(bson.decode(encoded, AS_SENT)))
+    large, path = driver.shop[shape], DOCS.format(shape, "a")
+    spaced = b" " + text
+
+    def in_transaction() -> None:
+        with driver.start_session() as session, session.start_transaction():
+            large.update_one({"_id": "a"}, {"$inc": {"n": 1}}, session=session)
+
+    yield "insert", partial(large.insert_one, document)
+    yield "find", partial(large.find_one, "a")
+    yield "update", partial(large.update_one, {"_id": "a"}, {"$inc": {"n": 1}})
+    yield "transaction", in_transaction
+    yield "replace", partial(large.replace_one, {"_id": "a"}, document)
+    yield "put", partial(ask, http, "PUT", path, text)
+    yield "put-spaced", partial(ask, http, "PUT", path, spaced)
+    yield "index", lambda: (large.create_index("k"), ask(http, "PUT", path, text))
+    yield "aggregate", lambda: large.aggregate([{"$set": {"k": 1}}]).to_list()
+    yield "delete", partial(large.delete_one, {"_id": "a"})
+
+
+def measure(shapes: list[str], steps: list[str] | None, port: int) -> bool:
+    is_right = True
+    with DevProcess("--ephemeral", "--mongo", str(port + 10), port=port).until_ready() as cluster:
+        ports = {pid: port + number for number, pid in enumerate(cluster.pids().values())}
+        driver: Any = MongoClient("127.0.0.1", port + 10, document_class=RawBSONDocument, timeoutMS=120_000)
+        with driver, closing(HTTPConnection("127.0.0.1", port)) as http:
+            driver.shop.small.insert_one({"_id": "1"})
+            # The nodes spread their leaders first.
+            time.sleep(3)
+            elections = cluster.stderr.count("role=CANDIDATE") + cluster.stdout.count("role=CANDIDATE")
+            for shape in shapes:
+                for name, step in steps_of(shape, driver, http):
+                    if steps is None or name in steps:
+                        began = time.monotonic()
+                        with closing(Neighbours(ports)) as neighbours:
+                            step()
+                            # The followers apply it afterwards.
+                            time.sleep(0.5)
+                        worst = "  ".join(f"{kind} {ms:5.0f}" for kind, ms in neighbours.worst.items())
+                        print(f"{shape:8} {name:12} {worst}  took {time.monotonic() - began - 0.5:.1f} s", flush=True)
+                        is_right &= neighbours.worst["cpu"] <= HELD_MS_MAX
+            elections = cluster.stderr.count("role=CANDIDATE") + cluster.stdout.count("role=CANDIDATE") - elections
+    print(f"{elections} elections")
+    return is_right and not elections
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--shapes", default=",".join(SHAPES))
+    parser.add_argument("--steps", help="default: all")
+    parser.add_argument("--port", type=int, default=27117)
+    arguments = parser.parse_args()
+    steps = arguments.steps and arguments.steps.split(",")
+    return int(not measure(arguments.shapes.split(","), steps, arguments.port))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
