@@ -39,12 +39,13 @@ def bson_size(value: Any) -> int:
         return 0 if value is None else 1
     if (tag := tag_of(value)) is not None:
         return _tagged_size(TYPES_BY_TAG[tag].name, value)
-    return _FRAME_BYTES + sum([_MEMBER_BYTES + len(name.encode()) + bson_size(each) for name, each in value.items()])
+    sizes: list[int] = [len(name.encode()) + bson_size(each) for name, each in value.items()]
+    return _FRAME_BYTES + _MEMBER_BYTES * len(sizes) + sum(sizes)
 
 
 def _digits_below(count: int) -> int:
     """Return the digits of the numbers from 0 to count - 1, which are the names of an array's elements."""
-    return count + sum([count - 10**power for power in range(1, len(str(count)))])
+    return count + sum([count - int(10**power) for power in range(1, len(str(count)))])
 
 
 def _tagged_size(kind: str, value: dict[str, Any]) -> int:

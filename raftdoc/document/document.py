@@ -144,8 +144,9 @@ def _checked(value: dict[str, JsonValue], normal: bytes, bytes_max: int, level: 
 def _fits_as_bson(value: dict[str, JsonValue], normal: bytes, bytes_max: int, level: int) -> bool:
     if len(normal) > json_bytes_max(bytes_max, level):
         return False
-    # A tagged scalar has a size only if it is valid.
-    _check_names(value, level)
+    if may_have_dollar_names(normal):
+        # A tagged scalar has a size only if it is valid.
+        _check_names(value, level)
     return bson_size({name: member for name, member in value.items() if name != "_id"}) <= bytes_max
 
 

@@ -8,6 +8,7 @@ a small document from that node, and another one writes small documents. For eac
     cpu     the most CPU time that a node used while one such read waited: the longest hold of its event loop or GIL
     read    the longest wait of such a read
     write   the longest wait of a small write to the same database
+    refused the number of these reads and writes that failed
 
 Only `cpu` says something on a busy machine. The exit code is 1 if it is above 500 ms, or if a leader has changed. It
 needs Linux.
@@ -70,7 +71,7 @@ class Neighbours:
     """The other clients, and the worst that they have met."""
 
     def __init__(self, ports_by_pid: dict[int, int]) -> None:
-        self.worst = dict.fromkeys(("cpu", "read", "write"), 0.0)
+        self.worst = dict.fromkeys(("cpu", "read", "write", "refused"), 0.0)
         self._is_over = threading.Event()
         tasks = [partial(self._repeat, port, "read", pid) for pid, port in ports_by_pid.items()]
         tasks.append(partial(self._repeat, min(ports_by_pid.values()), "write", None))
@@ -83,10 +84,13 @@ class Neighbours:
             while not self._is_over.wait(0.05):
                 began, used = time.monotonic(), 0.0 if pid is None else cpu_ms(pid)
                 if pid is None:
-                    ask(connection, "PUT", DOCS.format("small", 1), b"{}")
+                    connection.request("PUT", DOCS.format("small", 1), b"{}", {"Content-Type": "application/json"})
                 else:
                     connection.request("GET", DOCS.format("small", 1), headers={"Raftdoc-Consistency": "stale"})
-                    connection.getresponse().read()
+                with connection.getresponse() as response:
+                    response.read()
+                    self.worst["refused"] += response.status >= 300
+                if pid is not None:
                     self.worst["cpu"] = max(self.worst["cpu"], cpu_ms(pid) - used)
                 self.worst[kind] = max(self.worst[kind], (time.monotonic() - began) * 1000)
 
@@ -126,8 +130,6 @@ def measure(shapes: list[str], steps: list[str] | None, port: int) -> bool:
         driver: Any = MongoClient("127.0.0.1", port + 10, document_class=RawBSONDocument, timeoutMS=120_000)
         with driver, closing(HTTPConnection("127.0.0.1", port)) as http:
             driver.shop.small.insert_one({"_id": "1"})
-            # The nodes spread their leaders first.
-            time.sleep(3)
             elections = cluster.stderr.count("role=CANDIDATE") + cluster.stdout.count("role=CANDIDATE")
             for shape in shapes:
                 for name, step in steps_of(shape, driver, http):
@@ -135,10 +137,12 @@ def measure(shapes: list[str], steps: list[str] | None, port: int) -> bool:
                         began = time.monotonic()
                         with closing(Neighbours(ports)) as neighbours:
                             step()
-                            # The followers apply it afterwards.
-                            time.sleep(0.5)
+                            # A linearizable read ends when its node has applied the step.
+                            for each in ports.values():
+                                with closing(HTTPConnection("127.0.0.1", each)) as connection:
+                                    ask(connection, "GET", DOCS.format("small", 1))
                         worst = "  ".join(f"{kind} {ms:5.0f}" for kind, ms in neighbours.worst.items())
-                        print(f"{shape:8} {name:12} {worst}  took {time.monotonic() - began - 0.5:.1f} s", flush=True)
+                        print(f"{shape:8} {name:12} {worst}  took {time.monotonic() - began:.1f} s", flush=True)
                         is_right &= neighbours.worst["cpu"] <= HELD_MS_MAX
             elections = cluster.stderr.count("role=CANDIDATE") + cluster.stdout.count("role=CANDIDATE") - elections
     print(f"{elections} elections")

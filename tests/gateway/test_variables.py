@@ -149,3 +149,10 @@ async def test_an_upsert_by_an_expression_is_refused(client: Any, method: str, l
     with pytest.raises(OperationFailure) as refused:
         await change({logic: [filter]} if logic else filter, {"$inc": {"qty": 1}}, upsert=True, let={"sku": "ink"})
     assert (refused.value.code, await stock.count_documents({})) == (224, 0)
+
+
+async def test_the_constants_of_a_statement_hide_the_variables_of_its_command(orders: Any) -> None:
+    await orders.insert_one({"_id": 1})
+    statement = {"q": {}, "u": [{"$set": {"a": "$$a", "b": "$$b"}}], "c": {"a": "$not a path"}}
+    await orders.database.command({"update": orders.name, "updates": [statement], "let": {"a": 1, "b": 2}})
+    assert await orders.find_one() == {"_id": 1, "a": "$not a path", "b": 2}

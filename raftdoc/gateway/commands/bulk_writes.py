@@ -15,11 +15,18 @@ from raftdoc.errors import OverBudget, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import bson_of
 from raftdoc.gateway.commands.writes import check_members, deletion_spec, update_spec
-from raftdoc.gateway.options.field_types import OF_BULK_OPERATIONS, check_types, number_in
-from raftdoc.gateway.protocol.failures import UNAUTHORIZED, CommandRefused
+from raftdoc.gateway.options.field_types import (
+    OF_BULK_OPERATIONS,
+    check_known,
+    check_types,
+    coerced,
+    count_of,
+    number_in,
+)
+from raftdoc.gateway.protocol.failures import MISSING_FIELD, UNAUTHORIZED, UNKNOWN_FIELD, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import Batch, Cursors
-from raftdoc.gateway.request.command import Command, Row, flag_of, integer_of, parse_namespace, shown_bson
+from raftdoc.gateway.request.command import Command, Row, flag_of, parse_namespace, shown_bson
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import Transactions
 from raftdoc.gateway.writes.empty_timestamps import BYPASS
@@ -33,7 +40,7 @@ NAMESPACE: Final = "admin.$cmd.bulkWrite"
 COUNTS: Final = {"insert": "nInserted", "update": "nModified", "delete": "nDeleted"}
 MEMBERS: Final[Mapping[str, Mapping[str, str]]] = {
     "insert": {"document": "document"},
-    "update": {"filter": "q", "updateMods": "u"}
+    "update": {"filter": "q", "updateMods": "u", "constants": "c"}
     | {name: name for name in ("multi", "upsert", "arrayFilters", "hint", "collation", "sort")},
     "delete": {"filter": "q", "multi": "limit", "hint": "hint", "collation": "collation"},
 }
@@ -73,7 +80,7 @@ class BulkWrites:
     async def write(self, command: Command) -> Body:
         operations, is_ordered = await _operations(command), command.is_ordered
         # Safety: a wrong option has to be refused before the first write.
-        size, errors_only = integer_of(command.cursor_options(), "batchSize", 0), command.flag("errorsOnly")
+        size, errors_only = count_of(command.cursor_options(), "batchSize"), command.flag("errorsOnly")
         for names in {(each.database, each.collection) for each in operations}:
             if command.request.caller is not None:
                 command.request.caller.rights.require(Verb.WRITE, *names)
@@ -111,7 +118,7 @@ class BulkWrites:
         )
 
     async def _answer(
-        self, command: Command, results: list[tuple[Operation, Result]], size: int, *, errors_only: bool
+        self, command: Command, results: list[tuple[Operation, Result]], size: int | None, *, errors_only: bool
     ) -> Body:
         counts = dict.fromkeys(("nErrors", "nInserted", "nMatched", "nModified", "nUpserted", "nDeleted"), 0)
         shown = []
@@ -134,7 +141,7 @@ class BulkWrites:
             return Batch(batch, is_last=not left)
 
         try:
-            opened = await self._cursors.open(command, NAMESPACE, fetch, size or len(shown) + 1)
+            opened = await self._cursors.open(command, NAMESPACE, fetch, len(shown) + 1 if size is None else size)
         except OverBudget:
             # Safety: a refusal would hide that the writes are done. One batch with all results needs no cursor.
             left[:] = shown
@@ -185,7 +192,10 @@ def namespaces_of(command: Command) -> list[tuple[str, str]]:
 def _namespace(info: Any) -> tuple[str, str]:
     name = info.get("ns") if isinstance(info, dict) else None
     if not isinstance(name, str):
-        raise CommandRefused("nsInfo must have objects with an ns", TYPE_MISMATCH)
+        raise CommandRefused(
+            "nsInfo must have objects with an ns",
+            MISSING_FIELD if isinstance(info, dict) and name is None else TYPE_MISMATCH,
+        )
     check_members("bulkWrite.nsInfo", info, known=("ns",), needed=())
     return parse_namespace(name)
 
@@ -193,14 +203,17 @@ def _namespace(info: Any) -> tuple[str, str]:
 def _operation(given: Any, position: int, namespaces: list[tuple[str, str]]) -> Operation:
     kind = next(iter(given), "") if isinstance(given, dict) else ""
     if kind not in COUNTS:
-        raise CommandRefused(f"ops must have objects that begin with {', '.join(COUNTS)}", BAD_VALUE)
-    number = given[kind]
-    if isinstance(number, bool) or not isinstance(number, int) or not 0 <= number < len(namespaces):
-        code = TYPE_MISMATCH if number_in(number) is None else BAD_VALUE
-        raise CommandRefused(f"{kind} must be a position in nsInfo, not {shown_bson(number)}", code)
+        raise CommandRefused(
+            f"ops must have objects that begin with {', '.join(COUNTS)}", UNKNOWN_FIELD if kind else BAD_VALUE
+        )
+    number = None if number_in(given[kind]) is None else coerced(given[kind])
+    if number is None or not 0 <= number < len(namespaces):
+        code = MISSING_FIELD if given[kind] is None else TYPE_MISMATCH if number is None else BAD_VALUE
+        raise CommandRefused(f"{kind} must be a position in nsInfo, not {shown_bson(given[kind])}", code)
     members = {name: value for name, value in given.items() if name != kind}
-    check_members("bulkWrite.ops", members, MEMBERS[kind], NEEDED[kind])
+    check_known("bulkWrite.ops", members, MEMBERS[kind])
     check_types(members, OF_BULK_OPERATIONS)
+    check_members("bulkWrite.ops", members, MEMBERS[kind], NEEDED[kind])
     if kind == "insert":
         return Operation(position, kind, *namespaces[number], members["document"])
     asked = {MEMBERS[kind][name]: value for name, value in members.items()}

@@ -14,7 +14,7 @@ from raftdoc.auth.permissions import filter_of
 from raftdoc.cluster.diagnostics.slow import hidden
 from raftdoc.database.database import Database
 from raftdoc.errors import NotFound
-from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
+from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, TYPE_MISMATCH
 from raftdoc.gateway.protocol.failures import NOT_SUPPORTED, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.protocol.versions import VERSION
@@ -133,12 +133,13 @@ class Explains:
             asked = await self._parsed(command, requests.parse_distinct, {**body, "field": command.json("key")})
             different = await self._run(command, asked, answers.distinct_work)
             return len(different.members["values"]), [different.stats]
-        limit = command.integer("limit", 0) or sys.maxsize
         if command.name == "count":
+            skip, limit = command.skip_and_limit()
             counted = await self._run(
                 command, await self._parsed(command, requests.parse_count, body), answers.count_work
             )
-            return min(limit, max(0, counted.members["count"] - command.integer("skip", 0))), [counted.stats]
+            return min(limit or sys.maxsize, max(0, counted.members["count"] - skip)), [counted.stats]
+        limit = command.integer("limit", 0) or sys.maxsize
         request = await self._parsed(command, requests.parse_find, body)
         query, returned, costs = requests.with_page_bytes(request.query, BATCH_BYTES), 0, []
         while True:
@@ -177,6 +178,8 @@ class Explains:
 
 def as_explain(body: Body) -> Body:
     """Return an `aggregate` with `explain: true` as the command `explain`."""
+    if body.get("writeConcern") is not None:
+        raise CommandRefused("aggregate cannot have a write concern with explain", FAILED_TO_PARSE)
     common = {name: value for name, value in body.items() if name in EVERYWHERE and name != "collation"}
     inner = {name: value for name, value in body.items() if name not in common and name != "explain"}
     return {"explain": inner, "verbosity": PLAN_ONLY, **common}

@@ -8,13 +8,14 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from bson.decimal128 import Decimal128
 from bson.int64 import Int64
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.document import DocumentId, JsonValue, encode_json, id_value
 from raftdoc.errors import Compacted, IsView, NotFound
-from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
+from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.change_streams.streams import STAGE, ChangeStream
 from raftdoc.gateway.codec.converter import Converter
 from raftdoc.gateway.codec.documents import CONVERTED_AT_ONCE_BYTES_MAX, encode_values
@@ -24,12 +25,18 @@ from raftdoc.gateway.commands.operations import lists_operations, of_stage, sour
 from raftdoc.gateway.commands.tails import Tail
 from raftdoc.gateway.monitoring.collection_stats import collection_stats
 from raftdoc.gateway.monitoring.usage import Usage
-from raftdoc.gateway.options.field_types import BOOLEAN, check_types
-from raftdoc.gateway.protocol.failures import HISTORY_LOST, NOT_IN_TRANSACTIONS, CommandRefused, snapshot_too_old
+from raftdoc.gateway.options.field_types import BOOLEAN, check_types, count_of, number_in
+from raftdoc.gateway.protocol.failures import (
+    HISTORY_LOST,
+    MISSING_FIELD,
+    NOT_IN_TRANSACTIONS,
+    CommandRefused,
+    snapshot_too_old,
+)
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import BATCH_BYTES, FIRST_BATCH, FIRST_PAGE, Cursors
 from raftdoc.gateway.reads.without_input import SOURCE, run_without_collections, run_without_input, taking_nothing
-from raftdoc.gateway.request.command import Command, CommandResult, Row, checked_namespace, integer_of, shown_bson
+from raftdoc.gateway.request.command import Command, CommandResult, Row, checked_namespace, shown_bson
 from raftdoc.gateway.request.databases import in_database
 from raftdoc.gateway.request.hints import Hints, in_order
 from raftdoc.gateway.settings import GatewaySettings
@@ -326,6 +333,8 @@ class Reads:
     # aggregate, count, distinct -------------------------------------------------------------------
 
     async def aggregate(self, command: Command) -> Body:
+        if "pipeline" not in command.body:
+            raise CommandRefused("BSON field 'aggregate.pipeline' is missing but a required field", MISSING_FIELD)
         pipeline = command.variables(self.now_of(command)).in_pipeline(command.json("pipeline"))
         if not isinstance(pipeline, list) or not all(isinstance(stage, dict) for stage in pipeline):
             raise CommandRefused("'pipeline' option must be specified as an array of objects", TYPE_MISMATCH)
@@ -337,7 +346,7 @@ class Reads:
             # Safety: these stages see no held writes, and the commit could not check what they have read.
             for name in pipeline[0].keys() & {STAGE, COLLECTION_STATS}:
                 raise CommandRefused(f"{name} cannot be in a multi-document transaction.", NOT_IN_TRANSACTIONS)
-        collection = None if command.body[command.name] == 1 else command.collection()
+        collection = _aggregated_collection(command)
         if pipeline and STAGE in pipeline[0]:
             return await self._watch(command, collection, pipeline)
         pipeline, output = await self._outputs.split(command, collection, pipeline)
@@ -421,7 +430,7 @@ class Reads:
 
     async def count(self, command: Command) -> Body:
         collection = command.collection()
-        skip, limit = command.integer("skip", 0), command.integer("limit", 0)
+        skip, limit = command.skip_and_limit()
         filter_ = await self._hints.narrowed(command, collection, command.json("query")) or None
         body = {"filter": filter_, "hint": await self._hints.name(command, collection)}
         n = max(0, await self._count(command, collection, body, skip + limit if limit else None) - skip)
@@ -454,6 +463,10 @@ class Reads:
 
     async def distinct(self, command: Command) -> Body:
         collection = command.collection()
+        if command.body.get("writeConcern") is not None:
+            raise CommandRefused("distinct does not support a write concern", INVALID_OPTIONS)
+        if command.body.get("key") is None:
+            raise CommandRefused("BSON field 'distinct.key' is missing but a required field", MISSING_FIELD)
         body = {
             "field": command.json("key"),
             "filter": await self._hints.narrowed(command, collection, command.json("query")) or None,
@@ -473,9 +486,19 @@ def _one_batch(namespace: str, documents: list[Any] | DocumentArray) -> Body:
     return {"cursor": {"firstBatch": documents, "id": NO_CURSOR, "ns": namespace}, "ok": 1.0}
 
 
+def _aggregated_collection(command: Command) -> str | None:
+    """Return the collection of an `aggregate`, or None for the number 1, which stands for the database."""
+    named = command.body[command.name]
+    if number_in(named) is None:
+        return command.collection()
+    if (named.to_decimal() if isinstance(named, Decimal128) and number_in(named) == 1 else number_in(named)) != 1:
+        raise CommandRefused(f"aggregate must be a collection's name or 1, not {shown_bson(named)}", BAD_VALUE)
+    return None
+
+
 def _size(body: Body) -> int | None:
     """Return the requested batch size, or None if the client gave none."""
-    return integer_of(body, "batchSize", 0) if "batchSize" in body else None
+    return count_of(body, "batchSize")
 
 
 def _is_tailable(command: Command) -> bool:

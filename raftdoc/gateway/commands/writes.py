@@ -16,15 +16,15 @@ from raftdoc.database.database import Database
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import Changed
 from raftdoc.document import id_value
-from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
+from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, TYPE_MISMATCH
 from raftdoc.gateway.codec.documents import CONVERTED_AT_ONCE_BYTES_MAX, changed_document
 from raftdoc.gateway.codec.values import bson_of
 from raftdoc.gateway.options.collations import collation_of
-from raftdoc.gateway.options.field_types import check_known
+from raftdoc.gateway.options.field_types import check_known, number_in
 from raftdoc.gateway.options.variables import Variables, has_expression
 from raftdoc.gateway.protocol.failures import MISSING_FIELD, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
-from raftdoc.gateway.request.command import NO_VARIABLES, Command, Row, flag_of, integer_of
+from raftdoc.gateway.request.command import NO_VARIABLES, Command, Row, flag_of, shown_bson
 from raftdoc.gateway.request.hints import in_order
 from raftdoc.gateway.request.new_ids import object_id, timed_id
 from raftdoc.gateway.request.retries import keyed_request
@@ -39,7 +39,8 @@ from raftdoc.query.updates.paths import NOT_ALLOWED
 from raftdoc.routing.pacing import paced
 from raftdoc.statemachine.documents.update_steps import ReturnDocument
 
-UPDATE_FIELDS: Final = frozenset({"q", "u", "multi", "upsert", "arrayFilters", "hint", "collation", "sort"})
+CONSTANTS_WITHOUT_PIPELINE: Final = 51198
+UPDATE_FIELDS: Final = frozenset({"q", "u", "c", "multi", "upsert", "arrayFilters", "hint", "collation", "sort"})
 DELETE_FIELDS: Final = frozenset({"q", "limit", "hint", "collation"})
 NEEDED_OF_UPDATE: Final = ("q", "u")
 NEEDED_OF_DELETE: Final = ("q", "limit")
@@ -201,7 +202,9 @@ def update_spec(
         collation=collation_of(asked["collation"]) if "collation" in asked else None,
     )
     _check_upsert(wanted)
-    return _with_values(wanted, variables)
+    if asked.get("c") is not None and not isinstance(wanted.update, list):
+        raise CommandRefused("constants can only be used with an update that is a pipeline", CONSTANTS_WITHOUT_PIPELINE)
+    return _with_values(wanted, variables.with_constants(asked.get("c")))
 
 
 def deletion_spec(variables: Variables, asked: Body, _: int) -> UpdateSpec:
@@ -211,7 +214,9 @@ def deletion_spec(variables: Variables, asked: Body, _: int) -> UpdateSpec:
         CommandRefused: the statement is not valid.
     """
     check_members("delete.deletes", asked, DELETE_FIELDS, NEEDED_OF_DELETE)
-    limit = integer_of(asked, "limit", 0)
+    limit = number_in(asked["limit"])
+    if limit is None:
+        raise CommandRefused(f"limit must be a whole number, not {shown_bson(asked['limit'])}", TYPE_MISMATCH)
     if limit not in (0, 1):
         raise CommandRefused(f"The limit field in delete objects must be 0 or 1. Got {limit}", FAILED_TO_PARSE)
     sort = in_order(None, asked.get("hint")) if limit else None

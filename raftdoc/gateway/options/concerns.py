@@ -31,7 +31,7 @@ PROVENANCES: Final = (
     "getLastErrorDefaults",
     "internalWriteDefault",
 )
-TIME: Final = Kind((Timestamp,), "a Timestamp")
+TIME: Final = Kind((Timestamp,), "a Timestamp", takes_null=False)
 READ_KINDS: Final = {
     "level": STRING,
     "afterClusterTime": TIME,

@@ -1,6 +1,6 @@
 """The types of command options. A wrong type is refused before the command runs, also if the option has no effect.
 
-A null counts as a missing option.
+A null counts as a missing option, except where MongoDB refuses it.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ class Kind(NamedTuple):
     code: int = TYPE_MISMATCH
     takes_booleans: bool = True
     """For Python, a boolean is an integer."""
+    takes_null: bool = True
 
     def takes(self, value: object) -> bool:
         # JavaScript code is a subclass of `str`.
@@ -59,10 +60,17 @@ KINDS: Final[Mapping[str, Kind]] = MappingProxyType(
     }
 )
 """The options that have the same type in every command."""
+
+
+def _not_null(*names: str) -> dict[str, Kind]:
+    return {name: KINDS[name]._replace(takes_null=False) for name in names}
+
+
 OF_COMMANDS: Final[Mapping[str, Mapping[str, Kind]]] = MappingProxyType(
     {
-        "aggregate": {**KINDS, "explain": BOOLEAN},
-        "find": {**KINDS, "min": OBJECT, "max": OBJECT},
+        "count": {**KINDS, **_not_null("hint"), "limit": NUMBER._replace(code=BAD_VALUE, takes_null=False)},
+        "aggregate": {**KINDS, **_not_null("allowDiskUse", "cursor", "hint"), "explain": BOOLEAN},
+        "find": {**KINDS, **_not_null("filter"), "min": OBJECT, "max": OBJECT},
         "listCollections": {**KINDS, "nameOnly": BOOLEAN},
         "renameCollection": {**KINDS, "stayTemp": BOOLEAN, "dropTarget": Kind((bool, bytes), "true, false or a UUID")},
         "convertToCapped": {name: kind for name, kind in KINDS.items() if name != "bypassDocumentValidation"},
@@ -71,10 +79,12 @@ OF_COMMANDS: Final[Mapping[str, Mapping[str, Kind]]] = MappingProxyType(
 OF_BULK_OPERATIONS: Final[Mapping[str, Kind]] = MappingProxyType(
     {
         **KINDS,
+        **_not_null("hint"),
+        "constants": OBJECT,
         "document": OBJECT,
         "multi": BOOLEAN,
         "upsert": BOOLEAN,
-        "updateMods": Kind((dict, list), "an object or an array", FAILED_TO_PARSE),
+        "updateMods": Kind((dict, list), "an object or an array", FAILED_TO_PARSE, takes_null=False),
     }
 )
 
@@ -86,7 +96,7 @@ def check_types(body: Body, kinds: Mapping[str, Kind]) -> None:
         CommandRefused: names the field.
     """
     for name, value in body.items():
-        if name in kinds and value is not None and not kinds[name].takes(value):
+        if name in kinds and not (kinds[name].takes_null if value is None else kinds[name].takes(value)):
             raise CommandRefused(f"{name} must be {kinds[name].words}, not {shown_bson(value)}", kinds[name].code)
 
 
@@ -100,13 +110,23 @@ def check_known(owner: str, body: Body, known: Collection[str]) -> None:
 def check_cursor(options: Body) -> None:
     """Refuse the options of a cursor, unless they are only a batch size."""
     check_known("cursor", options, frozenset({"batchSize"}))
-    size = options.get("batchSize")
-    if size is None:
-        return
-    number = number_in(size)
-    if number is None or number <= -1:
-        code = TYPE_MISMATCH if number is None else BAD_VALUE
-        raise CommandRefused(f"batchSize must be a number of 0 or more, not {shown_bson(size)}", code)
+    count_of(options, "batchSize")
+
+
+def count_of(body: Body, name: str) -> int | None:
+    """Return a member that may be any number, as a long of 0 or more. None: it is missing.
+
+    Raises:
+        CommandRefused: it is not a number, or is negative.
+    """
+    value = body.get(name)
+    if value is None:
+        return None
+    is_a_number = number_in(value) is not None
+    if not is_a_number or (count := coerced(value)) < 0:
+        code = BAD_VALUE if is_a_number else TYPE_MISMATCH
+        raise CommandRefused(f"{name} must be a number of 0 or more, not {shown_bson(value)}", code)
+    return count
 
 
 def check_hint(hint: object) -> None:

@@ -9,6 +9,7 @@ that an expression binds itself hides the one of the command.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from copy import copy
 from typing import Any, Final
 
 from raftdoc.database.outputs.spec import NEW
@@ -48,6 +49,18 @@ class Variables:
                 detail = f"the variable {name} of let cannot read a field: put a text that begins with $ into $literal"
                 raise CommandRefused(detail, READS_FIELD)
             self._values[check_outer(name, pointer)] = evaluate(expression, {}, context)
+
+    def with_constants(self, constants: Any) -> Variables:
+        """Return the variables of a statement that has constants of its own. These are values, not expressions."""
+        if constants is None:
+            return self
+        if not isinstance(constants, dict):
+            raise CommandRefused("the constants of a statement must be an object", TYPE_MISMATCH)
+        merged = copy(self)
+        merged._values = self._values | {
+            check_outer(name, f"/c/{escaped(name)}"): constants[name] for name in constants
+        }
+        return merged
 
     def in_filter(self, filter: Any) -> Any:
         """Return a filter without references to the variables."""

@@ -22,9 +22,22 @@ from raftdoc.errors import InvalidName, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import json_of
 from raftdoc.gateway.options.collations import collation_of
-from raftdoc.gateway.options.concerns import WITHOUT_CONCERNS, check_no_concerns, check_read_form, nodes_of
+from raftdoc.gateway.options.concerns import (
+    WITHOUT_CONCERNS,
+    check_no_concerns,
+    check_read_form,
+    nodes_of,
+)
 from raftdoc.gateway.options.drivers import Driver
-from raftdoc.gateway.options.field_types import KINDS, OF_COMMANDS, check_cursor, check_hint, check_types, number_in
+from raftdoc.gateway.options.field_types import (
+    KINDS,
+    OF_COMMANDS,
+    check_cursor,
+    check_hint,
+    check_types,
+    count_of,
+    number_in,
+)
 from raftdoc.gateway.options.field_types import shown_bson as shown_bson  # noqa: PLC0414 - handlers get it here
 from raftdoc.gateway.options.unsupported import reason_for
 from raftdoc.gateway.options.variables import Variables
@@ -47,6 +60,10 @@ WRITES_MAX: Final = 10_000
 INVALID_LENGTH: Final = 16
 NAMESPACE_BYTES_MAX: Final = 255
 """A database's name, a dot and a collection's name, as in MongoDB."""
+_NEVER_READ: Final = frozenset({("bulkWrite", "bulkWrite"), ("count", "fields")})
+_OF_COLLECTION: Final = frozenset(
+    {"aggregate", "count", "distinct", "find", "findAndModify", "insert", "update", "delete"}
+)
 ADMIN_DATABASE: Final = "admin"
 NO_VARIABLES: Final = Variables({}, Context(now=EPOCH))
 
@@ -180,8 +197,7 @@ class Command:
         result: a retry must not find what a later statement created."""
         database = body.get("$db")
         if Code in map(type, body.values()):
-            # JavaScript code is a subclass of `str`, so it passes for a name, but it cannot be looked up.
-            raise CommandRefused("JavaScript code cannot be a field of a command", TYPE_MISMATCH)
+            _refuse_code(self.name, body)
         if not isinstance(database, str):
             raise CommandRefused("a command must have a $db", UNKNOWN_FIELD)
         self.database = database
@@ -312,9 +328,14 @@ class Command:
 
     def variables(self, now_ms: int) -> Variables:
         """Return the variables that the command defines for its expressions."""
-        if "let" not in self.body:
+        if self.body.get("let") is None:
             return NO_VARIABLES
         return Variables(self.json("let"), Context(now=tagged_date(now_ms, "/let"), seed=self.started_ns))
+
+    def skip_and_limit(self) -> tuple[int, int]:
+        """Return these options of a `count`. A skip is any number. A limit is whole and has no sign; 0 is none."""
+        limit = number_in(self.body.get("limit")) or 0
+        return count_of(self.body, "skip") or 0, integer_of({"limit": abs(limit)}, "limit", 0)
 
     def collation(self) -> dict[str, Any] | None:
         """Return the collation of the command: see `collation_of`."""
@@ -344,6 +365,17 @@ class Command:
         if not isinstance(value, list):
             raise CommandRefused(f"{self.name}.{name} must be an array, not {shown_bson(value)}", TYPE_MISMATCH)
         return value
+
+
+def _refuse_code(command: str, body: Body) -> None:
+    """Refuse JavaScript code in a field that is read. It is a subclass of `str`, so it would pass for a name."""
+    for name, value in body.items():
+        if type(value) is Code and name != "comment" and (command, name) not in _NEVER_READ:
+            kind = OF_COMMANDS.get(command, KINDS).get(name)
+            code = kind.code if kind else FAILED_TO_PARSE if name == "update" != command else TYPE_MISMATCH
+            is_collection = name == command and command in _OF_COLLECTION
+            detail = f"JavaScript code cannot be a field of a command, as {name} is"
+            raise CommandRefused(detail, INVALID_NAMESPACE if is_collection else code)
 
 
 def convert_ahead(body: Body) -> Converted:
