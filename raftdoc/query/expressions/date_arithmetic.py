@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Final
 
 from raftdoc.document.path import is_object
@@ -216,8 +217,14 @@ def _bin_size(value: Value, pointer: str) -> int:
 
 def _bin_start(ms: int, unit: str, size: int, weekday: int, zone: Zone) -> int:
     if unit in _MONTHS or unit in _DAYS:
-        return zone.utc_ms(_local_bin_start(zone.local_ms(ms), unit, size, weekday))
+        return _bin_start_of_day(zone.local_ms(ms) // MS_PER_DAY, unit, size, weekday, zone)
     return ms - (ms - zone.utc_ms(_REFERENCE_DAY * MS_PER_DAY)) % (size * FIXED_MS[unit])
+
+
+@lru_cache(maxsize=4096)
+def _bin_start_of_day(day: int, unit: str, size: int, weekday: int, zone: Zone) -> int:
+    """Return the start of the bin that has a day of the zone. A report has many dates, but few days."""
+    return zone.utc_ms(_local_bin_start(day * MS_PER_DAY, unit, size, weekday))
 
 
 def _local_bin_start(ms: int, unit: str, size: int, weekday: int) -> int:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
-from typing import Final
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from typing import Final, NamedTuple
 
 from raftdoc.errors.mongo_codes import EXCEEDED_MEMORY_LIMIT
 from raftdoc.query.expressions.calendar import (
@@ -55,6 +57,37 @@ _PARSERS: Final = {
     "B": f"(?P<B>(?i:{'|'.join(MONTH_NUMBERS)}))",
     "%": "%",
 }
+
+
+class _Clock(NamedTuple):
+    """A date as the clocks of a zone show it."""
+
+    at: DateFields
+    local_ms: int
+    offset_ms: int
+
+
+_WRITERS: Final[Mapping[str, Callable[[_Clock], str]]] = {
+    "Y": lambda clock: f"{clock.at.year:04}",
+    "m": lambda clock: f"{clock.at.month:02}",
+    "d": lambda clock: f"{clock.at.day:02}",
+    "H": lambda clock: f"{clock.at.hour:02}",
+    "M": lambda clock: f"{clock.at.minute:02}",
+    "S": lambda clock: f"{clock.at.second:02}",
+    "L": lambda clock: f"{clock.at.millisecond:03}",
+    "j": lambda clock: f"{day_of_year(clock.local_ms):03}",
+    "u": lambda clock: str(iso_weekday(clock.local_ms)),
+    "w": lambda clock: str(iso_weekday(clock.local_ms) % 7 + 1),
+    "U": lambda clock: f"{week_of_year(clock.local_ms):02}",
+    "G": lambda clock: f"{iso_week(clock.local_ms)[0]:04}",
+    "V": lambda clock: f"{iso_week(clock.local_ms)[1]:02}",
+    "z": lambda clock: _written_offset(clock.offset_ms),
+    "Z": lambda clock: str(int(clock.offset_ms / MS_PER_MINUTE)),
+    "b": lambda clock: MONTH_NAMES[clock.at.month - 1][:3],
+    "B": lambda clock: MONTH_NAMES[clock.at.month - 1],
+    "%": lambda _: "%",
+}
+_WRITTEN_LETTERS: Final = "".join(_WRITERS)
 
 
 def parse_date(text: str, zone: Zone | None = None) -> int | None:
@@ -149,31 +182,24 @@ def format_date(ms: int, pattern: str, offset_ms: int, pointer: str) -> str:
     Raises:
         InvalidQuery: the format is not valid.
     """
-    check_format(pattern, "YmdHMSLjuwUGVzZbB%", pointer)
-    local = ms + offset_ms
-    at, (week_year, week) = fields_of(local), iso_week(local)
-    sign, minutes = "-" if offset_ms < 0 else "+", abs(offset_ms) // MS_PER_MINUTE
-    values = {
-        "Y": f"{at.year:04}",
-        "m": f"{at.month:02}",
-        "d": f"{at.day:02}",
-        "H": f"{at.hour:02}",
-        "M": f"{at.minute:02}",
-        "S": f"{at.second:02}",
-        "L": f"{at.millisecond:03}",
-        "j": f"{day_of_year(local):03}",
-        "u": str(iso_weekday(local)),
-        "w": str(iso_weekday(local) % 7 + 1),
-        "U": f"{week_of_year(local):02}",
-        "G": f"{week_year:04}",
-        "V": f"{week:02}",
-        "z": f"{sign}{minutes // 60:02}{minutes % 60:02}",
-        "Z": str(-minutes if offset_ms < 0 else minutes),
-        "b": MONTH_NAMES[at.month - 1][:3],
-        "B": MONTH_NAMES[at.month - 1],
-        "%": "%",
-    }
-    for letter, year in ("Y", at.year), ("G", week_year):
-        if f"%{letter}" in pattern.replace("%%", ""):
-            check_year(year, pointer)
-    return re.sub("%(.)", lambda match: values[match[1]], pattern, flags=re.DOTALL)
+    check_format(pattern, _WRITTEN_LETTERS, pointer)
+    template, letters = _template_of(pattern)
+    local_ms = ms + offset_ms
+    clock = _Clock(fields_of(local_ms), local_ms, offset_ms)
+    if "Y" in letters:
+        check_year(clock.at.year, pointer)
+    if "G" in letters:
+        check_year(iso_week(local_ms)[0], pointer)
+    return template % tuple([_WRITERS[letter](clock) for letter in letters])
+
+
+@lru_cache(maxsize=64)
+def _template_of(pattern: str) -> tuple[str, str]:
+    """Return a valid format with `%s` for each of its fields, and the letters of these fields."""
+    parts = re.split("%(.)", pattern, flags=re.DOTALL)
+    return "%s".join(parts[::2]), "".join(parts[1::2])
+
+
+def _written_offset(offset_ms: int) -> str:
+    hours, minutes = divmod(abs(offset_ms) // MS_PER_MINUTE, 60)
+    return f"{'-' if offset_ms < 0 else '+'}{hours:02}{minutes:02}"
