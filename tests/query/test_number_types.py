@@ -12,10 +12,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftdoc.document.tagged import INT32_MAX, INT32_MIN, double_value, long_value
+from raftdoc.errors import QueryOverBudget
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.accumulators.totals import Total
 from raftdoc.query.aggregate import parse_pipeline
-from raftdoc.query.context import Context
+from raftdoc.query.context import Budget, Context
+from raftdoc.query.expressions.expression import evaluate, parse_expression
 from raftdoc.query.values.numbers import untagged
 from raftdoc.query.values.type_names import type_name
 
@@ -151,3 +153,10 @@ def test_nan_leaves_a_sliding_window_without_a_trace() -> None:
 def test_the_range_of_nan_has_only_nan() -> None:
     values = [1, decimal("NaN"), decimal("2"), NAN, INFINITY]
     assert column(values, {"$count": {}, "window": {"range": [-1, 1]}}, "v") == [2, 2, 2, 2, 1]
+
+
+def test_trigonometry_of_decimals_in_a_loop_counts_against_the_budget() -> None:
+    loop = parse_expression({"$map": {"input": "$a", "in": {"$sin": "$$this"}}}, "")
+    assert evaluate(loop, {"a": [0] * 20}, Context(budget=Budget(steps_left=1000))) == [0.0] * 20
+    with pytest.raises(QueryOverBudget):
+        evaluate(loop, {"a": [decimal("0")] * 20}, Context(budget=Budget(steps_left=1000)))

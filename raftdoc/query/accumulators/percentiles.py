@@ -46,7 +46,7 @@ def check_shares(shares: Value, pointer: str) -> list[float]:
 
 def is_ranked(value: Value) -> bool:
     """Return whether a value counts for percentiles: a number other than NaN."""
-    return is_number(value) and (type(value) is not dict or not is_nan(value))
+    return is_number(value) and not is_nan(value)
 
 
 def percentiles(values: Sequence[float], shares: Sequence[float], method: str) -> list[Value]:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from decimal import Decimal
 from typing import Final
 
-from raftdoc.document.tagged import INT32_MAX, INT32_MIN, date_ms_of, double_value
+from raftdoc.document.tagged import INT32_MAX, date_ms_of, double_value
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.limits import INTEGER_MIN
 from raftdoc.query.expressions.calendar import add_ms, is_date
@@ -28,6 +28,7 @@ from raftdoc.query.values.numbers import (
 from raftdoc.query.values.type_names import type_name
 
 NOT_NUMERIC: Final = 28765
+_PLAIN: Final = (int, float)
 _MOD_BY_ZERO: Final = 16610
 ROUND_PLACE_MIN: Final = -20
 ROUND_PLACE_MAX: Final = 100
@@ -65,9 +66,11 @@ def _build_add(spec: Value, scope: Scope, pointer: str) -> Code:
 
     def run(frame: Frame) -> Value:
         first, second = run_left(frame), run_right(frame)
-        if type(first) is int and type(second) is int:
-            is_narrow = INT32_MIN <= first <= INT32_MAX and INT32_MIN <= second <= INT32_MAX
-            return first + second if is_narrow else numbers.add(first, second)
+        if type(first) is int and type(second) is int and abs(first) + abs(second) <= INT32_MAX:
+            return first + second
+        if type(first) in _PLAIN and type(second) in _PLAIN:
+            # A sum begins at 0, so that of two negative zeros is positive.
+            return numbers.add(first + 0, second)
         return _add([first, second], pointer)
 
     return fold(run, [left, right], scope)
@@ -149,6 +152,8 @@ def of_number(function: Callable[[Value, str], Value], mongo_code: int) -> Calla
 
 
 def _absolute(value: Value, pointer: str) -> Value:
+    if type(value) is not dict and value != INTEGER_MIN:
+        return abs(value)
     number = untagged(value)
     if type(number) is float:
         return double_value(abs(number))

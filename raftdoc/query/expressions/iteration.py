@@ -197,14 +197,13 @@ def _build_sort_array(spec: Value, scope: Scope, pointer: str) -> Code:
     return Code(run)
 
 
-def _ranking(*, is_bottom: bool, is_single: bool, first_code: int) -> Builder:
-    """Return the builder of an operator that takes one end of a sorted array. Its error numbers are consecutive."""
-    required = ("input", "sortBy") if is_single else ("n", "input", "sortBy")
-    names = {name: first_code + position for position, name in enumerate(required, 2)}
+def _ranking(*, is_bottom: bool, is_single: bool, not_object: int, missing: int) -> Builder:
+    """Return the builder of an operator that takes one end of a sorted array."""
+    names = {"sortBy": None, **({"input": missing} if is_single else {"n": missing, "input": missing + 1})}
 
     def build(spec: Value, scope: Scope, pointer: str) -> Code:
-        check_members(spec, pointer, names=names, not_object=first_code, unknown=first_code + 1)
-        run_sorted = _build_sort_array({"input": spec["input"], "sortBy": spec["sortBy"]}, scope, pointer).run
+        check_members(spec, pointer, names=names, not_object=not_object, unknown=not_object + 1)
+        run_sorted = _build_sort_array({"input": spec["input"], "sortBy": spec.get("sortBy", 1)}, scope, pointer).run
         run_count = compile_operand(spec.get("n", 1), scope, f"{pointer}/n").run
 
         def run(frame: Frame) -> Value:
@@ -278,8 +277,8 @@ OPERATORS: Final[Mapping[str, Builder]] = {
     "$reduce": _build_reduce,
     "$zip": _build_zip,
     "$sortArray": _build_sort_array,
-    "$topN": _ranking(is_bottom=False, is_single=False, first_code=7212108),
-    "$top": _ranking(is_bottom=False, is_single=True, first_code=7212113),
-    "$bottomN": _ranking(is_bottom=True, is_single=False, first_code=7212117),
-    "$bottom": _ranking(is_bottom=True, is_single=True, first_code=7212122),
+    "$topN": _ranking(is_bottom=False, is_single=False, not_object=721218, missing=7212110),
+    "$top": _ranking(is_bottom=False, is_single=True, not_object=7212113, missing=7212115),
+    "$bottomN": _ranking(is_bottom=True, is_single=False, not_object=7212117, missing=7212119),
+    "$bottom": _ranking(is_bottom=True, is_single=True, not_object=7212122, missing=7212124),
 }

@@ -13,7 +13,7 @@ from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.query.expressions import decimal_functions
 from raftdoc.query.expressions.arithmetic import NOT_NUMERIC, numeric
 from raftdoc.query.expressions.operands import binary, is_nullish, nary, unary
-from raftdoc.query.expressions.scope import Builder, Value
+from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import (
     DECIMAL128,
@@ -32,8 +32,32 @@ from raftdoc.query.values.numbers import (
 from raftdoc.query.values.type_names import type_name
 
 OUT_OF_DOMAIN: Final = 50989
+DECIMAL_STEPS: Final = 100
+"""The loop steps that a trigonometric function of a decimal costs."""
 _RADIANS_PER_DEGREE: Final = Decimal("0.01745329251994329576923690768488613")
 _DEGREES_PER_RADIAN: Final = Decimal("57.29577951308232087679815481410517")
+
+
+def _charging_decimals(build_operator: Builder) -> Builder:
+    """Return the builder of an operator whose decimal results count as loop steps, like the size of an operand."""
+
+    def build(spec: Value, scope: Scope, pointer: str) -> Code:
+        code = build_operator(spec, scope, pointer)
+        if is_decimal(code.constant):
+            scope.reading.folding.budget.steps_left -= DECIMAL_STEPS
+        if code.is_constant or not scope.size.charges:
+            return code
+        run_operator = code.run
+
+        def run(frame: Frame) -> Value:
+            result = run_operator(frame)
+            if is_decimal(result):
+                frame[CONTEXT_SLOT].charge(DECIMAL_STEPS, pointer)
+            return result
+
+        return Code(run)
+
+    return build
 
 
 def _trigonometric(
@@ -62,7 +86,7 @@ def _trigonometric(
             # Python raises where IEEE 754 has an infinite result. Its sign is that of the function on this side of 0.
             return double_value(math.copysign(math.inf, of_double(math.copysign(0.5, number))))
 
-    return numeric(apply)
+    return _charging_decimals(numeric(apply))
 
 
 def _arc_tangent_of_two(y: Value, x: Value, pointer: str) -> Value:
@@ -106,7 +130,7 @@ OPERATORS: Final[Mapping[str, Builder]] = {
     "$asin": _trigonometric(math.asin, decimal_functions.asin, -1, 1),
     "$acos": _trigonometric(math.acos, decimal_functions.acos, -1, 1),
     "$atan": _trigonometric(math.atan, decimal_functions.atan),
-    "$atan2": binary(_arc_tangent_of_two),
+    "$atan2": _charging_decimals(binary(_arc_tangent_of_two)),
     "$sinh": _trigonometric(math.sinh, decimal_functions.sinh),
     "$cosh": _trigonometric(math.cosh, decimal_functions.cosh),
     "$tanh": _trigonometric(math.tanh, decimal_functions.tanh),

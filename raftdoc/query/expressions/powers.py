@@ -104,6 +104,8 @@ def _logarithm(
     of_double: Callable[[float], float], of_decimal: Callable[[Decimal], Decimal], mongo_code: int
 ) -> Builder:
     def logarithm(value: Number, pointer: str) -> Value:
+        if type(value) is not dict and value > 0:
+            return of_double(value)
         if is_nan(value):
             return double_value(math.nan)
         _check_positive(value, pointer, mongo_code)
@@ -137,6 +139,8 @@ def _log(value: Value, base: Value, pointer: str) -> Value:
 
 
 def _square_root(value: Number, pointer: str) -> Value:
+    if type(value) is not dict and value >= 0:
+        return math.sqrt(value)
     if not is_nan(value) and comparable(value) < 0:
         raise fault("the square root of a negative number does not exist", pointer, 28714)
     if is_decimal(value):

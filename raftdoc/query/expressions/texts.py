@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import string
 from decimal import ROUND_DOWN, Context, Decimal
 from typing import Final
 
@@ -98,7 +99,7 @@ def value_text(value: Value, form: Form, pointer: str) -> str | None:
 def parse_integer(text: str, base: int) -> int | None:
     """Return an integer that a long can hold."""
     match = _INTEGER.fullmatch(text)
-    if match is None or any(int(digit, 16) >= base for digit in match[2]):
+    if match is None or match[2].lower().strip(string.hexdigits[:base]):
         return None
     number = int(match[1] + (match[2] or "0"), base)
     return number if INTEGER_MIN <= number <= INTEGER_MAX else None

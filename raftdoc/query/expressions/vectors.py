@@ -72,7 +72,7 @@ def array_as_vector(elements: list[Value], pointer: str, *, is_big: bool) -> Val
         if type_name(element) not in ("bool", "int", "double"):
             raise fault(f"a vector cannot have {type_name(element)} elements", pointer, CONVERSION_FAILURE)
     numbers = [*map(untagged, elements)]
-    if all(number in (0, 1) for number in numbers):
+    if all(type(number) is not float and number in (0, 1) for number in numbers):
         padding = -len(numbers) % 8
         bits = int("0" + "".join(["1" if number else "0" for number in numbers]), 2) << padding
         data = bytes([_BITS, padding]) + bits.to_bytes((len(numbers) + padding) // 8)

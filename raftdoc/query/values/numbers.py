@@ -70,7 +70,7 @@ def is_integer(value: Any) -> bool:
 
 def is_nan(value: Number) -> bool:
     """Return whether a number is NaN."""
-    return comparable(value) is _NAN
+    return type(value) is dict and comparable(value) is _NAN
 
 
 def is_finite(value: Number) -> bool:
@@ -80,7 +80,7 @@ def is_finite(value: Number) -> bool:
 
 def is_zero(value: Number) -> bool:
     """Return whether a number is zero."""
-    return not untagged(value)
+    return not (value if type(value) is not dict else untagged(value))
 
 
 # Conversions --------------------------------------------------------------------------------------
@@ -192,7 +192,7 @@ def _operation(
             return result if math.isfinite(result) else double_value(result)
         if INT32_MIN <= left <= INT32_MAX and INT32_MIN <= right <= INT32_MAX:
             return result
-        return of_any(left, right)
+        return integer_value(result, is_wide=True) if INTEGER_MIN <= result <= INTEGER_MAX else of_any(left, right)
 
     return operation
 
