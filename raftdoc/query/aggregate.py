@@ -16,6 +16,7 @@ from functools import partial
 from itertools import dropwhile
 from typing import Final
 
+from raftdoc.document.path import is_object
 from raftdoc.errors import escaped, shown
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.limits import PIPELINE_STAGES_MAX
@@ -193,7 +194,7 @@ def _parse(spec: Value, pointer: str, setting: Setting) -> Pipeline:
 
 
 def _parse_stage(spec: Value, pointer: str, setting: Setting) -> Stage:
-    if not isinstance(spec, dict):
+    if not is_object(spec):
         raise fault(f"a stage must be an object, not {type_name(spec)}", pointer, TYPE_MISMATCH)
     if len(spec) != 1:
         raise fault(f"a stage must be an object with exactly one member, not {len(spec)}", pointer, WRONG_STAGE_FORM)
@@ -214,7 +215,7 @@ def _number_of_unknown(name: str, setting: Setting) -> int:
     if name in WRITING | _ELSEWHERE and setting.is_in_facet:
         return NOT_IN_FACET
     if name in WRITING:
-        return UNKNOWN_STAGE
+        return 40601
     if name.startswith("$changeStream") and setting.inside:
         return 40573
     return 73 if name in _ELSEWHERE and setting.inside else UNKNOWN_STAGE

@@ -22,6 +22,7 @@ from raftdoc.query.filters.allowance import REACHED_TESTS, Allowance
 from raftdoc.query.indexes.keys import EMPTY_ARRAY_KEY, EMPTY_ARRAY_KEY_DESCENDING
 from raftdoc.query.values.collation import Collation, Reach, reach_of, with_texts
 from raftdoc.query.values.literals import child_pointer, is_number, number_of
+from raftdoc.query.values.numbers import as_long
 from raftdoc.query.values.type_names import type_name
 
 NATURAL: Final = "$natural"
@@ -146,11 +147,12 @@ def _parse_field(name: str, value: JsonValue, pointer: str) -> SortField:
         raise InvalidQuery(
             f"the direction of a sort must be 1 or -1, not {shown(value)}", pointer=pointer, mongo_code=15974
         )
-    number = number_of(value)
-    # MongoDB ignores the fraction: 1.5 is ascending.
-    if not -2 < number < 2 or int(number) == 0:
+    # MongoDB ignores the fraction of a double: 1.5 is ascending.
+    direction = as_long(value)
+    if direction not in (1, -1):
+        number = number_of(value)
         raise InvalidQuery(f"the direction of a sort must be 1 or -1, not {number}", pointer=pointer, mongo_code=15975)
-    return SortField(parse_path(name, pointer), is_descending=int(number) < 0)
+    return SortField(parse_path(name, pointer), is_descending=direction == -1)
 
 
 def _refuse_meta(value: dict[str, JsonValue], pointer: str) -> None:

@@ -327,7 +327,7 @@ def test_pipelines_are_bounded_in_length_and_depth() -> None:
         ([5], "/pipeline/0", 14),
         ([{"$skip": 1, "$limit": 1}], "/pipeline/0", 40323),
         ([{"$nonsense": 1}], "/pipeline/0/$nonsense", 40324),
-        ([{"$out": "x"}], "/pipeline/0/$out", 40324),
+        ([{"$out": "x"}], "/pipeline/0/$out", 40601),
         ([{"$limit": 0}], "/pipeline/0/$limit", 15958),
         ([{"$skip": -1}], "/pipeline/0/$skip", 5107200),
         ([{"$skip": 1}, {"$documents": []}], "/pipeline/1/$documents", 40602),

@@ -8,20 +8,22 @@ from typing import Any, Final, Literal, NamedTuple, cast, get_args
 from raftdoc.access.staging import parse_staged
 from raftdoc.document import JsonValue
 from raftdoc.document.names import parse_collection_name, parse_database_name
-from raftdoc.document.path import Path, parse_path
+from raftdoc.document.path import Path, is_object, parse_path
 from raftdoc.errors import InvalidName, InvalidQuery, escaped, shown, unknown_member
-from raftdoc.errors.mongo_codes import BAD_VALUE, INVALID_NAMESPACE
+from raftdoc.errors.mongo_codes import BAD_VALUE, INVALID_NAMESPACE, TYPE_MISMATCH
 from raftdoc.query.aggregate import Pipeline, split_writing
 from raftdoc.query.expressions.compile import check_outer
 from raftdoc.query.expressions.expression import Expression, parse_expression
 from raftdoc.query.updates.pipeline import parse_update_pipeline
 from raftdoc.query.values.collation import Collation
+from raftdoc.query.values.type_names import type_name
 from raftdoc.read_sets.dependencies import joined_by
 
 Matched = Literal["replace", "keepExisting", "merge", "fail"]
 NotMatched = Literal["insert", "discard", "fail"]
 OUT_MEMBERS: Final = frozenset({"db", "coll"})
 MERGE_MEMBERS: Final = frozenset({"into", "on", "let", "whenMatched", "whenNotMatched"})
+_MISSING_MEMBER: Final = 40414
 NEW: Final = "new"
 """The variable that an update in whenMatched has for the document of the pipeline."""
 ONE_BY_ONE: Final = frozenset({"$match", "$set", "$addFields", "$unset", "$project"})
@@ -103,42 +105,55 @@ def _keeps_id(stage: str, spec: JsonValue) -> bool:
     return stage == "$match" or not any(isinstance(path, str) and path.partition(".")[0] == "_id" for path in paths)
 
 
-def _merge(spec: JsonValue, pointer: str, database: str) -> Output:
-    if not isinstance(spec, dict):
+def _merge(spec: Any, pointer: str, database: str) -> Output:
+    if isinstance(spec, str):
         return Output("$merge", pointer, *_target("$merge", spec, pointer, database))
+    if not is_object(spec):
+        raise _wrong(
+            f"$merge needs the name of a collection or an object, not {type_name(spec)}", pointer, TYPE_MISMATCH
+        )
     for member in spec:
         if member not in MERGE_MEMBERS:
             error = unknown_member(member, MERGE_MEMBERS)
             error.pointer = f"{pointer}{error.pointer}"
             raise error
-    fields = spec.get("on", "_id")
-    names = [fields] if isinstance(fields, str) else fields
-    if not isinstance(names, list) or not names or not all(isinstance(name, str) for name in names):
-        raise _wrong(f"on must be a field or an array of fields, not {shown(fields)}", f"{pointer}/on")
+    if "into" not in spec:
+        raise _wrong("$merge needs the member into", pointer, _MISSING_MEMBER)
+    on = _on(spec.get("on", "_id"), f"{pointer}/on")
     matched = spec.get("whenMatched", "merge")
     if not isinstance(matched, list) and matched not in get_args(Matched):
-        known = ", ".join(get_args(Matched))
-        raise _wrong(f"whenMatched must be {known} or a pipeline, not {shown(matched)}", f"{pointer}/whenMatched")
-    missing = spec.get("whenNotMatched", "insert")
+        detail = f"whenMatched must be {', '.join(get_args(Matched))} or a pipeline, not {shown(matched)}"
+        raise _wrong(detail, f"{pointer}/whenMatched", BAD_VALUE if isinstance(matched, str) else 51191)
+    missing = "insert" if spec.get("whenNotMatched") is None else spec["whenNotMatched"]
     if missing not in get_args(NotMatched):
-        known = ", ".join(get_args(NotMatched))
-        raise _wrong(f"whenNotMatched must be one of {known}, not {shown(missing)}", f"{pointer}/whenNotMatched")
+        detail = f"whenNotMatched must be one of {', '.join(get_args(NotMatched))}, not {shown(missing)}"
+        raise _wrong(detail, f"{pointer}/whenNotMatched", BAD_VALUE if isinstance(missing, str) else TYPE_MISMATCH)
     return Output(
         "$merge",
         pointer,
-        *_target("$merge", spec.get("into"), f"{pointer}/into", database),
-        on=tuple([parse_path(cast("str", name), f"{pointer}/on") for name in names]),
+        *_target("$merge", spec["into"], f"{pointer}/into", database),
+        on=on,
         matched=_change(spec, matched, pointer) if isinstance(matched, list) else cast("Matched", matched),
         missing=cast("NotMatched", missing),
     )
 
 
+def _on(fields: JsonValue, pointer: str) -> tuple[Path, ...]:
+    names = [fields] if isinstance(fields, str) else fields
+    if not isinstance(names, list) or not names or not all(isinstance(name, str) for name in names):
+        mongo_code = 51186 if not isinstance(names, list) else 51134 if names else 51187
+        raise _wrong(f"on must be a field or an array of fields, not {shown(fields)}", pointer, mongo_code)
+    if len(set(names)) < len(names):
+        raise _wrong("on cannot name a field twice", pointer, 31465)
+    return tuple([parse_path(cast("str", name), pointer) for name in names])
+
+
 def _change(spec: dict[str, Any], stages: list[JsonValue], pointer: str) -> Change:
-    variables = spec.get("let", {})
-    if not isinstance(variables, dict):
-        raise _wrong(f"let must be an object, not {shown(variables)}", f"{pointer}/let")
+    variables = {} if spec.get("let") is None else spec["let"]
+    if not is_object(variables):
+        raise _wrong(f"let must be an object, not {shown(variables)}", f"{pointer}/let", TYPE_MISMATCH)
     if variables.get(NEW, "$$ROOT") != "$$ROOT":
-        raise _wrong(f"let cannot define {NEW}: that is the document of the pipeline", f"{pointer}/let/{NEW}")
+        raise _wrong(f"let cannot define {NEW}: that is the document of the pipeline", f"{pointer}/let/{NEW}", 51273)
     let = []
     for name, value in {NEW: "$$ROOT", **variables}.items():
         at = f"{pointer}/let/{escaped(name)}"
@@ -148,18 +163,27 @@ def _change(spec: dict[str, Any], stages: list[JsonValue], pointer: str) -> Chan
 
 
 def _target(stage: str, into: Any, pointer: str, database: str) -> tuple[str, str]:
+    is_out = stage == "$out"
     named = {"coll": into} if isinstance(into, str) else into
-    if not isinstance(named, dict) or named.keys() - OUT_MEMBERS or "coll" not in named:
-        raise _wrong(f"{stage} must name a collection, or {{db, coll}}, not {shown(into)}", pointer)
-    target = named.get("db", database), named["coll"]
+    form = f"{stage} must name a collection, or {{db, coll}}, not {shown(into)}"
+    if not is_object(named):
+        raise _wrong(form, pointer, 16990 if is_out else 51178)
+    if named.keys() - OUT_MEMBERS:
+        raise _wrong(form, pointer, 40415)
+    # A database that is null counts as left out only in `$merge`.
+    is_own = "db" not in named or (named["db"] is None and not is_out)
+    target: Any = database if is_own else named["db"], named.get("coll")
+    if not is_out and target[1] in (None, ""):
+        raise _wrong(form, pointer, 5786800 if into == "" else 5786801)
     for name, parse in zip(target, (parse_database_name, parse_collection_name), strict=True):
         if not isinstance(name, str):
-            raise _wrong(f"{stage} must name a collection by a string, not {shown(name)}", pointer)
+            detail = f"{stage} must name a collection by a string, not {shown(name)}"
+            raise _wrong(detail, pointer, _MISSING_MEMBER if name is None else TYPE_MISMATCH)
         try:
             parse(name)
         except InvalidName as error:
             raise _wrong(error.detail, pointer, INVALID_NAMESPACE) from None
-    return target
+    return target[0], target[1]
 
 
 def _wrong(detail: str, pointer: str, mongo_code: int = BAD_VALUE) -> InvalidQuery:
