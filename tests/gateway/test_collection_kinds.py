@@ -177,6 +177,20 @@ async def test_a_time_series_needs_its_time_and_expires_by_it(world: World, shop
     assert await ids(series.find()) == [2]
 
 
+async def test_out_makes_a_time_series_and_replaces_no_other_kind(shop: Any) -> None:
+    def out(name: str, **options: Any) -> Any:
+        return shop.orders.aggregate([{"$out": {"db": "shop", "coll": name, **options}}])
+
+    await shop.orders.insert_one({"_id": 1, "at": datetime(2020, 1, 1)})
+    await shop.create_collection("log", capped=True, size=4096)
+    await shop.create_collection("view", viewOn="orders")
+    for _ in range(2):
+        await out("series", timeseries={"timeField": "at"})
+    assert (await ids(shop.series.find()), (await shop.series.options())["timeseries"]["timeField"]) == ([1], "at")
+    assert await refusal(out("series", timeseries={"timeField": "other"})) == 7406103
+    assert (await refusal(out("log")), await refusal(out("view"))) == (17152, 166)
+
+
 async def test_no_new_kind_is_created_before_the_upgrade_has_finished(world: World, client: Any) -> None:
     await client.shop.orders.insert_one({})
     world.node("n1").level = 2

@@ -79,6 +79,8 @@ class Replacing:
         # Safety: another attempt may have another result. So this one begins again if the other has done a step.
         while await self._progress.begin():
             gone, again, old = list[BulkItem](), list[BulkItem](), await self._ids()
+            if old is not None:
+                await self._check_kind()
             async for id in paced(old or []):
                 key = id_key(id)
                 (again if key in kept else gone).append(BulkItem(id, update_steps.delete(key), None, 0))
@@ -167,6 +169,17 @@ class Replacing:
             )
         await self._progress.end(self._writes(steps))
 
+    async def _check_kind(self) -> None:
+        """Refuse a view or a capped collection as the target."""
+        with unless_missing():
+            request = self._progress.own_step()
+            info = await self._store.collection_info(request, self._output.database, self._output.collection)
+            if "view_on" in info.options:
+                raise IsView.of(info.name)
+            if "cap_bytes" in info.options:
+                detail = f"{info.name} is capped, so $out cannot replace its documents"
+                raise InvalidQuery(detail, pointer=self._output.pointer, mongo_code=OUT_TO_CAPPED)
+
     async def _check(self, made: MadeDocuments) -> UniqueValues:
         """Make sure that the collection takes all new documents, and return their unique values.
 
@@ -176,11 +189,6 @@ class Replacing:
         request, indexes = self._progress.own_step(), []
         with unless_missing():
             info = await self._store.collection_info(request, self._output.database, self._output.collection)
-            if "view_on" in info.options:
-                raise IsView.of(info.name)
-            if "cap_bytes" in info.options:
-                detail = f"{info.name} is capped, so $out cannot replace its documents"
-                raise InvalidQuery(detail, pointer=self._output.pointer, mongo_code=OUT_TO_CAPPED)
             is_bypassed = not validates(self._progress.step(), self._output.database, info.name)
             options = info.options | {"validation": OFF} if is_bypassed else info.options
             await check_schema(self._progress, options, made, self._store)

@@ -2,20 +2,32 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
+from raftdoc.access.grants import Verb
+from raftdoc.auth.permissions import filter_of
 from raftdoc.database.database import Database
 from raftdoc.database.outputs.outputs import RunPipeline
 from raftdoc.database.outputs.spec import Output, split_output
+from raftdoc.errors import NotFound
 from raftdoc.errors.mongo_codes import INVALID_OPTIONS
+from raftdoc.gateway.options.field_types import OBJECT, check_types
+from raftdoc.gateway.options.time_series import new_time_series
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.request.command import Command
 from raftdoc.gateway.request.databases import in_database
 from raftdoc.gateway.request.new_ids import object_id
 from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.query.reads.answers import FindAnswer
 from raftdoc.query.reads.requests import collation_in
+
+TIME_SERIES: Final = "timeseries"
+NOT_A_TIME_SERIES: Final = 7268700
+OTHER_TIME_SERIES: Final = 7406103
 
 
 class Outputs:
@@ -33,6 +45,10 @@ class Outputs:
             CommandRefused: the command asks for what only reads can have.
             AccessDenied: the caller may not write there.
         """
+        if TIME_SERIES in _out_of(pipeline):
+            _series_of(command)
+            target = {name: value for name, value in _out_of(pipeline).items() if name != TIME_SERIES}
+            pipeline = [*pipeline[:-1], pipeline[-1] | {"$out": target}]
         rest, output = split_output(pipeline, command.database, collection or "")
         if output is not None:
             if not output.is_by_id:
@@ -50,6 +66,8 @@ class Outputs:
 
     async def write(self, command: Command, output: Output, pipeline: RunPipeline) -> None:
         """Write what a pipeline returns. Raises as `database.outputs` does."""
+        if (series := _series_of(command)) is not None:
+            pipeline = partial(self._into_series, command, output, series, pipeline)
         write = partial(
             self._database.outputs.write,
             command.step(),
@@ -59,3 +77,34 @@ class Outputs:
             bytes_max=self._bytes_max,
         )
         await in_database(self._database, command, write, name=output.database)
+
+    async def _into_series(
+        self, command: Command, output: Output, series: dict[str, Any], pipeline: RunPipeline
+    ) -> FindAnswer | Sequence[bytes]:
+        """Run a pipeline whose target has to be a time series. If that is missing, create it."""
+        request, found = command.step(), None
+        with suppress(NotFound):
+            found = (await self._database.collection_info(request, output.database, output.collection)).options
+        if found is not None and "time_series" not in found:
+            raise CommandRefused(f"{command.to} exists, and is not a time series", NOT_A_TIME_SERIES)
+        if found is not None and found["time_series"] != series:
+            raise CommandRefused(f"{command.to} is a time series with other options", OTHER_TIME_SERIES)
+        if found is None:
+            filter_of(request, Verb.SCHEMA, output.database, output.collection)
+            options: dict[str, object] = {"time_series": series}
+            await self._database.create_collection(command.step(), output.database, output.collection, options)
+        return await pipeline()
+
+
+def _out_of(pipeline: object) -> dict[str, Any]:
+    """Return the argument of a last stage `$out`, if it is an object."""
+    last = pipeline[-1] if isinstance(pipeline, list) and pipeline else None
+    out = last.get("$out") if isinstance(last, dict) else None
+    return out if isinstance(out, dict) else {}
+
+
+def _series_of(command: Command) -> dict[str, Any] | None:
+    """Return the option `time_series` that the `$out` of a command asks for. Raises as `new_time_series` does."""
+    out = _out_of(command.body.get("pipeline"))
+    check_types(out, {TIME_SERIES: OBJECT})
+    return None if out.get(TIME_SERIES) is None else new_time_series(out[TIME_SERIES])
