@@ -105,10 +105,10 @@ async def test_a_pipeline_does_not_write_what_it_read_while_another_database_had
     world: World, client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     database = world.database("n1")
-    run_query, renames = database.run_query, [(orders.database.name, "away"), ("twin", orders.database.name)]
+    run_query, renames = database.run_without_views, [(orders.database.name, "away"), ("twin", orders.database.name)]
 
     async def read_twin(*arguments: Any, **options: Any) -> Any:
-        monkeypatch.setattr(database, "run_query", run_query)
+        monkeypatch.setattr(database, "run_without_views", run_query)
         for name, to in renames:
             await database.rename_database(world.request(), name, to)
         try:
@@ -119,7 +119,7 @@ async def test_a_pipeline_does_not_write_what_it_read_while_another_database_had
 
     await orders.insert_one({"_id": "own"})
     await client.twin[orders.name].insert_one({"_id": "other"})
-    monkeypatch.setattr(database, "run_query", read_twin)
+    monkeypatch.setattr(database, "run_without_views", read_twin)
     await orders.aggregate([{"$out": orders.name}])
     assert await orders.distinct("_id") == ["own"]
 

@@ -201,6 +201,6 @@ async def test_a_schema_that_was_set_is_not_denied_if_its_collection_is_renamed_
 async def test_a_pipeline_does_not_miss_a_collection_that_it_does_not_name(client: Any, overtake: Overtake) -> None:
     for name in ("drafts", "orders"):
         await client.shop[name].insert_one({"_id": name})
-    overtake("run_query", {"drop": "drafts"})
+    overtake("run_without_views", {"drop": "drafts"})
     found = await client.shop.aggregate([{"$documents": []}, {"$unionWith": "orders"}])
     assert await found.to_list() == [{"_id": "orders"}]

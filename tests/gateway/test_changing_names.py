@@ -48,7 +48,7 @@ async def own(request: Any, world: World) -> AsyncIterator[AsyncClient]:
 def rename_during(world: World, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     """Return a function that gives databases other names during one query. The first query has the number 1."""
     database = world.database("n1")
-    run_query, numbers = database.run_without_views, count(1)
+    run_query, numbers = database.run_as_given, count(1)
 
     async def run(number: int, renames: list[tuple[str, str]], *arguments: Any, **options: Any) -> Any:
         due = renames if next(numbers) == number else []
@@ -60,7 +60,7 @@ def rename_during(world: World, monkeypatch: pytest.MonkeyPatch) -> Callable[...
             for name, to in reversed(due):
                 await database.rename_database(world.request(), to, name)
 
-    return lambda number, renames: monkeypatch.setattr(database, "run_without_views", partial(run, number, renames))
+    return lambda number, renames: monkeypatch.setattr(database, "run_as_given", partial(run, number, renames))
 
 
 @pytest.mark.parametrize(("method", "argument"), [("get", "ada"), ("count_documents", {})])

@@ -61,7 +61,7 @@ async def doing(world: World) -> dict[str, Any]:
 async def test_a_read_is_listed_and_ends_with_an_error(
     world: World, filled: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    Gate(monkeypatch, "run_query")
+    Gate(monkeypatch, "run_without_views")
     reading = asyncio.ensure_future(filled.find({"city": "Porto"}).to_list())
     shown = await doing(world)
     assert (shown["operation"], shown["database"], shown["collection"]) == ("find", "shop", "orders")
@@ -150,7 +150,9 @@ async def test_a_slow_query_has_its_sort_as_http_takes_it(world: World, filled: 
     await filled.find(sort=[("$natural", -1)]).to_list()
     await filled.update_one({}, {"$set": {"seen": True}}, sort={"_id": -1})
     told = await slow.requests(world.request(), only=None)
-    assert [each["query"] for each in told.answers["n1"]] == [{"filter": {}, "sort": {"_id": -1}}] * 2
+    assert [each["query"] for each in told.answers["n1"]] == [
+        {"filter": {}, "sort": {name: -1}} for name in ("_id", "$natural")
+    ]
 
 
 async def test_a_wait_for_changes_is_not_slow(world: World, filled: Any) -> None:
@@ -165,7 +167,7 @@ async def test_a_wait_for_changes_is_not_slow(world: World, filled: Any) -> None
 async def test_current_op_lists_the_requests_that_match_and_kill_op_ends_one(
     client: Any, filled: Any, monkeypatch: pytest.MonkeyPatch, world: World
 ) -> None:
-    Gate(monkeypatch, "run_query")
+    Gate(monkeypatch, "run_without_views")
     reading = asyncio.ensure_future(filled.find({"city": "Porto"}).to_list())
     await doing(world)
     listed = await client.admin.command({"currentOp": 1, "$all": True, "ns": "shop.orders"})
@@ -255,9 +257,9 @@ async def test_a_write_whose_client_has_gone_is_listed_and_can_be_cancelled(
 @pytest.mark.parametrize(
     ("method", "stop", "is_outdated", "is_caught"),
     [
-        ("find_one", "run_query", False, True),
-        ("delete_many", "run_query", True, False),
-        ("delete_many", "run_query", True, True),
+        ("find_one", "run_as_given", False, True),
+        ("delete_many", "run_as_given", True, False),
+        ("delete_many", "run_as_given", True, True),
         ("insert_one", "are_outdated", True, False),
         ("insert_one", "are_outdated", False, False),
     ],

@@ -402,13 +402,13 @@ async def test_a_read_without_a_login_is_refused_if_the_cluster_was_locked_while
     world: World, orders: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await orders.insert_one({"n": 1})
-    run_query = world.database("n1").run_query
+    run_query = world.database("n1").run_without_views
 
     async def after_the_lock(*arguments: Any, **options: Any) -> Any:
         await add_user(world, "ada", "root")
         return await run_query(*arguments, **options)
 
-    monkeypatch.setattr(world.database("n1"), "run_query", after_the_lock)
+    monkeypatch.setattr(world.database("n1"), "run_without_views", after_the_lock)
     with pytest.raises(OperationFailure, match="was locked since"):
         await orders.find_one({"n": 1})
 

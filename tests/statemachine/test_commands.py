@@ -107,6 +107,8 @@ EXAMPLES = [
     (commands.rebuild_index("c", "b_1", "77.1"), [16, 3, None, "c", "b_1", "77.1"]),
     (commands.set_order("c", [(A, 7)]), [19, 3, None, "c", [[A, 7]]]),
     (commands.copy_capped("c", "d", 4096), [20, 3, None, "c", "d", 4096]),
+    (commands.create_indexes("c", [], [("b_1", 9)]), [24, 3, None, "c", [], [["b_1", 9]]]),
+    (commands.set_index("c", "b_1", {"hidden": True}), [25, 3, None, "c", "b_1", b'{"hidden":true}']),
     (commands.sweep(10), [34, 1, None, 10]),
     (
         commands.create_index("c", parse_index_definition({"fields": {"b": 1, "a": -1}, "unique": True})),
@@ -216,7 +218,7 @@ def test_every_op_has_a_handler_in_the_one_machine_that_applies_it() -> None:
 
 def test_the_number_of_an_op_says_what_kind_it_is() -> None:
     for op in Op:
-        assert (Trait.WRITES in op.row.traits, Trait.CATALOG in op.row.traits) == (op < 32, op >= 64), op
+        assert (Trait.WRITES in op.row.traits, Trait.CATALOG in op.row.traits) == (op < 14, op >= 64), op
 
 
 def test_a_write_names_its_documents_unless_the_handlers_of_other_ops_do_its_work() -> None:
