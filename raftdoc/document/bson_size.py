@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftdoc.document.tagged import INT32_MAX, INT32_MIN, binary_of, code_of, regex_of, tag_of
+from raftdoc.document.tagged import INT32_MAX, INT32_MIN, code_of, regex_of, tag_of
 from raftdoc.document.types import TYPES_BY_TAG
+from raftdoc.tags import BINARY_TAG
 
 _FIXED_BYTES: Final = {
     "long": 8,
@@ -25,7 +26,7 @@ _MEMBER_BYTES: Final = 2
 
 
 def bson_size(value: Any) -> int:
-    """Return the bytes of a value in BSON, without its type and name. The caller has bounded its depth and size."""
+    """Return the bytes of a value in BSON, without its type and name. It is valid, and its depth is bounded."""
     kind = type(value)
     if kind is str:
         return _FRAME_BYTES + len(value.encode())
@@ -54,7 +55,9 @@ def _tagged_size(kind: str, value: dict[str, Any]) -> int:
     if kind == "regex":
         return sum([len(text.encode()) + 1 for text in regex_of(value)])
     if kind == "binData":
-        subtype, data = binary_of(value)
+        content = value[BINARY_TAG]
+        encoded = content["base64"]
+        digit_count = encoded.find("=") if encoded.endswith("=") else len(encoded)
         # The old binary subtype repeats its length.
-        return _FRAME_BYTES + len(data) + (4 if subtype == 2 else 0)
+        return _FRAME_BYTES + digit_count * 3 // 4 + (4 if int(content["subType"], 16) == 2 else 0)
     return _FIXED_BYTES[kind]

@@ -102,6 +102,15 @@ def parse_document(body: bytes, *, bytes_max: int = DOCUMENT_BYTES_MAX, level: i
     return _checked(value, normal, bytes_max, level)
 
 
+def is_within(normal: bytes, bytes_max: int) -> bool:
+    """Return whether a valid document fits a limit."""
+    try:
+        parse_document(normal, bytes_max=bytes_max)
+    except TooLarge:
+        return False
+    return True
+
+
 def json_bytes_max(bytes_max: int, level: int = LEVEL_MAX) -> int:
     """Return the longest JSON that a document within a limit may have."""
     return DOCUMENT_BYTES_CEILING if bytes_max >= DOCUMENT_BYTES_MAX and level >= BSON_SIZE_LEVEL else bytes_max
@@ -129,25 +138,20 @@ def check_text_length(text: bytes, bytes_max: int, what: str = "the document") -
 
 
 def _checked(value: dict[str, JsonValue], normal: bytes, bytes_max: int, level: int) -> ParsedDocument:
-    if len(normal) > bytes_max:
-        id_bytes = len(_ID_FIELD) + len(encode_value(value["_id"])) + len(b",") if "_id" in value else 0
-        if len(normal) - id_bytes > bytes_max and not _fits_as_bson(value, normal, bytes_max, level):
-            raise TooLarge("the document", limit=bytes_max, came=len(normal) - id_bytes)
+    length = len(normal)
+    if length > bytes_max:
+        length -= len(_ID_FIELD) + len(encode_value(value["_id"])) + len(b",") if "_id" in value else 0
+        if length > json_bytes_max(bytes_max, level):
+            raise TooLarge("the document", limit=bytes_max, came=length)
     if may_have_dollar_names(normal):
         _check_names(value, level)
         if name := next((name for name in STREAM_NAMES if name in value), None):
             raise InvalidName(f"the field name {name!r} {RESERVED} for the end of a stream", pointer=_step(name))
         normal = with_stored_numbers(normal)
+    # Only now: a tagged scalar has a size in BSON if it is valid.
+    if length > bytes_max and bson_size({name: value[name] for name in value if name != "_id"}) > bytes_max:
+        raise TooLarge("the document", limit=bytes_max, came=length)
     return ParsedDocument(normal, check_id(value["_id"]) if "_id" in value else None)
-
-
-def _fits_as_bson(value: dict[str, JsonValue], normal: bytes, bytes_max: int, level: int) -> bool:
-    if len(normal) > json_bytes_max(bytes_max, level):
-        return False
-    if may_have_dollar_names(normal):
-        # A tagged scalar has a size only if it is valid.
-        _check_names(value, level)
-    return bson_size({name: member for name, member in value.items() if name != "_id"}) <= bytes_max
 
 
 def may_have_dollar_names(normal: bytes) -> bool:

@@ -93,7 +93,7 @@ def parse_strictly(body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> JsonV
     if is_too_deep(value, body, depth_max=depth_max):
         raise TooDeep(_with_position(text, f"more than {depth_max} levels", depth_max))
     # Only an escape can bring a surrogate.
-    if ("\\ud" in text or "\\uD" in text) and _has_lone_surrogate(value):
+    if "\\" in text and ("\\ud" in text or "\\uD" in text) and _has_lone_surrogate(value):
         raise MalformedJson(_with_position(text, "a lone surrogate in a string", depth_max))
     return value
 

@@ -20,7 +20,7 @@ from raftdoc.client.exchange import is_undecided, results_of, violation_of
 from raftdoc.client.options import CallOptions
 from raftdoc.client.values import OperationResult
 from raftdoc.document import DocumentId, id_key, is_same_json, with_id
-from raftdoc.document.document import json_bytes_max
+from raftdoc.document.document import is_within
 from raftdoc.errors import DuplicateKey, IsView, KeyReused, TooLarge
 from raftdoc.limits import DOCUMENT_BYTES_CEILING
 from raftdoc.query.collections.options import RULING
@@ -220,8 +220,7 @@ class Import:
     async def _check_size(self, record: Record) -> None:
         """Raise BadFile for a document that the nodes would refuse after the drop."""
         bytes_max = (await self._client.cluster())["limits"]["document_bytes_max"]
-        # The reader has checked it against the highest limit, which its BSON may fit.
-        if record.byte_count > json_bytes_max(bytes_max):
+        if record.byte_count > bytes_max and not is_within(record.text, bytes_max):
             raise BadFile(
                 f"{record.place}: the document has {record.byte_count} bytes, and the limit is {bytes_max}, so "
                 f"{self._collection} was not dropped. Correct the file, or raise document_bytes_max on every node"

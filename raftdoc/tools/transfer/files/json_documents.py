@@ -71,9 +71,9 @@ def record_of(text: bytes, line: int, notes: Notes) -> Record:
 
 def _parse(text: bytes, line: int, notes: Notes) -> ParsedDocument:
     try:
-        return parse_document(text, bytes_max=DOCUMENT_BYTES_MAX)
+        return parse_document(text, bytes_max=DOCUMENT_BYTES_CEILING)
     except InvalidName:
-        parsed = parse_document(without_scoped_code(text), bytes_max=DOCUMENT_BYTES_MAX)
+        parsed = parse_document(without_scoped_code(text), bytes_max=DOCUMENT_BYTES_CEILING)
     notes.substitute(RENAMED, line)
     return parsed
 

@@ -1,4 +1,4 @@
-"""Names with any characters and unusual ids pass through the client, backups and restores."""
+"""Odd names, unusual ids and the largest documents pass through the client, backups and restores."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ import pytest
 
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client
+from raftdoc.document.tagged import binary_value
+from raftdoc.limits import DOCUMENT_BYTES_MAX
 from raftdoc.testing.cluster import LocalCluster
 
 pytestmark = [pytest.mark.one_node, pytest.mark.extended]
@@ -43,3 +45,14 @@ def test_odd_names_come_back_from_a_backup(raftdoc_cluster: LocalCluster, tmp_pa
         assert all(database[COLLECTIONS[1]].drop_index(name) for name in INDEXES)
         client.drop_database(DATABASE)
     assert DATABASE in [path.name for path in tmp_path.iterdir()]
+
+
+def test_a_document_that_fits_only_as_bson_comes_back(raftdoc_cluster: LocalCluster, tmp_path: Path) -> None:
+    url, data = ["--url", raftdoc_cluster.urls[0]], bytes(DOCUMENT_BYTES_MAX - 32)
+    with Client(raftdoc_cluster.urls) as client:
+        client.create_database("large")["c"].insert_one({"_id": 1, "data": data})
+        assert main(["backup", "create", *url, "large", str(tmp_path)]) == 0
+        client.drop_database("large")
+        assert main(["backup", "restore", *url, "large", str(tmp_path)]) == 0
+        assert [document["data"] == binary_value(data, 0) for document in client["large"]["c"].find()] == [True]
+        client.drop_database("large")
