@@ -566,7 +566,7 @@ async def test_an_option_that_is_not_there_is_refused_with_its_reason(client: An
     "command",
     [
         {"find": "orders", "limit": float("nan")},
-        {"find": "orders", "batchSize": float("inf")},
+        {"find": "orders", "batchSize": float("-inf")},
         {"aggregate": "orders", "pipeline": [], "cursor": 1},
         {"aggregate": "orders", "pipeline": [{"$changeStream": {"fullDocument": []}}]},
         {"bulkWrite": 1, "ops": [{"insert": 0, "document": {}}], "nsInfo": [{"ns": "shop.orders"}], "cursor": "x"},
@@ -643,7 +643,7 @@ async def test_a_command_that_cannot_be_done_has_a_number(
 
 
 @pytest.mark.parametrize(
-    ("database", "collection"), [("shop", "x" * 251), ("shop", "$x"), ("shop", ""), ("a b", "orders")]
+    ("database", "collection"), [("shop", "x" * 251), ("shop", "$x"), ("shop", ""), ("a\n", "orders")]
 )
 async def test_a_name_that_cannot_be_has_a_number(client: Any, database: str, collection: str) -> None:
     for command in ({"find": collection}, {"insert": collection, "documents": [{}]}):

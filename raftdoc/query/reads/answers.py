@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
+from raftdoc.document.bson_size import bson_size
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import date_ms_of
@@ -170,7 +171,7 @@ def collect_found(rows: Iterable[Sequence[Any] | None]) -> Generator[None, None,
             continue
         documents.append(row[1])
         byte_count += len(row[1])
-        # The largest document is larger than the limit.
+        # With its `_id`, the largest document is a little larger than the limit.
         if len(documents) > 1:
             check_size(byte_count, "/ids")
     return documents
@@ -236,12 +237,19 @@ def pipeline_answer(
             yield None
             continue
         text = write(document)
-        if len(text) > DOCUMENT_BYTES_CEILING + DOCUMENT_ROOM_BYTES:
-            detail = f"a document of the result is more than {DOCUMENT_BYTES_CEILING} bytes: use $unwind or $project"
+        if len(text) > LIST_BYTES_MAX + DOCUMENT_ROOM_BYTES and not _fits_as_bson(text):
+            detail = f"a document of the result is more than {LIST_BYTES_MAX} bytes: use $unwind or $project"
             raise QueryOverBudget(detail, pointer="/pipeline", mongo_code=NO_DISK_USE_ALLOWED)
         if pager.add(text):
             yield None
     yield FindAnswer(pager.documents, None, stats(), pager.rest())
+
+
+def _fits_as_bson(text: bytes) -> bool:
+    """Return whether a document of a result is no larger than a stored one can be."""
+    if len(text) > DOCUMENT_BYTES_CEILING + DOCUMENT_ROOM_BYTES:
+        return False
+    return bson_size(decode_json(text)) <= LIST_BYTES_MAX + DOCUMENT_ROOM_BYTES
 
 
 def whole_answer(
@@ -271,7 +279,7 @@ def check_result_size(byte_count: int, document_count: int) -> None:
         QueryOverBudget: it is larger than LIST_BYTES_MAX.
     """
     # With its `_id`, the largest document is a little larger than the limit. A pipeline can make far larger ones.
-    room = DOCUMENT_BYTES_CEILING - LIST_BYTES_MAX + DOCUMENT_ROOM_BYTES if document_count == 1 else 0
+    room = DOCUMENT_ROOM_BYTES if document_count == 1 else 0
     check_size(byte_count - room, "/pipeline")
 
 

@@ -33,7 +33,7 @@ async def world() -> AsyncIterator[World]:
 
 async def change(world: World, update: Any, key: str | None = None, **wanted: Any) -> Changed:
     request = world.request(key=key, timeout_ms=120_000)
-    asked = UpdateSpec(**{"filter": {}, **wanted}, update=update, multi=True)
+    asked = UpdateSpec(**{"filter": {}, **wanted}, update=update, multi=True, bytes_max=MIB)
     return await world.database("n1").change_documents(request, "shop", "c", asked)
 
 

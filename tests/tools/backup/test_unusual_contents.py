@@ -52,6 +52,7 @@ def test_a_document_that_fits_only_as_bson_comes_back(raftdoc_cluster: LocalClus
     with Client(raftdoc_cluster.urls) as client:
         client.create_database("large")["c"].insert_one({"_id": 1, "data": data})
         assert main(["backup", "create", *url, "large", str(tmp_path)]) == 0
+        assert len([*client["large"]["c"].aggregate([{"$set": {"a": 1}}])]) == 1
         client.drop_database("large")
         assert main(["backup", "restore", *url, "large", str(tmp_path)]) == 0
         assert [document["data"] == binary_value(data, 0) for document in client["large"]["c"].find()] == [True]
