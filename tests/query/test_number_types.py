@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import operator
 from decimal import Decimal
+from itertools import product
 
 import msgpack
 import pytest
@@ -160,3 +161,16 @@ def test_trigonometry_of_decimals_in_a_loop_counts_against_the_budget() -> None:
     assert evaluate(loop, {"a": [0] * 20}, Context(budget=Budget(steps_left=1000))) == [0.0] * 20
     with pytest.raises(QueryOverBudget):
         evaluate(loop, {"a": [decimal("0")] * 20}, Context(budget=Budget(steps_left=1000)))
+
+
+def test_the_short_paths_for_plain_integers_give_the_results_of_the_general_ones() -> None:
+    edges = [0, -1, 2, 63, INT32_MAX, INT32_MIN, INT32_MAX + 1, INTEGER_MAX, INTEGER_MIN]
+    for left, right in product(edges, repeat=2):
+        assert repr(value_of({"$add": [left, right]})) == repr(value_of({"$add": [left, right, 0]}))
+        assert repr(value_of({"$sum": [left, right]})) == repr(value_of({"$sum": [left, right, 0, 0, 0]}))
+        for name in ("$mod", "$pow"):
+            if right > 0:
+                tagged = value_of({name: [left, {"$numberLong": str(right)}]})
+                plain = value_of({name: [left, right]})
+                is_int = type(plain) is int and all(INT32_MIN <= each <= INT32_MAX for each in (left, right, plain))
+                assert repr(tagged) == repr({"$numberLong": str(plain)} if is_int else plain)

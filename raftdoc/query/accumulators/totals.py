@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from decimal import Decimal
+from typing import Final
 
 from raftdoc.document.tagged import INT32_MAX, INT32_MIN, decimal_of, double_value
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
@@ -28,6 +29,9 @@ from raftdoc.query.values.numbers import (
     untagged,
 )
 from raftdoc.tags import LONG_TAG
+
+_FEW_TERMS: Final = 4
+"""These are added sooner one by one."""
 
 
 class Total:
@@ -60,6 +64,16 @@ class Total:
         elif is_number(value):
             self._is_long |= is_long(value)
             self.add(untagged(value))
+
+    def add_all(self, values: list[Value]) -> None:
+        """Add the elements of an array. If all are ints, none needs a call."""
+        if len(values) > _FEW_TERMS and type(values[0]) is int and set(map(type, values)) == {int}:
+            self._whole += sum(values)
+            self.count += len(values)
+            self._is_long |= max(values) > INT32_MAX or min(values) < INT32_MIN
+        else:
+            for value in values:
+                self.add(value)
 
     def _add_decimal(self, value: Decimal) -> None:
         self._decimal = DECIMAL128.add(Decimal(0) if self._decimal is None else self._decimal, value)

@@ -9,7 +9,7 @@ from typing import Final
 
 from raftdoc.document.tagged import INT32_MAX, date_ms_of, double_value
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
-from raftdoc.limits import INTEGER_MIN
+from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.expressions.calendar import add_ms, is_date
 from raftdoc.query.expressions.operands import binary, compile_operands, is_nullish, nary, ranged, unary
 from raftdoc.query.expressions.scope import Builder, Code, Frame, Scope, Value, fold
@@ -50,7 +50,9 @@ def _add_date(terms: list[Value], others: list[Value], pointer: str) -> Value:
         if is_date(value):
             if date is not None:
                 raise fault("only one of the values to be added can be a date", pointer, 16612)
-            date = add_ms(value, numbers.combined(numbers.add, 0, terms), pointer)
+            # Each move of a date reads and writes its text, so it is not moved by nothing before the next move.
+            is_first = not terms and len(others) > 1
+            date = value if is_first else add_ms(value, numbers.combined(numbers.add, 0, terms), pointer)
         elif date is not None and is_number(value):
             date = add_ms(date, value, pointer)
         else:
@@ -66,8 +68,12 @@ def _build_add(spec: Value, scope: Scope, pointer: str) -> Code:
 
     def run(frame: Frame) -> Value:
         first, second = run_left(frame), run_right(frame)
-        if type(first) is int and type(second) is int and abs(first) + abs(second) <= INT32_MAX:
-            return first + second
+        if type(first) is int and type(second) is int:
+            total = first + second
+            # Only a small sum of large terms needs the tag of a long.
+            if (0 <= first <= INT32_MAX and 0 <= second <= INT32_MAX) or INT32_MAX < total <= INTEGER_MAX:
+                return total
+            return numbers.add(first, second)
         if type(first) in _PLAIN and type(second) in _PLAIN:
             # A sum begins at 0, so that of two negative zeros is positive.
             return numbers.add(first + 0, second)
@@ -77,6 +83,8 @@ def _build_add(spec: Value, scope: Scope, pointer: str) -> Code:
 
 
 def _subtract(left: Value, right: Value, pointer: str) -> Value:
+    if type(left) in _PLAIN and type(right) in _PLAIN:
+        return numbers.subtract(left, right)
     if is_nullish(left) or is_nullish(right):
         return None
     if is_number(left) and is_number(right):
@@ -121,6 +129,8 @@ def _build_mod(spec: Value, scope: Scope, pointer: str) -> Code:
 
 def _remainder(by_zero: int) -> Callable[[Value, Value, str], Value]:
     def remainder(left: Value, right: Value, pointer: str) -> Value:
+        if type(left) is int and type(right) is int and 0 <= left <= INT32_MAX and 0 < right <= INT32_MAX:
+            return left % right
         if is_number(left) and is_number(right):
             if is_zero(right):
                 is_of_decimals = by_zero == _MOD_BY_ZERO and (is_decimal(left) or is_decimal(right))
@@ -193,6 +203,8 @@ def _rounding(rounding: str) -> Callable[[list[Value], str], Value]:
 
 
 def _checked_place(place: Value, pointer: str) -> int:
+    if type(place) is int and ROUND_PLACE_MIN <= place <= ROUND_PLACE_MAX:
+        return place
     if not is_number(place):
         raise fault(f"the place must be a number, not {type_name(place)}", pointer, 16004)
     if numbers.as_long(place) is None:

@@ -38,6 +38,8 @@ def int32(value: Value, pointer: str, *, not_number: int, not_whole: int) -> int
     Raises:
         InvalidQuery: it is another value.
     """
+    if type(value) is int and INT32_MIN <= value <= INT32_MAX:
+        return value
     if not is_number(value):
         raise fault(f"this operator needs a whole number, not {type_name(value)}", pointer, not_number)
     whole = as_whole(value)

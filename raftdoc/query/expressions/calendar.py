@@ -89,6 +89,8 @@ def add_ms(date: dict[str, Any], ms: Number, pointer: str) -> dict[str, Any]:
 
     As in MongoDB, the half of a double is rounded away from zero, and that of a decimal to the even number.
     """
+    if type(ms) is int:
+        return tagged_date(date_ms_of(date) + ms, pointer)
     if truncated(ms) is None:
         raise fault("the date is outside the range of 64-bit milliseconds", pointer, OVERFLOW)
     number = untagged(ms)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from decimal import Decimal
 from typing import Final
 
-from raftdoc.document.tagged import double_value
+from raftdoc.document.tagged import INT32_MAX, double_value
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.expressions.arithmetic import numeric, of_number
@@ -38,9 +38,16 @@ from raftdoc.query.values.type_names import type_name
 
 _FINEST_ZERO: Final = Decimal("0E-6176")
 """MongoDB adds this to the power of decimals, which thus has all 34 digits."""
+_EXPONENT_STOP: Final = 64
+"""From this exponent on, a long cannot hold the power of 2."""
 
 
 def _power(base: Value, exponent: Value, pointer: str) -> Value:
+    if type(exponent) is int and 0 <= exponent < _EXPONENT_STOP:
+        if type(base) is float:
+            return double_value(_double_power(base, exponent))
+        if type(base) is int and 0 <= base <= INT32_MAX and (power := base**exponent) <= INTEGER_MAX:
+            return power
     if is_nullish(base) or is_nullish(exponent):
         return None
     if not is_number(base):
@@ -64,7 +71,7 @@ def _integer_power(base: int, exponent: int) -> int | None:
     if abs(base) < 2 and exponent:
         # Only whether the exponent is even matters.
         exponent = 2 + exponent % 2
-    if not 0 <= exponent < 64:
+    if not 0 <= exponent < _EXPONENT_STOP:
         return None
     power: int = base**exponent
     return power if INTEGER_MIN <= power <= INTEGER_MAX else None

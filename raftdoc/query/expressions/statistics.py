@@ -8,7 +8,7 @@ from typing import Final
 from raftdoc.query.accumulators.accumulator import Accumulator
 from raftdoc.query.accumulators.ends import Extreme, ExtremeN, FirstN, LastN
 from raftdoc.query.accumulators.percentiles import check_method, check_shares, is_ranked, percentiles
-from raftdoc.query.accumulators.totals import Average, Deviation, Total
+from raftdoc.query.accumulators.totals import Deviation, Total
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.arrays import end_of
 from raftdoc.query.expressions.charges import charge_elements, charge_parts
@@ -22,15 +22,29 @@ from raftdoc.query.values.type_names import type_name
 def _folding(make: Callable[[], Accumulator], *, compares: bool = False) -> Builder:
     def run(values: list[Value], context: Context, pointer: str) -> Value:
         state = make()
-        elements = values[0] if len(values) == 1 and isinstance(values[0], list) else values
-        charge_elements(elements, context, pointer)
-        for value in elements:
+        for value in _elements(values, context, pointer):
             if compares:
                 charge_parts(value, context, pointer)
             state.add(value)
         return state.result()
 
     return counted(run)
+
+
+def _totalling(result_of: Callable[[Total], Value]) -> Builder:
+    def run(values: list[Value], context: Context, pointer: str) -> Value:
+        total = Total()
+        total.add_all(_elements(values, context, pointer))
+        return result_of(total)
+
+    return counted(run)
+
+
+def _elements(values: list[Value], context: Context, pointer: str) -> list[Value]:
+    """Return the elements of the only operand if it is an array, or else the operands."""
+    elements = values[0] if len(values) == 1 and isinstance(values[0], list) else values
+    charge_elements(elements, context, pointer)
+    return elements
 
 
 def _counted(make: Callable[[int], Accumulator], *, not_object: int = 5787900) -> Builder:
@@ -109,8 +123,8 @@ def _percentile(*, is_single: bool) -> Builder:
 
 
 OPERATORS: Final[Mapping[str, Builder]] = {
-    "$sum": _folding(Total),
-    "$avg": _folding(Average),
+    "$sum": _totalling(Total.result),
+    "$avg": _totalling(Total.mean),
     "$min": _extreme(is_greatest=False),
     "$max": _extreme(is_greatest=True),
     "$stdDevPop": _folding(lambda: Deviation(is_sample=False)),
