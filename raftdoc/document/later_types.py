@@ -1,8 +1,8 @@
 """The values that came with cluster version 3: those of `tags.LATER_TAGS`, and the decimal NaN.
 
-Below that version, no document has them, and no command with them is proposed (`has_later_values`). But the commands of
-earlier releases may have such names in filters and patches. These were the names of objects, and apply still has to
-treat them so (`as_read_at`, `tag_at`).
+Below that version, no document has them, no command with them is proposed (`has_later_values`), and no peer is asked
+about them (`has_later_operands`). But the commands of earlier releases may have such names in filters and patches.
+These were the names of objects, and apply still has to treat them so (`as_read_at`, `tag_at`).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final
 from raftdoc.document.number_forms import with_plain_longs
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
-from raftdoc.tags import FIRST_TAGS, LATER_TAGS
+from raftdoc.tags import FIRST_TAGS, LATER_TAGS, REGEX_TAG
 
 TYPES_LEVEL: Final = 3
 """From this cluster version on, documents can have these values."""
@@ -36,6 +36,12 @@ _NAMES: Final = "|".join(sorted(tag[1:] for tag in LATER_TAGS)).encode()
 _TAG = re.compile(rb'\{"\$(?<!\{"\$date":\{"\$)(?:%b)(?=":)' % _NAMES)
 _DECIMAL_NAN: Final = b'{"$numberDecimal":"NaN'
 _ANY = re.compile(rb'\{"\$(?:(?<!\{"\$date":\{"\$)(?:%b)"|numberDecimal":"NaN)' % _NAMES)
+_OPERAND_NAMES: Final = "|".join(sorted(tag[1:] for tag in LATER_TAGS - {REGEX_TAG})).encode()
+_OPERANDS: Final = (
+    re.compile(rb'\{"\$(?:(?<!\{"\$date":\{"\$)(?:%b)"|numberDecimal":"NaN)' % _OPERAND_NAMES),
+    # In msgpack, 0x81 begins a map with one member, and 0xa0 plus its length a short string.
+    re.compile(rb"\x81[\xa0-\xbf]\$(?:(?<!\xa5\$date\x81\xab\$)(?:%b)|numberDecimal\xa3NaN)" % _OPERAND_NAMES),
+)
 
 
 def has_later_values(data: bytes) -> bool:
@@ -45,6 +51,14 @@ def has_later_values(data: bytes) -> bool:
     if first < 0:
         return False
     return _ANY.search(data, max(0, first - len(b'{"')), data.rfind(b"$") + len(_DECIMAL_NAN)) is not None
+
+
+def has_later_operands(message: bytes) -> bool:
+    """Return whether a message in msgpack has one of the values, as a map or in JSON. Patterns do not count.
+
+    Every release takes a pattern in a filter.
+    """
+    return b"$" in message and any(operand.search(message) for operand in _OPERANDS)
 
 
 def as_read_at(level: int, text: bytes) -> bytes:

@@ -19,7 +19,8 @@ from functools import partial
 from random import Random
 from typing import Any, NamedTuple, TypeAlias
 
-from raftdoc.errors import NoLeader, NotFound, NotHosted, NotLeader, OnePartOnly, RaftdocError
+from raftdoc.document.later_types import TYPES_LEVEL, has_later_operands
+from raftdoc.errors import NoLeader, NotFound, NotHosted, NotLeader, OnePartOnly, RaftdocError, UpgradeUnfinished
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.levels import CALLS_SINCE
 from raftdoc.limits import QUERY_PARSED_AT_ONCE_BYTES_MAX
@@ -302,6 +303,9 @@ class RpcDispatcher:
         request.check_not_cancelled()
         request.check_bound(database, group)
         operation = encode_call(kind, database, arguments, request)
+        if self._directory.level < TYPES_LEVEL and has_later_operands(operation):
+            # Safety: the peer may run an earlier release, whose filters would take such a value for an object.
+            raise UpgradeUnfinished(TYPES_LEVEL, self._directory.level)
         answer = await self._client.ask(
             peer,
             group,

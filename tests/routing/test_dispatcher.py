@@ -10,6 +10,7 @@ import orjson
 import pytest
 import pytest_asyncio
 
+from raftdoc.database.store import find
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.errors import (
     DuplicateKey,
@@ -19,6 +20,7 @@ from raftdoc.errors import (
     OutcomeUnknown,
     PreconditionFailed,
     RaftdocError,
+    UpgradeUnfinished,
 )
 from raftdoc.ids import NodeId
 from raftdoc.limits import MIB
@@ -30,6 +32,7 @@ from raftdoc.routing import leaders
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.documents.update_steps import ChangeKind, ReturnDocument
 from tests.database.world import World
+from tests.document.later_values import LATER
 
 
 class Elsewhere:
@@ -195,6 +198,23 @@ async def test_below_level_2_requests_are_left_to_be_handed_on_by_http(elsewhere
         await elsewhere.get("a")
     with pytest.raises(NotHosted):
         await elsewhere.database.collections(elsewhere.request(), "shop")
+
+
+async def test_below_level_3_no_peer_is_asked_about_a_value_that_it_may_take_for_an_object(
+    elsewhere: Elsewhere,
+) -> None:
+    await elsewhere.put("a", 1)
+    elsewhere.world.node(elsewhere.node).level = 2
+
+    async def count(filter: dict[str, Any]) -> int:
+        found, _ = await find(elsewhere.database, elsewhere.request(), "shop", "c", {"filter": filter})
+        return len(found)
+
+    for value in ({"$numberLong": "1"}, {"$minKey": 1}, {"$numberDecimal": "NaN"}, LATER["stamp"]):
+        with pytest.raises(UpgradeUnfinished):
+            await count({"n": {"$nin": [{"a": value}]}})
+    date, pattern = {"$date": {"$numberLong": "1"}}, {"$regularExpression": {"pattern": "a", "options": ""}}
+    assert await count({"_id": {"$in": [pattern]}, "n": {"$nin": [date, "$minKey", {"$numberDecimal": "2"}]}}) == 1
 
 
 async def test_an_rpc_that_was_forwarded_goes_no_further(elsewhere: Elsewhere) -> None:
