@@ -78,3 +78,14 @@ def test_the_tools_keep_every_type(
     with Client(raftdoc_cluster.urls) as client:
         assert [*client[other]["orders"].with_options(exact=True).find()] == documents
         client.drop_database(other)
+
+
+@pytest.mark.extended
+def test_an_import_recognises_the_longs_that_it_has_stored(
+    raftdoc_cluster: LocalCluster, raftdoc_database: Database, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path = tmp_path / "orders.ndjson"
+    path.write_text('{"_id": 1, "n": {"$numberLong": "5"}}\n')
+    command = ["import", "--url", raftdoc_cluster.urls[0], raftdoc_database.name, "orders", str(path), "--keep"]
+    assert [main(command), main(command)] == [0, 0]
+    assert "a different document" not in "".join(capsys.readouterr())

@@ -21,6 +21,8 @@ from typing import Any, Final, NamedTuple
 from raftdoc.client.blocking import Client
 from raftdoc.client.errors import Conflict
 from raftdoc.client.options import CallOptions, ClientOptions
+from raftdoc.document.later_types import TYPES_LEVEL
+from raftdoc.levels import LEVEL_MIN
 from raftdoc.tools.progress import Progress
 from raftdoc.tools.transfer.export_file import find_fields, looked_for, tell_missing
 from raftdoc.tools.transfer.files.column_types import NULL, Kind, merged
@@ -112,8 +114,8 @@ def _ranges(selection: Selection, client: Client, range_documents: int) -> Itera
             yield rest | {"$lte": last["_id"]}
             rest = {"$gt": last["_id"]}
         yield rest
-        if kind == "number" and "$gt" in rest:
-            # NaN is in no range of numbers.
+        if kind == "number" and "$gt" in rest and client.cluster().get("level", LEVEL_MIN) >= TYPES_LEVEL:
+            # NaN is in no range of numbers. An older cluster has none, and refuses to look for it.
             yield {"$eq": math.nan}
 
 

@@ -168,10 +168,12 @@ async def _existing(collection: AsyncCollection[Any], ids: Sequence[DocumentId])
 
 async def stored_documents(collection: AsyncCollection[Any], ids: Sequence[DocumentId]) -> AsyncIterator[Any]:
     """Yield the documents that have these ids, however large they are together."""
+    # They are compared with those of a file, whose longs have their tags.
+    exact = collection.with_options(exact=True)
     start, count = 0, IDS_OF_REQUEST
     while some := ids[start : start + count]:
         try:
-            documents = await collection.get_many([None if id is NULL_ID else id for id in some])
+            documents = await exact.get_many([None if id is NULL_ID else id for id in some])
         except Refused as error:
             if error.code not in TOO_MUCH or len(some) == 1:
                 raise

@@ -21,7 +21,9 @@ from raftdoc.client.options import CallOptions
 from raftdoc.client.values import OperationResult
 from raftdoc.document import DocumentId, id_key, is_same_json, with_id
 from raftdoc.document.document import is_within
+from raftdoc.document.later_types import TYPES_LEVEL
 from raftdoc.errors import DuplicateKey, IsView, KeyReused, TooLarge
+from raftdoc.levels import LEVEL_MIN
 from raftdoc.limits import DOCUMENT_BYTES_CEILING
 from raftdoc.query.collections.options import RULING
 from raftdoc.tools.batches import BATCH_TIMEOUT_S, until_decided
@@ -32,6 +34,7 @@ from raftdoc.tools.rights import covers_only_some
 from raftdoc.tools.transfer.files.bad_file import BadFile, Record
 from raftdoc.tools.transfer.files.notes import Hint, Notes
 from raftdoc.tools.transfer.files.reading import Reading
+from raftdoc.tools.transfer.import_early_forms import early_form, early_text, may_need_later_level
 from raftdoc.tools.transfer.import_first_release import check_not_begun
 from raftdoc.tools.transfer.import_ids import IdCheck, may_have_lookalikes, stored_documents
 from raftdoc.tools.transfer.import_runs import REMEDIES, CannotGoOn, Policy, Run, Runs, source_of
@@ -160,6 +163,8 @@ class Import:
         created.
         """
         self._id_check: IdCheck | None = None
+        self._level: int | None = None
+        """The cluster version, once a document depends on it."""
         self._runs = Runs(client, database, collection)
 
     async def run(
@@ -183,6 +188,8 @@ class Import:
                 return
             if source.largest is not None:
                 await self._check_size(source.largest)
+            # Safety: after a drop, it would be too late to learn that the cluster version lacks something.
+            first = await self._storable(first)
             await self._create_database()
             if self._is_drop:
                 await self._drop()
@@ -191,7 +198,8 @@ class Import:
                 if await may_have_lookalikes(collection):
                     self._id_check = IdCheck(collection, source.id_doubt, source.id_source)
             await self._check_ids(first)
-            known_by = source_of(self._collection, place or new_key(), [record.text for record in first])
+            # Safety: an import is recognised at every cluster version, or its documents would be created twice.
+            known_by = source_of(self._collection, place or new_key(), map(early_text, first))
             if self._policy != Policy.RESTART and any(record.id is None for record in first):
                 await check_not_begun(self._client, self._database, self._collection, known_by, old_keys)
             run = await self._runs.begin(known_by, self._policy)
@@ -225,6 +233,14 @@ class Import:
                 f"{record.place}: the document has {record.byte_count} bytes, and the limit is {bytes_max}, so "
                 f"{self._collection} was not dropped. Correct the file, or raise document_bytes_max on every node"
             )
+
+    async def _storable(self, batch: list[Record]) -> list[Record]:
+        """Return documents with substitutes for what the cluster version lacks. Raises as `early_form` does."""
+        if self._level is None:
+            if not any(map(may_need_later_level, batch)):
+                return batch
+            self._level = (await self._client.cluster()).get("level", LEVEL_MIN)
+        return batch if self._level >= TYPES_LEVEL else [early_form(each, self._tally.notes) for each in batch]
 
     async def _check_ids(self, batch: Sequence[Record]) -> None:
         if self._id_check is not None:
@@ -319,6 +335,7 @@ class Import:
         try:
             while batch := await asyncio.to_thread(next, batches, None):
                 try:
+                    batch = await self._storable(batch)
                     await self._check_ids(batch)
                 except CannotGoOn:
                     await asyncio.gather(*pending)

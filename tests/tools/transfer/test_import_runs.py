@@ -236,7 +236,8 @@ async def test_an_import_that_continues_compares_earlier_documents_as_json(text:
     async def get_many(_: list[str]) -> list[dict[str, Any]]:
         return [{"_id": "made", "a": 1, "b": 2.0}]
 
-    database = SimpleNamespace(collection=lambda _: SimpleNamespace(get_many=get_many))
+    collection = SimpleNamespace(with_options=lambda exact: SimpleNamespace(get_many=get_many))
+    database = SimpleNamespace(collection=lambda _: collection)
     work, _ = _importing(Policy.GO_ON)
     work._client = cast(AsyncClient, SimpleNamespace(database=lambda _: database))
     assert await work._has({"made": text}) is is_same

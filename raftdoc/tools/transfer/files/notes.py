@@ -57,9 +57,10 @@ class Notes:
         if text not in self.guesses:
             self.guesses.append(text)
 
-    def substitute(self, text: str, line: int) -> None:
-        """Take note of a document that differs from the file in the way that the text says."""
-        place, count = self.substitutes.get(text, (f"line {line} of {self.file}" if self.file else f"line {line}", 0))
+    def substitute(self, text: str, line: int, file: str = "") -> None:
+        """Take note of a document that differs from its file in the way that the text says."""
+        file = file or self.file
+        place, count = self.substitutes.get(text, (f"line {line} of {file}" if file else f"line {line}", 0))
         self.substitutes[text] = place, count + 1
 
     def substituted(self) -> list[str]:
