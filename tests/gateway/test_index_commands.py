@@ -91,6 +91,39 @@ async def test_min_and_max_bound_the_keys_of_an_index_across_types(orders: Any) 
     assert [each["_id"] for each in await orders.find(hint="ab").max(bound).to_list()] == [4, 2]
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("is_default", [False, True])
+async def test_min_and_max_compare_strings_as_their_index_does_or_are_refused(orders: Any, is_default: bool) -> None:
+    collation, simple = {"locale": "en", "strength": 2}, {"locale": "simple"}
+    await orders.database.create_collection("orders", **({"collation": collation} if is_default else {}))
+    await orders.insert_many([{"_id": id, "a": id} for id in "aBcD"])
+    await orders.create_index("a", name="folded", collation=collation)
+    await orders.create_index("a", name="plain", collation=simple)
+
+    async def found(hint: str, collation: Any) -> list[str]:
+        cursor = orders.find(hint=hint, collation=collation).min([("a", "b")]).max([("a", "D")])
+        return [each["_id"] for each in await cursor.to_list()]
+
+    assert await found("folded", None if is_default else collation) == ["B", "c"]
+    for hint, other in (("folded", simple), ("plain", collation)):
+        with pytest.raises(OperationFailure, match="collation") as refusal:
+            await orders.find(hint=hint, collation=other).min([("a", "b")]).to_list()
+        assert refusal.value.code == 51174
+
+
+@pytest.mark.extended
+async def test_a_transaction_sees_its_own_writes_in_an_index_that_is_to_become_unique(orders: Any) -> None:
+    await orders.insert_one({"_id": 1, "a": "x"})
+    await orders.create_index("a", name="a")
+    await change(orders, name="a", prepareUnique=True)
+    async with orders.database.client.start_session() as session:
+        await session.start_transaction()
+        await orders.delete_one({"_id": 1}, session=session)
+        await orders.insert_one({"_id": 2, "a": "x"}, session=session)
+        with pytest.raises(DuplicateKeyError):
+            await orders.insert_one({"_id": 3, "a": "x"}, session=session)
+
+
 async def test_a_read_by_a_sparse_index_leaves_out_what_the_index_lacks(orders: Any) -> None:
     await orders.insert_many([{"_id": 1, "a": None}, {"_id": 2, "b": 1}, {"_id": 3}])
     await orders.create_index(["a", "b"], name="ab", sparse=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from raftdoc.document import JsonValue, encode_key
@@ -12,6 +13,7 @@ from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import IndexDefinition, IndexFields
 from raftdoc.query.plans.bounds import conjunction_of
 from raftdoc.query.plans.implication import Implication
+from raftdoc.query.values.collation import Collation, has_text, under
 
 BOUNDS_DO_NOT_FIT: Final = 51174
 BOUNDS_IN_WRONG_ORDER: Final = 51175
@@ -44,8 +46,12 @@ def with_condition(filter_: JsonValue, condition: JsonValue, operator: str = "$a
     return {operator: operands, **{name: value for name, value in filter_.items() if name != operator}}
 
 
-def between(index: IndexDefinition | None, low: dict[str, Any], high: dict[str, Any]) -> JsonValue:
+def between(
+    index: IndexDefinition | None, low: dict[str, Any], high: dict[str, Any], collation: Collation | None
+) -> JsonValue:
     """Return the condition of the keys from `low` to before `high`, in the order of an index. None: that of `_id`.
+
+    The query evaluates the condition under its `collation`.
 
     Raises:
         CommandRefused: the bounds are not keys of the index, or they are in the wrong order.
@@ -58,7 +64,11 @@ def between(index: IndexDefinition | None, low: dict[str, Any], high: dict[str, 
     if index is not None and index.is_multikey:
         detail = f"min and max cannot bound the index {index.name}, which has arrays: use $elemMatch in the filter"
         raise CommandRefused(detail, BOUNDS_DO_NOT_FIT)
-    if low and high and _key(fields, low) >= _key(fields, high):
+    if index is not None and index.collation != collation and has_text([*low.values(), *high.values()]):
+        detail = f"min and max have strings, so the query must have the collation of the index {index.name}"
+        raise CommandRefused(detail, BOUNDS_DO_NOT_FIT)
+    key_of = under(collation, partial(_key, fields))
+    if low and high and key_of(low) >= key_of(high):
         raise CommandRefused("min must come before max in the index", BOUNDS_IN_WRONG_ORDER)
     sides = [_beyond(fields, bound, is_low=is_low) for bound, is_low in ((low, True), (high, False)) if bound]
     return {"$expr": {"$and": sides}}

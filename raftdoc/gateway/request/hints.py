@@ -19,6 +19,7 @@ from raftdoc.gateway.request.listed_indexes import listed
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
 from raftdoc.query.indexes.hashed import HASHED_WORD
 from raftdoc.query.plans.planner import NO_PLAN
+from raftdoc.query.reads.requests import collation_in
 from raftdoc.query.sort import NATURAL
 
 
@@ -90,7 +91,8 @@ class Hints:
             # There is no such collection.
             return filter_
         low, high = [each if isinstance(each, dict) else {} for each in (low, high)]
-        return with_condition(filter_, between(index, low, high))
+        spec = command.collation() or await self._database.collations.of(command.request, command.database, collection)
+        return with_condition(filter_, between(index, low, high, collation_in({"collation": spec})))
 
     async def narrowed_pipeline(self, command: Command, collection: str, pipeline: list[Any]) -> list[Any]:
         """The same for a pipeline."""

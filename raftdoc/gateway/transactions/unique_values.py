@@ -59,4 +59,4 @@ async def unique_values(database: Database, command: Command, collection: str) -
     request.shard = database.primary_of(command.database)
     with suppress(NotFound):
         indexes = [each.info.definition for each in await database.list_indexes(request, command.database, collection)]
-    return UniqueValues([index for index in indexes if index.unique and index.state != "failed"])
+    return UniqueValues([index for index in indexes if index.rejects_duplicates and index.state != "failed"])
