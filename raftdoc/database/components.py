@@ -158,7 +158,9 @@ class Components:
         bulk, bulk_writes = Bulk(directory, router, placements), BulkWrites(writes, reads.replay_here)
         self.bulks = ShardedBulks(placements, primary, bulk, bulk_writes, joined)
         self.snapshots = snapshots = SnapshotCoordinator(node, router, placements, dispatcher, janitor.begin)
-        self.history = History(node, directory, router, placements, dispatcher, reads, self.feeds, snapshots)
+        self.history = History(
+            node, directory, router, placements, dispatcher, reads, self.feeds, snapshots, queries.earlier_states
+        )
         self.sharded = ShardedOperations(placements, dispatcher, primary, snapshots, reads, now_ns)
         self.sharded_queries = ShardedQueries(
             directory, router, placements, dispatcher, primary, snapshots, reads, queries, self.results

@@ -4,7 +4,8 @@
     request.at = snapshot.indexes                       from now on, its queries see that state, on any node
 
 A snapshot is only an entry of each group. A replica makes that state by undoing the logged changes since (see
-`statemachine.changes.rewind`). So a snapshot survives the loss of any node, and costs nothing while nobody reads it.
+`statemachine.changes.rewind`). So a snapshot survives the loss of any node, and nobody has to close it. For its first
+seconds there is little to undo: see `reads.earlier_states`.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from raftdoc.database.changes.feeds import Feeds, Since
 from raftdoc.database.changes.token import Joint, Reached
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.reads.documents import Reads
+from raftdoc.database.reads.earlier_states import EarlierStates
 from raftdoc.errors import Compacted, DeadlineExceeded, UpgradeUnfinished
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_MS
@@ -57,6 +59,7 @@ class History:
         reads: Reads,
         feeds: Feeds,
         snapshots: SnapshotCoordinator,
+        earlier_states: EarlierStates,
     ) -> None:
         self._node = node
         self._directory = directory
@@ -66,6 +69,7 @@ class History:
         self._reads = reads
         self._feeds = feeds
         self._snapshots = snapshots
+        self._earlier_states = earlier_states
 
     # The node that has the request ----------------------------------------------------------------
 
@@ -140,6 +144,7 @@ class History:
     async def state_here(self, request: Request, database: str) -> tuple[Index, int, bool]:
         """Return the last entry of a group, its time, and whether a cross-shard transaction is open there."""
         replica = await self._logged(request, database)
+        self._earlier_states.keep(replica)
         return replica.machine.applied_index, _time_of(replica), database_machine(replica).has_locks
 
     async def state_at_here(self, request: Request, database: str, time: int) -> Index:

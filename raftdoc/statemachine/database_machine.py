@@ -6,7 +6,7 @@ recent enough before it reads.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -47,7 +47,7 @@ from raftdoc.statemachine.dispatch import apply_commands, holds_commands
 from raftdoc.statemachine.documents.depth import reserve_stack
 from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX
 from raftdoc.statemachine.documents.updates import Modify
-from raftdoc.statemachine.draft import Draft, DraftSlice
+from raftdoc.statemachine.draft import Draft, DraftSlice, DraftSource, definition_of
 from raftdoc.statemachine.effort import (
     BYTES_PER_US,
     CHANGE,
@@ -98,7 +98,7 @@ from raftdoc.statemachine.transactions.handlers import Transaction
 from raftdoc.statemachine.transactions.locks import forget_ended, load_prepared
 from raftdoc.statemachine.transactions.open_transactions import OpenTransactions
 from raftdoc.statemachine.transactions.transaction_limits import LARGE_LEVEL
-from raftdoc.storage.engine import Engine, EngineBusy, EngineReads
+from raftdoc.storage.engine import Engine, EngineBusy, EngineReads, EngineSnapshot
 from raftdoc.storage.keyspace import GroupKeys, prefix_stop
 
 SEALED_KEYS_MIN: Final = 2000
@@ -566,16 +566,18 @@ class DatabaseMachine:
         Raises:
             NotFound: the database is closed.
         """
-        self._check_open()
-        return Draft(
-            self._engine, self._engine.snapshot(), partial(self._slice_over, dict(self._collections)), self._log
-        )
+        source, snapshot = self.draft_source()
+        return source.draft(snapshot)
 
-    def _slice_over(self, collections: dict[str, Collection], engine: EngineReads) -> DraftSlice:
-        return DraftSlice(
-            self._staged(engine, ENDLESS),
-            handlers_of(self._service, closed=None),
-            collections,
+    def draft_source(self) -> tuple[DraftSource, EngineSnapshot]:
+        """Return the current state, for drafts that begin later. The caller closes the snapshot. Raises as `draft`."""
+        self._check_open()
+        collections, keys, progress = dict(self._collections), self._keys, self._progress.copy()
+        revisions = self._revisions_begin, self._revisions_above
+        slice_of = partial(
+            DraftSlice,
+            handlers=handlers_of(self._service, closed=None),
+            collections=collections,
             next_collection_id=self._next_collection_id,
             dropped=self._dropped,
             closed=None,
@@ -583,6 +585,18 @@ class DatabaseMachine:
             log=None,
             change_bounds=self._change_bounds,
         )
+
+        def begin(engine: EngineReads) -> DraftSlice:
+            staged = Staged(engine, keys, progress)
+            staged.revisions_begin, staged.revisions_above = revisions
+            return slice_of(staged)
+
+        return DraftSource(self._engine, self.applied_index, collections, begin, self._log), self._engine.snapshot()
+
+    def definitions_of(self, names: Iterable[str]) -> dict[str, object]:
+        """Return how some collections are defined, for `DraftSource.has`. Raises as `draft`."""
+        self._check_open()
+        return {name: definition_of(self._collections.get(name)) for name in names}
 
     def collections(self) -> list[CollectionInfo]:
         """Return all collections in the order of their names.

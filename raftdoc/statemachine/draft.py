@@ -9,8 +9,8 @@ So every plan and every index reads exactly what it would read after the commit.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Final, TypeVar
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgpack
 
@@ -175,3 +175,28 @@ class Draft:
 
     def close(self) -> None:
         self._snapshot.close()
+
+
+class DraftSource(NamedTuple):
+    """What a machine had in memory after an entry. With the engine snapshot of that moment, it makes drafts later."""
+
+    engine: Engine
+    index: Index
+    collections: Mapping[str, Collection]
+    begin: Callable[[EngineReads], DatabaseSlice]
+    log: ChangeLog | None
+
+    def draft(self, snapshot: EngineSnapshot) -> Draft:
+        return Draft(self.engine, snapshot, self.begin, self.log)
+
+    def has(self, definitions: Mapping[str, object]) -> bool:
+        """Return whether collections had these definitions: see `definition_of`."""
+        return all(definition_of(self.collections.get(name)) == each for name, each in definitions.items())
+
+
+def definition_of(collection: Collection | None) -> object:
+    """Return what is equal for two states of a collection that differ only by writes of documents."""
+    if collection is None:
+        return None
+    indexes = [index.definition._replace(multikey_paths=(), partial_root=None) for index in collection.indexes]
+    return collection.id, collection.options, indexes

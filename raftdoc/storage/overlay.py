@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from types import TracebackType
 from typing import Self
@@ -66,3 +66,19 @@ class OverlaidSnapshot:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
+
+
+class LentSnapshot(OverlaidSnapshot):
+    """A snapshot without changes, for one user. Closing it gives the snapshot below back to its owner."""
+
+    __slots__ = ("_give_back",)
+
+    def __init__(self, snapshot: EngineSnapshot, give_back: Callable[[], None]) -> None:
+        super().__init__(snapshot, {})
+        self._give_back: Callable[[], None] | None = give_back
+
+    def close(self) -> None:
+        # Safety: after the first time, another user may have the snapshot.
+        give_back, self._give_back = self._give_back, None
+        if give_back is not None:
+            give_back()

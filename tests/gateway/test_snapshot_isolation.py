@@ -18,6 +18,7 @@ from pymongo.errors import DuplicateKeyError, OperationFailure, PyMongoError
 from raftdoc.access.grants import parse_grants
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidRequest, InvalidUse
+from raftdoc.database.reads import earlier_states
 from raftdoc.errors import UpgradeUnfinished
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
@@ -40,6 +41,12 @@ TRANSIENT = "TransientTransactionError"
 STOCK = [{"_id": id, "qty": qty, "code": id.upper()} for id, qty in (("a", 1), ("b", 2), ("c", 3))]
 JOIN = [{"$lookup": {"from": "stock", "localField": "sku", "foreignField": "_id", "as": "item"}}]
 LAYOUTS = [pytest.param({}, id="one shard"), pytest.param({"parts": 3}, id="three", marks=pytest.mark.extended)]
+
+
+@pytest.fixture
+def undoing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Have each read begin from the present state, as it does when its snapshot is old."""
+    monkeypatch.setattr(earlier_states, "STATES_MAX", 0)
 
 
 @asynccontextmanager
@@ -93,6 +100,7 @@ async def transaction(shop: Any) -> AsyncIterator[Any]:
         yield session
 
 
+@pytest.mark.usefixtures("undoing")
 async def test_every_read_sees_the_snapshot_and_no_read_conflicts(shop: Any) -> None:
     async with transaction(shop) as session:
         await turn_over(shop)
@@ -131,6 +139,7 @@ async def test_a_plain_write_after_that_of_the_transaction_is_not_lost(shop: Any
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("undoing")
 async def test_a_lost_snapshot_makes_the_transaction_run_again(shop: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rewind, "UNDONE_MAX", 0)
     for lose in (lambda: turn_over(shop), shop.stock.drop):
@@ -143,6 +152,7 @@ async def test_a_lost_snapshot_makes_the_transaction_run_again(shop: Any, monkey
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("undoing")
 async def test_a_snapshot_has_views_and_the_order_of_a_capped_collection(shop: Any) -> None:
     await shop.command("create", "few", viewOn="stock", pipeline=[{"$match": {"qty": {"$lt": 3}}}])
     log = await shop.create_collection("log", capped=True, size=10_000, max=3)
@@ -159,6 +169,41 @@ async def test_a_snapshot_has_views_and_the_order_of_a_capped_collection(shop: A
         with pytest.raises(OperationFailure, match="capped"):
             await log.find_one({}, session=session)
         await session.abort_transaction()
+
+
+@pytest.mark.extended
+async def test_a_young_snapshot_has_nothing_to_undo(shop: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rewind, "CHANGES_MAX", 0)
+    async with transaction(shop) as session:
+        await turn_over(shop)
+        await shop.news.drop()
+        await check_reads_as_before(shop, session)
+        await shop.stock.update_many({"qty": {"$gte": 3}}, {"$inc": {"qty": 10}}, session=session)
+        assert await shop.stock.distinct("qty", session=session) == [1, 2, 13]
+    assert await shop.stock.distinct("qty") == [2, 8, 13]
+
+
+def test_short_transactions_leave_a_long_one_a_state_near_its_snapshot() -> None:
+    """Each moment has an entry and a snapshot. The long transaction reads every 50 moments."""
+    used: dict[int, int] = {}
+    for now in range(1000):
+        used[now] = now
+        if now > 300 and not now % 50:
+            used[min(index for index in used if index >= 300)] = now
+        if len(used) > earlier_states.STATES_MAX:
+            del used[[*used][earlier_states.least_useful([(index, now - then) for index, then in used.items()])]]
+    assert min(index for index in used if index >= 300) < 320
+
+
+@pytest.mark.extended
+async def test_a_snapshot_is_read_by_a_newer_index_and_by_several_reads_at_once(shop: Any) -> None:
+    found = await shop.command("find", "orders", readConcern={"level": "snapshot"})
+    at = {"level": "snapshot", "atClusterTime": found["cursor"]["atClusterTime"]}
+    await turn_over(shop)
+    await shop.stock.create_index("$**", name="all")
+    for options in ({}, {"hint": "all"}):
+        reads = [shop.command("find", "stock", filter={"qty": 2}, readConcern=at, **options) for _ in range(3)]
+        assert [each["cursor"]["firstBatch"] for each in await asyncio.gather(*reads)] == [[STOCK[1]]] * 3
 
 
 async def test_a_snapshot_session_reads_one_state_and_cannot_write(shop: Any) -> None:
@@ -239,6 +284,7 @@ async def test_a_node_without_a_replica_reads_snapshots_and_learns_the_time_of_i
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("undoing")
 async def test_a_row_filter_holds_in_a_snapshot(world: World, shop: Any) -> None:
     few = {"filter": {"qty": {"$lt": 3}}}
     await add_user(world, "ada", "root")
@@ -335,6 +381,7 @@ async def test_concurrent_transactions_are_isolated_while_a_leader_is_lost(optio
 
 @pytest.mark.extended
 @pytest.mark.parametrize("fault", ["reads see the present", "writes are not checked"])
+@pytest.mark.usefixtures("undoing")
 async def test_the_checker_finds_a_planted_fault(world: World, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
     async def unchecked(*_: object) -> None:
         """Let every write pass."""

@@ -2,6 +2,7 @@
 
     documents        read barriers and consistency levels; documents by their ids
     queries          runs a query in slices, on the event loop or in a thread
+    earlier_states   keeps recent states, so that the reads of a snapshot have little to undo
     views            reads a view, by a pipeline over the collection below it
     results          keeps a computed result until its reader has all pages
     cursors          encrypts and opens the cursors that clients get

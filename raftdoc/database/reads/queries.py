@@ -19,6 +19,7 @@ import msgpack
 from raftdoc.auth.permissions import PermittedDocuments, permitted, row_filter_of
 from raftdoc.cluster.diagnostics.index_uses import IndexUses
 from raftdoc.database.reads.documents import Reads
+from raftdoc.database.reads.earlier_states import EarlierStates
 from raftdoc.database.reads.memory_breaker import MemoryBreaker, can_hold_much
 from raftdoc.document import JsonValue, check_id, id_text
 from raftdoc.document.key import decode_key
@@ -37,7 +38,7 @@ from raftdoc.query.reads.requests import GetManyQuery
 from raftdoc.query.spill import Spill, SpillFile, SpillStore
 from raftdoc.read_sets.dependencies import joined_by
 from raftdoc.routing.cancellation import Cancellation
-from raftdoc.routing.directory import Directory, database_machine
+from raftdoc.routing.directory import Directory
 from raftdoc.routing.outcomes import error_of, refusal_at
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.changes.rewind import Wanted
@@ -71,6 +72,7 @@ class Queries:
         spill: SpillStore,
     ) -> None:
         self.spill = spill
+        self.earlier_states = EarlierStates(node)
         self._breaker = breaker
         self._directory = directory
         self._reads = reads
@@ -225,7 +227,7 @@ class Queries:
             # Any document may have the unique value of a write.
             wanted = {**wanted, **dict.fromkeys(bulk_size(pending)[0])}
         replica, index = await self._reads.reached(request, database)
-        draft = database_machine(replica).draft()
+        draft = self.earlier_states.draft(replica, index, wanted)
         try:
             if not draft.rewind_briefly(index, wanted):
                 await self.aside(draft.rewind, index, wanted)

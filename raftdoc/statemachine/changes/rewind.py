@@ -1,7 +1,7 @@
 """Turns a draft back into an earlier state, by undoing the logged changes since.
 
-So any replica can answer a read of a snapshot, and no node keeps anything for one. The work grows with the changes
-since the snapshot. Only documents go back: the indexes and options of a collection stay as they are now.
+So any replica can answer a read of a snapshot, and no node has to keep anything for one. The work grows with the
+changes between the snapshot and the draft. Only documents go back: indexes and options stay as the draft has them.
 """
 
 from __future__ import annotations

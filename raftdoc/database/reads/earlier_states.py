@@ -1,0 +1,122 @@
+"""The recent states of this node's replicas, from which the reads of a snapshot begin.
+
+A read undoes the changes between its snapshot and the state from which it begins. From the present state, each read of
+a transaction would undo all that others have written meanwhile. So a node keeps a state whenever a snapshot is taken or
+read. These states only save work: a read that finds none begins from the present, and gives the same answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from raftdoc.ids import Index, NodeId
+from raftdoc.node.node import Node
+from raftdoc.node.replica import Replica
+from raftdoc.routing.directory import database_machine
+from raftdoc.statemachine.draft import Draft, DraftSource
+from raftdoc.storage.engine import EngineSnapshot
+from raftdoc.storage.overlay import LentSnapshot
+
+KEPT_S: Final = 10
+"""An engine snapshot holds the write buffers of its moment in memory, also after they are flushed."""
+STATES_MAX: Final = 64
+"""For each replica."""
+
+
+@dataclass(slots=True, eq=False)
+class _State:
+    source: DraftSource
+    snapshot: EngineSnapshot
+    used_ns: int
+    alarm: asyncio.TimerHandle | None = None
+    """None: it is forgotten."""
+    is_lent: bool = False
+    """Only one read at a time can use an engine snapshot."""
+
+
+class EarlierStates:
+    def __init__(self, node: Node) -> None:
+        self._now_ns = node.clock.now_ns
+        self._states: dict[Replica, list[_State]] = {}
+        """The oldest first."""
+        node.accompany(self)
+
+    def keep(self, replica: Replica) -> None:
+        """Keep the present state of a replica, because a snapshot of it is being taken."""
+        self._add(replica)
+        self._thin_out(replica)
+
+    def draft(self, replica: Replica, index: Index, collections: Iterable[str]) -> Draft:
+        """Return the earliest state from an entry on in which some collections are defined as they are now.
+
+        Raises:
+            NotFound: the database is closed.
+        """
+        states, now = self._states.get(replica, []), database_machine(replica).definitions_of(collections)
+        later = states[bisect_left(states, index, key=lambda state: state.source.index) :]
+        state = next((each for each in later if not each.is_lent and each.source.has(now)), None) or self._add(replica)
+        state.is_lent, state.used_ns = True, self._now_ns()
+        self._thin_out(replica)
+        return state.source.draft(LentSnapshot(state.snapshot, partial(_take_back, state)))
+
+    def _add(self, replica: Replica) -> _State:
+        state = _State(*database_machine(replica).draft_source(), self._now_ns())
+        state.alarm = asyncio.get_running_loop().call_later(KEPT_S, self._forget, replica, state)
+        self._states.setdefault(replica, []).append(state)
+        return state
+
+    def _thin_out(self, replica: Replica) -> None:
+        states, now_ns = self._states[replica], self._now_ns()
+        if len(states) > STATES_MAX:
+            position = least_useful([(state.source.index, now_ns - state.used_ns) for state in states])
+            self._forget(replica, states[position])
+
+    def _forget(self, replica: Replica, state: _State) -> None:
+        assert state.alarm is not None, replica.group
+        state.alarm.cancel()
+        state.alarm = None
+        self._states[replica].remove(state)
+        if not self._states[replica]:
+            del self._states[replica]
+        if not state.is_lent:
+            state.snapshot.close()
+
+    # What the node tells its companions -------------------------------------------------------------
+
+    @property
+    def is_owing(self) -> bool:
+        return False
+
+    def unreachable(self, peer: NodeId) -> None:
+        """Do nothing: no state belongs to a peer."""
+
+    def silent(self, peer: NodeId) -> None:
+        """Do nothing, for the same reason."""
+
+    def close(self) -> None:
+        for replica, states in [*self._states.items()]:
+            for state in [*states]:
+                self._forget(replica, state)
+
+
+def least_useful(states: Sequence[tuple[int, int]]) -> int:
+    """Return the position of the state to forget. Each has its entry, and the time for which it was not used.
+
+    That is the one with the nearest neighbours, in proportion to this time. So many short transactions do not displace
+    the state of a long one that still reads. The newest state goes only if it is alone.
+    """
+    indexes = [index for index, _ in states]
+    gaps = [after - before for before, after in zip([indexes[0], *indexes], indexes[1:], strict=False)]
+    losses = [gap / (1 + idle_ns) for gap, (_, idle_ns) in zip(gaps, states, strict=False)]
+    return losses.index(min(losses)) if losses else 0
+
+
+def _take_back(state: _State) -> None:
+    state.is_lent = False
+    if state.alarm is None:
+        state.snapshot.close()
