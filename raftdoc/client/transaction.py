@@ -277,7 +277,8 @@ class TransactionRead:
         run, positions = self._run, list[int]()
         try:
             # A collection that is joined comes last, with all its documents.
-            reads = None if count <= FEW else dict(read_by(_collection_of(path), orjson.loads(details["body"])))
+            body = {} if count <= FEW else orjson.loads(details["body"])
+            reads = None if count <= FEW else dict(read_by(_collection_of(path), body))
         except (AttributeError, LookupError, TypeError):
             # The cluster says what is wrong with this body.
             reads = None
@@ -285,10 +286,10 @@ class TransactionRead:
             return run.writes[:count]
         for name, filter in reads.items():
             if name in run.held:
-                positions += run.held[name].positions(await self._documents_for(name, filter))
+                positions += run.held[name].positions(await self._documents_for(name, filter, body.get("collation")))
         return [run.writes[position] for position in sorted(positions) if position < count]
 
-    async def _documents_for(self, collection: str, filter: Json) -> set[bytes] | None:
+    async def _documents_for(self, collection: str, filter: Json, collation: Json) -> set[bytes] | None:
         """Return the written documents that may match a filter, before or after their writes. None: all may."""
         held = self._run.held[collection]
         if (named := required_keys(filter).get("_id")) is not None:
@@ -298,14 +299,16 @@ class TransactionRead:
         if not held.needs_stored:
             return held.candidates(filter)
         conditions = held.of_stored(filter) if held.count >= PROBED_MIN else {}
-        stored = await self._probe(collection, conditions) if conditions and not _may_name(filter) else None
+        stored = await self._probe(collection, conditions, collation) if conditions and not _may_name(filter) else None
         return None if stored is None else stored | held.candidates(filter)
 
-    async def _probe(self, collection: str, filter: Body) -> set[bytes] | None:
+    async def _probe(self, collection: str, filter: Body, collation: Json) -> set[bytes] | None:
         """Return the stored documents that match a filter. None: there are too many, or only the query can tell."""
         run = self._run
         path = path_of("dbs", run.database, "collections", collection, "query")
-        body = orjson.dumps({"filter": filter, "projection": {"_id": 1}, "limit": PROBED_MAX})
+        # Without that of the read, the default collation of the collection would apply.
+        named = {"collation": collation} if collation else {}
+        body = orjson.dumps({"filter": filter, "projection": {"_id": 1}, "limit": PROBED_MAX, **named})
         probe = TransactionRead(run, sees_writes=False, is_checked=False)
         try:
             response = await probe.call("POST", path, run.options, database=run.database, body=body)

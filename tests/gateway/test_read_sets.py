@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from raftdoc.client.client import AsyncClient
+from raftdoc.client.transaction import PROBED_MIN
 from raftdoc.database.read_set import ReadSet
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.context import Budget, Context
@@ -114,6 +115,30 @@ async def test_a_limit_in_the_order_of_inserts_depends_on_every_insert(own: Asyn
     await own["shop"]["books"].insert_many(BOOKS)
     newest = Step("books", "find", [{}], {"sort": [("$natural", -1)], "limit": 1})
     assert [await run_count(own, driver, newest, NEAR) for driver in (None, client)] == [2, 2]
+
+
+@pytest.mark.extended
+async def test_the_first_transaction_of_a_node_can_begin_with_a_view(own: AsyncClient, client: Any) -> None:
+    await client.shop.books.insert_many(BOOKS)
+    await client.shop.command("create", "first", viewOn="books", pipeline=[{"$match": {"shelf": 1}}])
+    read = Step("first", "find", [{}], {})
+    assert [await run_count(own, client, read, inserted) for inserted in (FAR, NEAR)] == [1, 2]
+
+
+@pytest.mark.extended
+async def test_a_query_without_the_default_collation_sees_the_many_writes_of_its_client(
+    own: AsyncClient, client: Any
+) -> None:
+    await client.shop.create_collection("books", collation={"locale": "en", "strength": 2})
+    await client.shop.books.insert_many([{"_id": id, "title": "A"} for id in range(PROBED_MIN)])
+
+    async def lend(txn: Any) -> int:
+        for id in range(PROBED_MIN):
+            txn["books"].update_one({"_id": id}, {"$set": {"lent": True}})
+        found = txn["books"].find({"title": {"$ne": "a"}}, collation={"locale": "simple"})
+        return sum(["lent" in each for each in await found.to_list()])
+
+    assert await own["shop"].transaction(lend) == PROBED_MIN
 
 
 # Against a model: the same function, alone in a twin database ------------------------------------

@@ -143,8 +143,8 @@ class Commits:
 
     async def _keep_changes_if_there(self, database: str, command: Command, collection: str) -> None:
         if not self._keeps_changes(database):
-            # The query finds that too: there is no such database, or the collection is a view.
-            with suppress(NotFound, InvalidRequest):
+            # The query finds that too.
+            with suppress(NotFound):
                 await self._follow(command, database, collection)
             if command.request.barriers is not None:
                 # The query must be of a state that has the log.
@@ -157,8 +157,15 @@ class Commits:
         """
         long_ago, until_ns = ((CATALOG_GROUP, Index(0)),), self._database.now_ns() + FOLLOWED_MS * NS_PER_MS
         asked = TransactionCheck(collection, None, checks.unchanged(None, long_ago))
-        with suppress(TransactionConflict):
-            await self._send(command.step(), database, [asked])
+        try:
+            with suppress(TransactionConflict):
+                await self._send(command.step(), database, [asked])
+        except InvalidRequest:
+            # No check can name a view.
+            source, _ = await self._database.views.expanded(command.request, database, collection, [], None)
+            if source == collection:
+                raise
+            await self._follow(command, database, source)
         self._followed[database] = self._database.primary_of(database), until_ns
 
     async def _claim(self, command: Command, transaction: Transaction) -> None:
