@@ -60,8 +60,6 @@ class ReadSet:
         if filter is None:
             return joined
         prefix = None if named_id(filter) is not None else prefix_of(self._read, limit)
-        if prefix is not None and prefix.is_natural and self._joined.has_insertion_order:
-            prefix = None
         if prefix is not None and (last := await self._last(prefix, answer)) is not None:
             filter = prefix.up_to(await self._store.aside_if_large(len(last), orjson.loads, last))
         return [(self._collection, filter), *joined]

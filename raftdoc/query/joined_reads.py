@@ -34,8 +34,6 @@ class JoinedReads:
         self._taken: list[Read] = []
         self._collections: set[str] = set()
         self._byte_count = 0
-        self.has_insertion_order = False
-        """The query's own collection is capped. No filter can say which of its documents come first."""
         self.parsed: dict[int, Any] = {}
         """What `join_notes` has derived from a stage, by its `id`."""
 
@@ -53,13 +51,8 @@ class JoinedReads:
         if collection not in self._collections:
             self.add(collection, NO_CONDITIONS, {})
 
-    def plain(self) -> tuple[list[Read], bool]:
-        """Return what is noted, for another node."""
-        return self.filters(), self.has_insertion_order
-
-    def take_in(self, filters: Iterable[Sequence[Any]], has_insertion_order: bool) -> None:
+    def take_in(self, filters: Iterable[Sequence[Any]]) -> None:
         """Add what another node has noted."""
-        self.has_insertion_order |= has_insertion_order
         self._taken += [(collection, filter) for collection, filter in filters]
 
     def filters(self) -> list[Read]:

@@ -11,7 +11,6 @@ from raftdoc.errors import NoLeader, NotFound
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index, NodeId
 from raftdoc.query.context import Budget
 from raftdoc.query.joined_reads import JoinedReads
-from raftdoc.query.reader import DocumentReader
 from raftdoc.routing.cancellation import Cancellation
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
 from raftdoc.statemachine.operation_time import operation_time
@@ -195,11 +194,6 @@ class Request:
         index = outcome.entry_index or outcome.revision >> REVISION_ORDINAL_BITS
         seen.group, seen.indexes = group, ((group, Index(index)),)
         self.take_in(seen)
-
-    def note_order(self, documents: DocumentReader) -> None:
-        """Note for the read set of a query whether its collection has an order of its own."""
-        if self.joined_reads is not None and documents.insertion_order is not None:
-            self.joined_reads.has_insertion_order = True
 
     def take_in_age(self, other: Request) -> None:
         """Merge only the staleness."""

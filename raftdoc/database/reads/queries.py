@@ -126,7 +126,6 @@ class Queries:
                 work.value.kind, work.value.body
             )
             documents = reader.collection(collection, row_filter)
-            request.note_order(documents)
             if documents.has_collation and (
                 lacks_collation(*work.value[:2]) if isinstance(work, PreparedRead) else takes_default
             ):

@@ -508,7 +508,6 @@ class ShardedQueries:
                 documents = reader.collection(collection, row_filter, taken_for=distribution)
                 if documents.has_collation and lacks_collation(*shared.value[:2]):
                     raise DefaultCollation.of(collection)
-                request.note_order(documents)
                 # One shard at a time: together they are no faster, and other requests would wait for a slice of each.
                 async with turn:
                     with closing(self._at_level(shared, shared.work(shard, terms)(documents, context))) as steps:

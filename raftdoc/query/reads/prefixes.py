@@ -4,6 +4,8 @@
 
 A filter and a sort compare differently: `$gt` stays within a type, and takes any element of an array. So the filter
 leaves out only the documents that certainly come later. One with an array in a sort field is never among them.
+
+No filter can say which documents of a capped collection come first. So apply checks all of such a collection.
 """
 
 from __future__ import annotations
@@ -47,11 +49,6 @@ class Prefix(NamedTuple):
         """The fields that decide the order, as far as they are compared."""
         fields = [*(() if self.sort is None else self.sort.fields), SortField(ID_PATH, is_descending=False)]
         return fields[: min(FIELDS_MAX, 1 + [field.path for field in fields].index(ID_PATH))]
-
-    @property
-    def is_natural(self) -> bool:
-        """Whether it follows the collection's own order, which is that of the ids unless the collection is capped."""
-        return self.sort is None or self.sort.is_natural
 
     def last_one(self) -> dict[str, Any]:
         """Return the body of a find for the last document."""

@@ -142,7 +142,7 @@ def _state_of(request: Request) -> Plain:
     joined, written = request.joined_reads, request.written
     if joined is None and written is None:
         return state
-    return *state, None if joined is None else joined.plain(), 0 if written is None else written.time
+    return *state, None if joined is None else joined.filters(), 0 if written is None else written.time
 
 
 def decode_answer(kind: Kind[Result], data: bytes, request: Request) -> Result:
@@ -163,7 +163,7 @@ def _decode_answer(kind: Kind[Result], data: bytes, request: Request) -> Result:
     group, indexes, request.leader, request.staleness_ms, violations, costs, *later = state
     joined, time = later or (None, 0)
     if request.joined_reads is not None and joined is not None:
-        request.joined_reads.take_in(*with_lists(joined))
+        request.joined_reads.take_in(with_lists(joined))
     if request.written is not None:
         request.written.time = max(request.written.time, time)
     request.work = None if costs is None else Budget(costs=RemoteCosts(*costs))
