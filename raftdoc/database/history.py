@@ -4,8 +4,8 @@
     request.at = snapshot.indexes                       from now on, its queries see that state, on any node
 
 A snapshot is only an entry of each group. A replica makes that state by undoing the logged changes since (see
-`statemachine.changes.rewind`). So a snapshot survives the loss of any node, and nobody has to close it. For its first
-seconds there is little to undo: see `reads.earlier_states`.
+`statemachine.changes.rewind`). So a snapshot survives the loss of any node, and nobody has to close it. While it is
+young, there is little to undo: see `reads.earlier_states`.
 """
 
 from __future__ import annotations

@@ -181,7 +181,7 @@ class DraftSource(NamedTuple):
     """What a machine had in memory after an entry. With the engine snapshot of that moment, it makes drafts later."""
 
     engine: Engine
-    index: Index
+    applied_index: Index
     collections: Mapping[str, Collection]
     begin: Callable[[EngineReads], DatabaseSlice]
     log: ChangeLog | None

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Final
 
 from raftdoc.ids import Index, NodeId
+from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import database_machine
@@ -22,8 +23,9 @@ from raftdoc.statemachine.draft import Draft, DraftSource
 from raftdoc.storage.engine import EngineSnapshot
 from raftdoc.storage.overlay import LentSnapshot
 
-KEPT_S: Final = 10
-"""An engine snapshot holds the write buffers of its moment in memory, also after they are flushed."""
+IDLE_S: Final = 10
+KEPT_S_MAX: Final = 60
+"""A state is kept this long after its last read, and in all. It holds the write buffers of its moment in memory."""
 STATES_MAX: Final = 64
 """For each replica."""
 
@@ -32,6 +34,7 @@ STATES_MAX: Final = 64
 class _State:
     source: DraftSource
     snapshot: EngineSnapshot
+    kept_ns: int
     used_ns: int
     alarm: asyncio.TimerHandle | None = None
     """None: it is forgotten."""
@@ -58,22 +61,31 @@ class EarlierStates:
             NotFound: the database is closed.
         """
         states, now = self._states.get(replica, []), database_machine(replica).definitions_of(collections)
-        later = states[bisect_left(states, index, key=lambda state: state.source.index) :]
+        later = states[bisect_left(states, index, key=lambda state: state.source.applied_index) :]
         state = next((each for each in later if not each.is_lent and each.source.has(now)), None) or self._add(replica)
         state.is_lent, state.used_ns = True, self._now_ns()
         self._thin_out(replica)
         return state.source.draft(LentSnapshot(state.snapshot, partial(_take_back, state)))
 
     def _add(self, replica: Replica) -> _State:
-        state = _State(*database_machine(replica).draft_source(), self._now_ns())
-        state.alarm = asyncio.get_running_loop().call_later(KEPT_S, self._forget, replica, state)
+        now_ns = self._now_ns()
+        state = _State(*database_machine(replica).draft_source(), now_ns, now_ns)
+        state.alarm = asyncio.get_running_loop().call_later(IDLE_S, self._expire, replica, state)
         self._states.setdefault(replica, []).append(state)
         return state
+
+    def _expire(self, replica: Replica, state: _State) -> None:
+        """Forget a state, unless a read has given it more time."""
+        left_ns = min(state.used_ns + IDLE_S * NS_PER_S, state.kept_ns + KEPT_S_MAX * NS_PER_S) - self._now_ns()
+        if left_ns < NS_PER_MS:
+            self._forget(replica, state)
+        else:
+            state.alarm = asyncio.get_running_loop().call_later(left_ns / NS_PER_S, self._expire, replica, state)
 
     def _thin_out(self, replica: Replica) -> None:
         states, now_ns = self._states[replica], self._now_ns()
         if len(states) > STATES_MAX:
-            position = least_useful([(state.source.index, now_ns - state.used_ns) for state in states])
+            position = least_useful([(state.source.applied_index, now_ns - state.used_ns) for state in states])
             self._forget(replica, states[position])
 
     def _forget(self, replica: Replica, state: _State) -> None:
