@@ -38,7 +38,7 @@ ONE, INFINITY = {"$numberLong": "1"}, {"$numberDouble": "Infinity"}
         ({"$gt": LATER["min"]}, DOCUMENTS.keys() - {"min"}),
         ({"$lte": LATER["max"]}, set(DOCUMENTS)),
     ],
-    ids=str,
+    ids=lambda value: str(sorted(value) if isinstance(value, set) else value),
 )
 def test_a_condition_matches_its_values(condition: Any, names: set[str]) -> None:
     filter = parse_filter({"a": condition}).checked()

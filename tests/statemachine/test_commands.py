@@ -104,11 +104,11 @@ EXAMPLES = [
     (commands.set_collection("c", {"schema": None}), [39, 2, None, "c", b'{"schema":null}']),
     (commands.drop_collection("c"), [33, 1, None, "c"]),
     (commands.rename_collection("c", "d", drop_target=True), [49, 2, None, "c", "d", True]),
-    (commands.rebuild_index("c", "b_1", "77.1"), [16, 3, None, "c", "b_1", "77.1"]),
-    (commands.set_order("c", [(A, 7)]), [19, 3, None, "c", [[A, 7]]]),
-    (commands.copy_capped("c", "d", 4096), [20, 3, None, "c", "d", 4096]),
-    (commands.create_indexes("c", [], [("b_1", 9)]), [24, 3, None, "c", [], [["b_1", 9]]]),
-    (commands.set_index("c", "b_1", {"hidden": True}), [25, 3, None, "c", "b_1", b'{"hidden":true}']),
+    (commands.rebuild_index("c", "b_1", "77.1"), [57, 3, None, "c", "b_1", "77.1"]),
+    (commands.set_order("c", [(A, 7)]), [58, 3, None, "c", [[A, 7]]]),
+    (commands.copy_capped("c", "d", 4096), [59, 3, None, "c", "d", 4096]),
+    (commands.create_indexes("c", [], [("b_1", 9)]), [60, 3, None, "c", [], [["b_1", 9]]]),
+    (commands.set_index("c", "b_1", {"hidden": True}), [61, 3, None, "c", "b_1", b'{"hidden":true}']),
     (commands.sweep(10), [34, 1, None, 10]),
     (
         commands.create_index("c", parse_index_definition({"fields": {"b": 1, "a": -1}, "unique": True})),
@@ -151,7 +151,7 @@ EXAMPLES = [
     (commands.take_lease("c", "k", 3, 5, 7), [53, 2, None, "c", "k", 3, 5, 7]),
     (commands.renew_lease("c", "k", 3, 5, 7), [54, 2, None, "c", "k", 3, 5, 7]),
     (commands.raise_epoch("c", 7), [55, 2, None, "c", 7]),
-    (commands.remember("v", KEY), [14, 3, ["k", b"f" * 16, 7], "v"]),
+    (commands.remember("v", KEY), [56, 3, ["k", b"f" * 16, 7], "v"]),
     (commands.fenced(commands.claim(3, KEY), "a"), [52, 2, ["k", b"f" * 16, 7], "a", commands.claim(3, KEY)]),
     (commands.drop_database("d", attempt="a"), [67, 2, None, "d", "a"]),
     (commands.begin_epoch(9), [50, 2, None, 9]),
@@ -218,7 +218,7 @@ def test_every_op_has_a_handler_in_the_one_machine_that_applies_it() -> None:
 
 def test_the_number_of_an_op_says_what_kind_it_is() -> None:
     for op in Op:
-        assert (Trait.WRITES in op.row.traits, Trait.CATALOG in op.row.traits) == (op < 14, op >= 64), op
+        assert (Trait.WRITES in op.row.traits, Trait.CATALOG in op.row.traits) == (op < 32, op >= 64), op
 
 
 def test_a_write_names_its_documents_unless_the_handlers_of_other_ops_do_its_work() -> None:

@@ -142,17 +142,6 @@ class Op(IntEnum):
     PUT_MANY = Row(12, level=3, traits=Trait.WRITES | Trait.OVERWRITES)
     """collection, [[idempotency key, fingerprint, id key, document]]. The handler of PUT does each, with its checks of
     locks and shards"""
-    REBUILD_INDEX = Row(16, level=3, traits=Trait.DEFINES)
-    """collection, name, the version of the tables for its collation | nil"""
-    SET_ORDER = Row(19, level=3, traits=Trait.OWN_ENTRY)
-    """collection, [[id key, number of its insert]]"""
-    COPY_CAPPED = Row(20, level=3, traits=Trait.DEFINES | Trait.OWN_ENTRY)
-    """collection, the capped one that is made of it (the same name: it is replaced), its bytes at most"""
-
-    CREATE_INDEXES = Row(24, level=3, traits=Trait.DEFINES)
-    """collection, [specifications (JSON)], [[name, created ms] of each index that the proposer has seen failed]"""
-    SET_INDEX = Row(25, level=3, traits=Trait.DEFINES)
-    """collection, name, changes of its options (JSON)"""
 
     CREATE_COLLECTION = Row(32, level=1, traits=Trait.DEFINES)
     """name, options (JSON, sorted names), which are empty before version 2"""
@@ -205,8 +194,18 @@ class Op(IntEnum):
     """collection, owner, attempt or nil, time in ms, epoch"""
     RAISE_EPOCH = Row(55, level=2)
     """collection, epoch"""
-    REMEMBER = Row(14, level=3)
+    REMEMBER = Row(56, level=3)
     """value. It changes nothing: the record of its idempotency key answers every retry with the first value"""
+    REBUILD_INDEX = Row(57, level=3, traits=Trait.DEFINES)
+    """collection, name, the version of the tables for its collation | nil"""
+    SET_ORDER = Row(58, level=3, traits=Trait.OWN_ENTRY)
+    """collection, [[id key, number of its insert]]"""
+    COPY_CAPPED = Row(59, level=3, traits=Trait.DEFINES | Trait.OWN_ENTRY)
+    """collection, the capped one that is made of it (the same name: it is replaced), its bytes at most"""
+    CREATE_INDEXES = Row(60, level=3, traits=Trait.DEFINES)
+    """collection, [specifications (JSON)], [[name, created ms] of each index that the proposer has seen failed]"""
+    SET_INDEX = Row(61, level=3, traits=Trait.DEFINES)
+    """collection, name, changes of its options (JSON)"""
 
     INITIALISE = Row(64, level=1, traits=Trait.CATALOG, secret=1)
     """cluster id, cursor key"""
