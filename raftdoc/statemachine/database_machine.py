@@ -427,6 +427,10 @@ class DatabaseMachine:
             raise IsView.of(collection)
         return None
 
+    def is_view(self, collection: str) -> bool:
+        found = self._collections.get(collection)
+        return found is not None and found.is_view
+
     def has_collation(self, collection: str) -> bool | None:
         """Return whether a collection has a default collation. None: it does not exist."""
         found = self._collections.get(collection)

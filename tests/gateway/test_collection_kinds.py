@@ -117,6 +117,7 @@ async def test_a_view_is_not_written_and_does_not_read_itself(shop: Any) -> None
     await shop.create_collection("outer", viewOn="view")
     for call in (view.insert_one({}), view.delete_one({"_id": 1}), view.create_index("n"), view.index_information()):
         assert await refusal(call) == 166
+    assert await refusal(view.watch()) == 166
     assert await refusal(shop.command("collMod", "view", viewOn="orders", pipeline=[{"$unionWith": "outer"}])) == 5
     await view.drop()
     assert (await ids(shop.outer.find()), await ids(shop.orders.find())) == ([], [1])
@@ -197,3 +198,10 @@ async def test_no_new_kind_is_created_before_the_upgrade_has_finished(world: Wor
     for options in ({"capped": True, "size": 4096}, {"viewOn": "orders"}, {"validator": {"n": 1}}):
         with pytest.raises(OperationFailure, match="cluster version"):
             await client.shop.create_collection("new", **options)
+
+
+async def test_a_null_member_of_a_join_in_a_view_counts_as_missing(client: Any) -> None:
+    await client.shop.orders.insert_one({"_id": 1})
+    join = {"from": "orders", "localField": "_id", "foreignField": "_id", "as": "same", "through": None}
+    view = await client.shop.create_collection("view", viewOn="orders", pipeline=[{"$lookup": join}])
+    assert await view.find().to_list() == [{"_id": 1, "same": [{"_id": 1}]}]

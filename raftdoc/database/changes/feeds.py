@@ -21,6 +21,7 @@ from raftdoc.errors import (
     DatabaseReplaced,
     DeadlineExceeded,
     InvalidRequest,
+    IsView,
     NoLeader,
     NotHosted,
     Unavailable,
@@ -114,6 +115,7 @@ class Feeds:
             Compacted: it is no longer kept, or does not show what the reader may see of it.
             DatabaseReplaced: the token is of another epoch of the database, or of changes that it has lost.
             InvalidCursor: it is of another feed.
+            IsView: a new feed names a view.
             InvalidRequest: it is to end with a state of another database, or with one before that of its documents.
             NoLeader: nothing comes, and this node has lost the leader or stays behind: another may have what follows.
             Unavailable: nothing comes, because the disk of this node is full, or the leader of a shard does not hear
@@ -212,6 +214,9 @@ class Feeds:
         return epoch, decode_token(token, epoch, scope.name)
 
     async def _begin(self, replica: Replica, scope: Scope, since: Since, deadline_ns: int) -> Reached:
+        if scope.collection is not None and database_machine(replica).is_view(scope.collection):
+            # No change is ever logged under this name.
+            raise IsView.of(scope.collection)
         log = await self._change_log(replica, scope, deadline_ns)
         if since == "start":
             return Reached(log.first)

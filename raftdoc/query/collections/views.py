@@ -100,7 +100,10 @@ def joined_names(stages: list[Any]) -> Iterator[str]:
 
 
 def _spelled_out(spec: Any) -> dict[str, Any]:
-    return {"coll": spec} if isinstance(spec, str) else dict(spec)
+    """Return the members of a join. As for its parser, one that is null is not there."""
+    if isinstance(spec, str):
+        return {"coll": spec}
+    return {name: member for name, member in spec.items() if member is not None or name == "startWith"}
 
 
 def expanded(collection: str, stages: list[Any], views: Mapping[str, View]) -> tuple[str, list[Any]]:
