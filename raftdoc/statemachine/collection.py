@@ -82,7 +82,7 @@ class Collection:
         )
 
     def set_options(self, options: bytes) -> None:
-        """Set other options. The kind of a collection never changes."""
+        """Set other options. The kind of a collection and its collation never change."""
         self.options, self.rules = options, rules_of(options)
         self.is_described_anew = True
         if self.order is not None:

@@ -173,10 +173,13 @@ def _end_of_tail(query: FindQuery, reader: DocumentReader) -> Position | None:
     """
     order = insertion_order_of(reader)
     check_origin(query.after, reader.epoch)
-    if query.after is not None and number_at(query.after) < order.evicted:
+    if query.after is None:
+        return with_origin(position_of(order.last), reader.epoch) if reader.document_count else None
+    reached = number_at(query.after)
+    if reached < order.evicted:
         raise PositionLost("the collection has deleted documents that the cursor has not read yet: begin anew")
-    is_empty = query.after is None and not reader.document_count
-    return None if is_empty else with_origin(position_of(order.last), reader.epoch)
+    # Safety: a stale read may meet a replica that lacks inserts which the last page has had.
+    return with_origin(position_of(max(order.last, reached)), reader.epoch)
 
 
 def insertion_order_of(reader: DocumentReader) -> InsertionOrder:

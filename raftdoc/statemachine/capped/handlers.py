@@ -21,7 +21,6 @@ from raftdoc.storage.keyspace import prefix_stop
 COPIED_DOCUMENTS_MAX: Final = 100_000
 COPIED_BYTES_MAX: Final = 64 * MIB
 """The largest collection that is copied. Every replica holds it in memory, and other writes of the database wait."""
-KEPT_OPTIONS: Final = (*RULING, "collation")
 
 
 def set_order(target: DatabaseSlice, command: Command) -> Outcome:
@@ -58,13 +57,15 @@ def copy_capped(target: DatabaseSlice, command: Command) -> Outcome:
     if other is not None:
         target.drop_collection(other)
     made = {"cap_bytes": bytes_max, "whole": True}
+    if source.has_collation:
+        made["collation"] = options["collation"]
     collection = target.create_collection(to, encode_collection_options(made))
     if collection is None:
         return Outcome(LimitReached.code, time_ms=staged.time_ms)
     for id_key, document in documents:
         write_document(target, collection, id_key, document, None)
     # The rules come last: the documents may be older than they are.
-    target.set_options(collection, made | {option: options[option] for option in KEPT_OPTIONS if option in options})
+    target.set_options(collection, made | {option: options[option] for option in RULING if option in options})
     return Outcome(OK, created=True, data=collection.id, time_ms=staged.time_ms)
 
 

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from random import Random
 
 import pytest
 
 from raftdoc.document import id_key
+from raftdoc.query.collections.options import new_options
+from raftdoc.query.context import Context
+from raftdoc.query.reads.find import find
+from raftdoc.query.reads.requests import go_on, parse_find
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands.databases import ChangesAction
 from raftdoc.statemachine.digest import recompute_digest
@@ -50,3 +55,25 @@ def test_a_bulk_that_deletes_its_own_documents_is_remembered_with_its_revisions(
         first, again = runner.run(bulk, bulk)
         assert (again.replayed, again.data) == (True, first.data)
         assert runner.machine._collections["log"].document_count == 1
+
+
+def test_a_capped_copy_has_its_collation_before_and_after_a_restart() -> None:
+    runner = Runner()
+    runner.one(commands.create_collection("teas", new_options({"collation": {"locale": "en", "strength": 2}})))
+    runner.one(commands.copy_capped("teas", "newest", 4096))
+    assert runner.machine.has_collation("newest")
+    assert Runner(engine=runner.engine).machine.has_collation("newest")
+
+
+def test_a_tail_does_not_go_back_on_a_replica_that_is_behind() -> None:
+    ahead, behind = Runner(), Runner()
+    for runner, count in ((ahead, 3), (behind, 1)):
+        runner.one(commands.create_collection("log", {"cap_bytes": 4096}))
+        runner.run(*[commands.put("log", id, document(id, 0)) for id in range(count)])
+    query, documents = parse_find({"tail": True}).query, []
+    for runner in (ahead, behind, ahead):
+        with closing(runner.machine.reader()) as reader:
+            (page,) = filter(None, find(query, reader.collection("log"), Context()))
+        assert page.after is not None
+        query, documents = go_on(query, page.after), [*documents, *page.documents]
+    assert documents == [document(id, 0) for id in range(3)]
