@@ -11,7 +11,7 @@ from functools import lru_cache
 from itertools import repeat
 from typing import Any, Final, NamedTuple
 
-from raftdoc.document import encode_key
+from raftdoc.document import encode_key, id_key
 from raftdoc.document.key import INVERTED, ascending_key, ascending_keys
 from raftdoc.document.path import MISSING, Path, Reached, is_index, parse_path
 from raftdoc.document.tagged import tag_of
@@ -19,8 +19,9 @@ from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, shown
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
 from raftdoc.query.filters.allowance import REACHED_TESTS, Allowance
+from raftdoc.query.filters.named import named_id
 from raftdoc.query.indexes.keys import EMPTY_ARRAY_KEY, EMPTY_ARRAY_KEY_DESCENDING
-from raftdoc.query.values.collation import Collation, Reach, reach_of, with_texts
+from raftdoc.query.values.collation import Collation, Reach, has_text, reach_of, with_texts
 from raftdoc.query.values.literals import child_pointer, is_number, number_of
 from raftdoc.query.values.numbers import as_long
 from raftdoc.query.values.type_names import type_name
@@ -50,6 +51,8 @@ class Sort(NamedTuple):
     is_natural: bool = False
     """Whether it asks for the collection's own order. That is the order of the ids, unless the collection is capped."""
     collation: Collation | None = None
+    first_id: bytes | None = None
+    """If set, all that counts is whether a document has this id key: see `exact_id_first`."""
 
     @property
     def has_id(self) -> bool:
@@ -62,6 +65,8 @@ class Sort(NamedTuple):
             QueryOverBudget: the fields go through too many elements of arrays.
         """
         if self.collation is not None:
+            if self.first_id is not None:
+                return bytes([encode_key(document["_id"]) != self.first_id])
             document = self._folded(self.collation, document)
         keys: list[bytes] = []
         allowance: Allowance | None = None
@@ -90,6 +95,8 @@ class Sort(NamedTuple):
         The documents need only the members with which the paths begin.
         """
         if self.collation is not None:
+            if self.first_id is not None:
+                return [*map(self.key, documents)]
             documents = [self._folded(self.collation, document) for document in documents]
         columns = []
         for path, is_descending in self.fields:
@@ -133,6 +140,17 @@ def parse_sort(spec: JsonValue, pointer: str, collation: Collation | None = None
         return Sort((_parse_field("_id", spec[NATURAL], child_pointer(pointer, NATURAL)),), is_natural=True)
     fields = tuple([_parse_field(name, value, child_pointer(pointer, name)) for name, value in spec.items()])
     return Sort(fields, collation=collation)
+
+
+def exact_id_first(filter: JsonValue, collation: Collation | None) -> Sort | None:
+    """Return the order for a valid filter without a sort, if it names an id that others may equal under a collation.
+
+    Ids are unique by code point. So `a` and `A` can both exist, and a change of one document must not take the other.
+    """
+    id = None if collation is None else named_id(filter)
+    if id is None or not has_text(id):
+        return None
+    return Sort((SortField(("_id",), is_descending=False),), collation=collation, first_id=id_key(id))
 
 
 def by_id_if_natural(spec: JsonValue) -> JsonValue:

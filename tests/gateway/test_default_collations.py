@@ -53,6 +53,22 @@ async def test_a_request_without_a_collation_takes_that_of_its_collection(
         assert await ids(teas.find({"_id": "A"})) == ["a"]
 
 
+@pytest.mark.extended
+async def test_of_equal_ids_a_filter_takes_the_one_that_it_spells_first(own: AsyncClient, client: Any) -> None:
+    people, names = await client.shop.create_collection("people", collation=FOLDED), ["ADA", "Ada", "ada"]
+    await people.insert_many([{"_id": name} for name in names])
+    assert await ids(people.find({"_id": "Ada"}, batch_size=1)) == ["Ada", "ADA", "ada"]
+    assert await ids(people.find({"_id": "ada"}).skip(1)) == ["ADA", "Ada"]
+    for name in names:
+        assert await people.find_one({"_id": name}) == await own["shop"]["people"].find_one({"_id": name})
+        await people.replace_one({"_id": name}, {"_id": name, "name": name})
+    assert (await people.find_one_and_update({"_id": "Ada"}, COUNT))["name"] == "Ada"
+    async with client.start_session() as session, await session.start_transaction():
+        await people.delete_one({"_id": "Ada"}, session=session)
+    await people.delete_one({"_id": "ada"})
+    assert await people.find({"_id": "ada"}).to_list() == [{"_id": "ADA", "name": "ADA"}]
+
+
 async def test_an_index_takes_the_collation_of_its_collection(client: Any) -> None:
     teas = await client.shop.create_collection("teas", collation=FOLDED)
     await teas.create_index("sku", unique=True)

@@ -39,7 +39,7 @@ from raftdoc.query.filters.named import named_id, only_names_id
 from raftdoc.query.filters.portable import is_portable
 from raftdoc.query.plans.inline_cost import is_brief
 from raftdoc.query.projections.projection import Projection, parse_projection
-from raftdoc.query.sort import Sort, parse_sort
+from raftdoc.query.sort import Sort, exact_id_first, parse_sort
 from raftdoc.query.spec_size import PORTABLE, fits
 from raftdoc.query.updates.tree import DOLLAR_NAME
 from raftdoc.query.updates.update import CHECKED_LEVEL, Update, parse_encoded_update, parse_update
@@ -175,6 +175,8 @@ class Plan:
         self._placing = own or self.filter
         """The filter that gives the positional `$` its element. Grants have no part in that."""
         self.sort: Sort | None = None if spec.sort is None else parse_sort(spec.sort, "/sort", collation)
+        if collation is not None and not (self.sort and self.sort.fields):
+            self.sort = exact_id_first(spec.filter if own is None else spec.own_filter, collation)
         self._projection: Projection | None = None
         if spec.projection is not None:
             self._projection = parse_projection(spec.projection, "/projection", reading=Reading(collation))

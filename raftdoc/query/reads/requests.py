@@ -26,7 +26,7 @@ from raftdoc.query.plans.position_token import Position
 from raftdoc.query.projections.projection import Projection, parse_projection
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.selection import Selection
-from raftdoc.query.sort import Sort, parse_sort
+from raftdoc.query.sort import Sort, exact_id_first, parse_sort
 from raftdoc.query.values.collation import Collation, parse_collation
 
 Body = dict[str, Any]
@@ -125,6 +125,8 @@ def _find_query(body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: int = LI
     sort, is_tailing = _sort(body, collation), _flag(body, "tail")
     if is_tailing and sort is not None and (not sort.is_natural or sort.fields[0].is_descending):
         raise _wrong("the tail of a collection is read in the order of the inserts, so it cannot be sorted", "/sort")
+    if collation is not None and sort is None and not is_tailing:
+        sort = exact_id_first(body.get("filter"), collation)
     return FindQuery(
         filter=selection.filter,
         hint=selection.hint,
