@@ -123,6 +123,7 @@ def rebuild_index(target: DatabaseSlice, command: Command) -> Outcome:
     if before.tables != tables or before.state == "failed":
         remove_index(target, collection, index)
         add_index(target, collection, before._replace(tables=tables, multikey_paths=(False,) * len(before.fields)))
+        collection.indexes[-1].was_in_force = before.state == "ready" or index.is_between_tables
     return Outcome(OK, data=encode_json(before.specification()), time_ms=time_ms)
 
 

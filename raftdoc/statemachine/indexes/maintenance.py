@@ -80,7 +80,7 @@ def maintain(
         Refused: another document has the key in a unique index, or an index cannot take the document.
     """
     staged = target.staged
-    indexes = [index for index in collection.indexes if index.holds(id_key)]
+    indexes = _holding(target, collection, id_key, old, None if is_decided else new)
     if not indexes:
         return
     body = b"" if old is None else old[DOCUMENT_BODY:]
@@ -107,8 +107,6 @@ def maintain(
     for index in indexes:
         is_accepted = is_decided and index.definition.state == "ready"
         try:
-            if index.definition.collation is not None and not is_decided:
-                _check_not_suspended(index, before, after)
             work = DocumentWork(None, level) if is_accepted else making
             plan = grown.get(index.prefix) or _plan(index, before, after, removing, work)
             if index.definition.unique or (index.definition.prepare_unique and index.definition.state == "ready"):
@@ -154,15 +152,33 @@ def _concerned_of_large(
     return indexes, {index.prefix: _Plan(index, NO_ENTRIES, added) for index, added in found if added is not None}
 
 
-def _check_not_suspended(index: CollectionIndex, before: dict[str, Any] | None, after: dict[str, Any] | None) -> None:
+def _holding(
+    target: DatabaseSlice, collection: Collection, id_key: bytes, old: bytes | None, checked: bytes | None
+) -> list[CollectionIndex]:
+    """Return the indexes that have a document. Raises as `_check_has_entries` does for its new body `checked`."""
+    indexes = []
+    for index in collection.indexes:
+        if index.definition.collation is not None and checked is not None:
+            _check_has_entries(target, collection, index, old, checked)
+        if index.holds(id_key):
+            indexes.append(index)
+    return indexes
+
+
+def _check_has_entries(
+    target: DatabaseSlice, collection: Collection, index: CollectionIndex, old: bytes | None, new: bytes
+) -> None:
     """Refuse a write that may give a document a new key in a unique index that cannot check it now."""
     definition = index.definition
-    if not definition.is_suspended or not definition.rejects_duplicates or after is None:
+    if not definition.rejects_duplicates or not index.is_between_tables:
         return
-    members = frozenset([path.partition(".")[0] for path, _ in definition.fields])
-    if before is None or definition.partial is not None or _differ(members, before, after):
-        detail = f"the unique index {definition.name} is suspended until `raftdoc cluster rebuild-collations` has run"
-        raise NotIndexable(detail, index=definition.name, mongo_code=CANNOT_CREATE_INDEX)
+    if old is not None and definition.partial is None:
+        target.staged.spend((len(old) + len(new)) // PARSED_BYTES_PER_US)
+        members = frozenset([path.partition(".")[0] for path, _ in definition.fields])
+        if not _differ(members, decode_json(old[DOCUMENT_BODY:]), decode_json(new)):
+            return
+    detail = f"the unique index {definition.name} is suspended until `raftdoc cluster rebuild-collations` has built it"
+    raise _refused(target, collection, NotIndexable(detail, index=definition.name, mongo_code=CANNOT_CREATE_INDEX))
 
 
 def _concerned(

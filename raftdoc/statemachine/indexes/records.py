@@ -82,6 +82,8 @@ class CollectionIndex:
     cohort: str = ""
     """Identifies the indexes that become ready together, or all fail. Empty: it is alone, or its build has ended. The
     primary shard keeps it, for the shards that have yet to build the index."""
+    was_in_force: bool = False
+    """Whether it was ready before this build began, which only gives it other tables."""
 
     def copy(self) -> CollectionIndex:
         return CollectionIndex(
@@ -97,7 +99,13 @@ class CollectionIndex:
             self.left_out,
             self.last_request,
             self.cohort,
+            self.was_in_force,
         )
+
+    @property
+    def is_between_tables(self) -> bool:
+        """Whether it is in force, but lacks entries: it is suspended, or is being built again."""
+        return self.definition.is_suspended or (self.was_in_force and self.built_to is not None)
 
     @property
     def needs_driver(self) -> bool:
@@ -179,7 +187,10 @@ class CollectionIndex:
 
     def encode(self) -> tuple[Any, ...]:
         """Return the index's section of the descriptor."""
-        definition = self.definition
+        definition, more = self.definition, [self.left_out, self.last_request, self.cohort, self.was_in_force]
+        # Older releases know only the first ones.
+        while more and not more[-1]:
+            more.pop()
         return (
             definition.id,
             encode_json(definition.specification()),
@@ -189,9 +200,7 @@ class CollectionIndex:
             self.built_to,
             self.documents_done,
             self.failure,
-            *([self.left_out] if self.left_out or self.last_request or self.cohort else []),
-            *([self.last_request] if self.last_request or self.cohort else []),
-            *([self.cohort] if self.cohort else []),
+            *more,
         )
 
     def encode_totals(self) -> bytes:
@@ -253,6 +262,7 @@ def decode_index(keys: GroupKeys, collection_id: int, record: tuple[Any, ...]) -
     index.left_out = tuple(more[0]) if more else ()
     index.last_request = more[1] if len(more) > 1 else ""
     index.cohort = more[2] if len(more) > 2 else ""
+    index.was_in_force = len(more) > 3
     return index
 
 

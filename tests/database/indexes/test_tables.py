@@ -8,15 +8,19 @@ import pytest
 
 from raftdoc.cluster.diagnostics import tables
 from raftdoc.cluster.diagnostics.nodes import Topic
+from raftdoc.collators import tables_version
 from raftdoc.database.store import find
 from raftdoc.document import encode_json
 from raftdoc.errors import CollationTablesDiffer, DuplicateKey, NotIndexable, UpgradeUnfinished, WrongCollationTables
 from raftdoc.ids import GroupId, Incarnation
+from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.indexes import records
 from raftdoc.storage.keyspace import GroupKeys
 from tests.conformance.database import Database
 from tests.database.world import World
+from tests.statemachine.histories import Runner
 
 INDEX: dict[str, Any] = {"name": "i", "fields": {"a": 1}, "collation": {"locale": "en", "strength": 2}}
 
@@ -98,6 +102,18 @@ async def test_a_suspended_index_is_built_again_when_all_nodes_have_the_new_tabl
         await world.remove("n2", via="n1")
         await world.stop(world.ids[1])
         await put(world, 3, a="ink")
+
+
+def test_a_unique_index_lets_no_duplicate_in_while_it_is_rebuilt() -> None:
+    runner, tables = Runner(), tables_version()
+    runner.one(commands.create_index("c", parse_index_definition(INDEX | {"unique": True, "tables": tables})))
+    runner.one(commands.put("c", 1, b'{"_id":1,"a":"Tea"}'))
+    runner.run(commands.rebuild_index("c", "i", None), commands.rebuild_index("c", "i", tables))
+    twin = commands.put("c", 2, b'{"_id":2,"a":"TEA"}')
+    assert runner.one(twin).code == NotIndexable.code
+    runner = Runner(engine=runner.engine)
+    assert runner.one(twin).code == NotIndexable.code
+    assert runner.one(commands.put("c", 1, b'{"_id":1,"a":"Tea","b":1}')).is_ok
 
 
 async def test_an_older_cluster_stores_no_collation() -> None:
