@@ -465,6 +465,17 @@ def test_members_of_an_id_are_columns_of_a_table_that_can_be_imported(
 
 
 @pytest.mark.extended
+def test_a_folder_of_parquet_has_the_documents_of_a_view_without_ids(
+    raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
+) -> None:
+    parquet, database = pytest.importorskip("pyarrow.parquet"), client.database(DATABASE)
+    database["viewed"].insert_many([{"n": 1}, {"n": 2}])
+    database.create_collection("view", {"view_on": "viewed", "pipeline": [{"$unset": "_id"}]})
+    assert main(["export", "--url", raftdoc_cluster.urls[0], DATABASE, "view", f"{tmp_path}/view/"]) == 0
+    assert sorted(parquet.read_table(tmp_path / "view").to_pydict().get("n", [])) == [1, 2]
+
+
+@pytest.mark.extended
 def test_a_folder_of_parquet_has_every_document_once_and_one_type_a_column(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:

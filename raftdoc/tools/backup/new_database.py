@@ -540,8 +540,9 @@ class NewDatabase:
         """
         for name in await self.align(collections):
             complain(
-                f"{name} is of another kind, or sharded otherwise, than in the database that is copied: it was renamed "
-                "or replaced meanwhile. That cannot be changed later: if you need it, copy the database again"
+                f"{name} is of another kind or collation, or sharded otherwise, than in the database that is copied: "
+                "it was renamed or replaced meanwhile. That cannot be changed later: if you need it, copy the database "
+                "again"
             )
         for name in [collection.name for collection in collections if collection.indexes]:
             while building := [index["name"] for index in await self._indexes(name) if index["state"] == "building"]:
@@ -568,7 +569,9 @@ class NewDatabase:
                 collection.options.get("whole") or collection.options.get("near") != there.get("near")
             ):
                 differing.append(collection.name)
-            if kind_of(there) != kind_of(collection.options):
+            if kind_of(there) != kind_of(collection.options) or there.get("collation") != collection.options.get(
+                "collation"
+            ):
                 differing.append(collection.name)
                 continue
             wanted, known = changeable(collection.options), changeable(there)

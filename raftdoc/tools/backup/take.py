@@ -95,7 +95,7 @@ async def read_checksums(client: AsyncClient, database: str, *, is_live: bool = 
 
 def definition_of(index: dict[str, Any]) -> dict[str, Any]:
     """Return the definition of an index, from the cluster's description of it."""
-    told = ("state", "multikey", "entry_count", "created_ms", "operation", "failure")
+    told = ("state", "multikey", "entry_count", "created_ms", "operation", "failure", "tables")
     return {name: value for name, value in index.items() if name not in told}
 
 

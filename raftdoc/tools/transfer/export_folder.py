@@ -59,9 +59,15 @@ class Selection:
         infos = client[self.database].collections()
         return next((info.created_ms for info in infos if info.name == self.collection), None)
 
+    def is_view(self, client: Client) -> bool:
+        return any(
+            info.name == self.collection and "view_on" in info.options for info in client[self.database].collections()
+        )
+
     def find(self, client: Client, ids: dict[str, Any]) -> Iterable[dict[str, Any]]:
-        """Return the documents whose `_id` meets a condition."""
-        found = {"$and": [{"_id": ids}, self.filter]} if self.filter else {"_id": ids}
+        """Return the documents whose `_id` meets a condition. An empty one holds also without an `_id`."""
+        found: dict[str, Any] = {"_id": ids} if ids else {}
+        found = {"$and": [found, self.filter]} if self.filter else found
         return find_fields(client[self.database][self.collection], found, self.fields)
 
 
@@ -106,6 +112,10 @@ def export_folder(
 
 def _ranges(selection: Selection, client: Client, range_documents: int) -> Iterator[dict[str, Any]]:
     """Yield conditions for `_id`: each document meets one of them, whatever is written meanwhile."""
+    if selection.is_view(client):
+        # Its documents can have any value as their id, or none.
+        yield {}
+        return
     # Without the filter: to find as many documents that match may take long, and a range is there to bound that.
     docs = client[selection.database][selection.collection]
     for kind in TYPES_OF_IDS:

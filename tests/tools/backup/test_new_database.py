@@ -42,7 +42,7 @@ async def test_an_index_whose_fields_have_another_order_is_another_one() -> None
         async def call(self, method: str, path: str, *_: Any, body: bytes = b"", **__: Any) -> Response:
             if method != "GET":
                 self.sent.append((method, body))
-            index = {"name": "by", "fields": {"day": 1, "customer": 1}, "state": "ready"}
+            index = {"name": "by", "fields": {"day": 1, "customer": 1}, "state": "ready", "tables": "1"}
             return Response(200, {}, orjson.dumps({"options": {}, "indexes": [index]}))
 
     new = NewDatabase(cast(AsyncClient, Cluster()), "shop")
@@ -59,6 +59,7 @@ async def test_an_index_whose_fields_have_another_order_is_another_one() -> None
         ({}, {"near": "/"}, True),
         ({}, {"whole": True}, True),
         ({"near": "/"}, {}, True),
+        ({}, {"collation": {"locale": "en"}}, True),
         ({"near": "/"}, {"near": "/"}, False),
         # A unique index needs that in a database with parts.
         ({"whole": True}, {"near": "/"}, False),
@@ -75,7 +76,7 @@ async def test_a_collection_that_is_spread_in_another_way_is_named(
 
     new = NewDatabase(cast(AsyncClient, Cluster()), "shop")
     await new.complete([StoredCollection("lines", 1, wanted, [], 0, 0, "")], Progress("records"))
-    assert ("lines is of another kind, or sharded otherwise" in capsys.readouterr().err) == is_named
+    assert ("lines is of another kind or collation, or sharded otherwise" in capsys.readouterr().err) == is_named
 
 
 @pytest.mark.parametrize(("value", "is_sent"), [(1, False), (True, True)])
