@@ -53,3 +53,8 @@ def test_apply_can_evaluate_the_conditions_that_no_library_decides(query: Any, j
 def test_every_operator_that_apply_evaluates_is_known_to_all_releases_that_a_cluster_may_have() -> None:
     """Older nodes refuse a write with a condition that they cannot read, and newer ones do it: replicas diverge."""
     assert READERS.keys() == OF_THE_FIRST_RELEASE
+
+
+def test_a_pattern_that_an_expression_compares_is_not_run_at_apply() -> None:
+    pattern = {"$regularExpression": {"pattern": "(", "options": ""}}
+    assert portable_part({"$expr": {"$eq": ["$k", pattern]}, "b": 1}) == {"$and": [{"b": 1}]}

@@ -26,6 +26,7 @@ from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.expressions.expression import evaluate
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.operators import is_operators
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.reads.answers import Steps, find_work
 from raftdoc.query.reads.prepared import PreparedRead
@@ -208,10 +209,12 @@ class Merging:
         """Return the id of the document that each one finds by its fields."""
         path, *others = self._output.on
         # A projection takes a number for the name of a field, so it would not show the value at a position.
-        if others or any(map(is_index, path)):
+        is_listed = not others and not any(map(is_index, path))
+        values = [key_of(self._output, decode_json(each.text))[0] for each in made] if is_listed else []
+        # In `$in`, a pattern would find the strings that it matches, and operators are refused.
+        if not is_listed or any(map(is_operators, values)):
             return await fan_out([self._found_alone(each) for each in made])
         # One query for all of them.
-        values = [key_of(self._output, decode_json(each.text))[0] for each in made]
         documents, is_more = await self._find({".".join(path): {"$in": values}}, len(values), path)
         if is_more and 0 < len(documents) < len(values):
             # Long arrays have filled the page. The documents behind it must not count as missing.

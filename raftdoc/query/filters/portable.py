@@ -71,7 +71,8 @@ def portable_part(filter: JsonValue) -> JsonValue:
         {path: {"$in": values}}
         for condition in conditions
         for path, values in equalities(condition.get("$expr")).items()
-        if len(values) <= FILTER_VALUES_MAX
+        # An expression compares a pattern as a value, but `$in` would run it.
+        if len(values) <= FILTER_VALUES_MAX and not any(map(is_pattern, values))
     ]
     if implied and fits({"$and": judged + implied}, PORTABLE):
         judged += implied

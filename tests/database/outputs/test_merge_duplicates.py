@@ -163,3 +163,15 @@ async def test_a_merge_says_why_it_cannot_search_for_a_document(world: World, on
     await world.database("n1").create_index(world.request(), "shop", "visits", {"unique": True, "fields": {on: 1}})
     with pytest.raises(InvalidQuery, match=reason):
         await write(world, merge(on), [ADA | {"at": at}])
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("mail", [{"$regularExpression": {"pattern": "^a", "options": ""}}, {"$gt": ""}])
+async def test_a_value_that_looks_like_a_condition_finds_only_its_equal(world: World, mail: dict[str, Any]) -> None:
+    database = world.database("n1")
+    for id, value in enumerate(("ada", "adam", "al", mail, "zoe")):
+        text = orjson.dumps({"_id": id, "mail": value, "user": {"name": id}, "n": 1})
+        await database.put_document(world.request(), "shop", "visits", id, text, if_match=None, if_none_match=False)
+    stage = {"$merge": merge("mail")["$merge"] | {"whenNotMatched": "discard"}}
+    await write(world, stage, [{"mail": mail, "n": 1}, {"mail": "zoe", "n": 1}])
+    assert await numbers(world) == [1, 1, 1, 2, 2]
