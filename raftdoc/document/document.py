@@ -145,8 +145,9 @@ def _checked(value: dict[str, JsonValue], normal: bytes, bytes_max: int, level: 
             raise TooLarge("the document", limit=bytes_max, came=length)
     if may_have_dollar_names(normal):
         _check_names(value, level)
-        if name := next((name for name in STREAM_NAMES if name in value), None):
-            raise InvalidName(f"the field name {name!r} {RESERVED} for the end of a stream", pointer=_step(name))
+        for name in STREAM_NAMES:
+            if name in value:
+                raise InvalidName(f"the field name {name!r} {RESERVED} for the end of a stream", pointer=_step(name))
         normal = with_stored_numbers(normal)
     # Only now: a tagged scalar has a size in BSON if it is valid.
     if length > bytes_max and bson_size({name: value[name] for name in value if name != "_id"}) > bytes_max:
@@ -355,6 +356,8 @@ def _is_sound(value: dict[str, JsonValue]) -> bool:
         return False
     if is_too_deep([value], text):
         raise InvalidDocument(f"more than {DOCUMENT_DEPTH_MAX} levels")
+    if ord("$") not in text:
+        return True
     _check_names(value)
     if (name := dollar_name_in(value, in_references=False)) is not None:
         # A filter would take it for an operator.

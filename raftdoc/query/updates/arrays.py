@@ -65,8 +65,10 @@ def _integer(value: JsonValue) -> int | None:
 
 def has_decimal_option(operator: str, argument: JsonValue) -> bool:
     """Return whether a decimal stands for a count or a direction. Earlier releases refuse that at apply."""
-    options = [argument] if operator == "$pop" else []
-    if operator == "$push" and isinstance(argument, dict) and "$each" in argument:
+    if type(argument) is not dict:
+        return False
+    options: list[JsonValue] = [argument] if operator == "$pop" else []
+    if operator == "$push" and "$each" in argument:
         sort = argument.get("$sort")
         options = [*argument.values(), *(sort.values() if isinstance(sort, dict) else ())]
     return any(type_name(option) == "decimal" for option in options)
