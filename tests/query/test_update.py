@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftdoc.errors import InvalidQuery, TooLarge, UpdateRefused
-from raftdoc.limits import INTEGER_MAX
+from raftdoc.limits import INTEGER_MAX, MIB
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.updates.update import parse_update
@@ -25,7 +25,7 @@ def applied(
 ) -> Any:
     matching = parse_filter(query if query is not None else {})
     parsed = parse_update(update, array_filters, "/update")
-    return parsed.apply(document, filter=matching, context=Context(now=NOW), is_insert=is_insert)
+    return parsed.apply(document, filter=matching, context=Context(now=NOW), is_insert=is_insert, bytes_max=MIB)
 
 
 DONE = [
