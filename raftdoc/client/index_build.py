@@ -26,6 +26,7 @@ class IndexChanges(TypedDict, total=False):
     unique: bool
     fields: Mapping[str, str]
     vectors: Mapping[str, Mapping[str, int | str]]
+    suspended: bool
 
 
 def index_fields(fields: IndexFields) -> Mapping[str, int | str]:

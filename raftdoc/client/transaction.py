@@ -72,6 +72,7 @@ PROBED_MAX: Final = 1000
 """If there are more of these, the query is sent with all writes of its collection."""
 NARROWED: Final = ("/query", "/aggregate")
 """The reads of which a node names the read set."""
+QUERIES: Final = (*NARROWED, "/count", "/distinct")
 SINCE_POINTER: Final = re.compile(r"/checks/\d+/since")
 _OUTER_RUNS: Final[ContextVar[tuple[Run, ...]]] = ContextVar("outer_runs", default=())
 """The runs whose functions have called the current code, or have started its task."""
@@ -89,6 +90,8 @@ class Run:
         self.snapshot: str | None = None
         """The state that all its reads see. None: it is serializable, and reads the present state."""
         self.checks: dict[bytes, Body] = {}
+        self.collations: dict[str, Json] = {}
+        """The default collations of collections, by the paths of their queries."""
         self.checks_bytes = 0
         self._seen: dict[str, tuple[str, dict[bytes, Json]]] = {}
         """By collection: the oldest state of a query that has seen buffered updates, and the ids that all have seen."""
@@ -242,6 +245,21 @@ class TransactionRead:
     ) -> Response:
         if is_write:
             raise InvalidUse("a pipeline in a transaction cannot write by $out or $merge: use the methods of txn")
+        run, pending = self._run, self._pending
+        if not path.endswith(QUERIES):
+            return await self._read(method, path, details)
+        try:
+            return await self._read(method, path, _with_default(details, run.collations.get(path)))
+        except RaftdocError as error:
+            if error.code != "default_collation":
+                raise
+        # The writes that a query depends on, and its check, follow from its body. So that has to name the collation.
+        described = await run.caller.call("GET", path.rpartition("/")[0], run.left(), database=run.database)
+        run.collations[path] = described.member("options", dict).get("collation")
+        self._pending = pending
+        return await self._read(method, path, _with_default(details, run.collations[path]))
+
+    async def _read(self, method: str, path: str, details: dict[str, Any]) -> Response:
         run = self._run
         if self._pending is not None:
             return await self._send(method, path, details)
@@ -261,7 +279,8 @@ class TransactionRead:
         run, positions = self._run, list[int]()
         try:
             # A collection that is joined comes last, with all its documents.
-            reads = None if count <= FEW else dict(read_by(_collection_of(path), orjson.loads(details["body"])))
+            body = {} if count <= FEW else orjson.loads(details["body"])
+            reads = None if count <= FEW else dict(read_by(_collection_of(path), body))
         except (AttributeError, LookupError, TypeError):
             # The cluster says what is wrong with this body.
             reads = None
@@ -269,10 +288,10 @@ class TransactionRead:
             return run.writes[:count]
         for name, filter in reads.items():
             if name in run.held:
-                positions += run.held[name].positions(await self._documents_for(name, filter))
+                positions += run.held[name].positions(await self._documents_for(name, filter, body.get("collation")))
         return [run.writes[position] for position in sorted(positions) if position < count]
 
-    async def _documents_for(self, collection: str, filter: Json) -> set[bytes] | None:
+    async def _documents_for(self, collection: str, filter: Json, collation: Json) -> set[bytes] | None:
         """Return the written documents that may match a filter, before or after their writes. None: all may."""
         held = self._run.held[collection]
         if (named := required_keys(filter).get("_id")) is not None:
@@ -282,14 +301,16 @@ class TransactionRead:
         if not held.needs_stored:
             return held.candidates(filter)
         conditions = held.of_stored(filter) if held.count >= PROBED_MIN else {}
-        stored = await self._probe(collection, conditions) if conditions and not _may_name(filter) else None
+        stored = await self._probe(collection, conditions, collation) if conditions and not _may_name(filter) else None
         return None if stored is None else stored | held.candidates(filter)
 
-    async def _probe(self, collection: str, filter: Body) -> set[bytes] | None:
+    async def _probe(self, collection: str, filter: Body, collation: Json) -> set[bytes] | None:
         """Return the stored documents that match a filter. None: there are too many, or only the query can tell."""
         run = self._run
         path = path_of("dbs", run.database, "collections", collection, "query")
-        body = orjson.dumps({"filter": filter, "projection": {"_id": 1}, "limit": PROBED_MAX})
+        # Without that of the read, the default collation of the collection would apply.
+        named = {"collation": collation} if collation else {}
+        body = orjson.dumps({"filter": filter, "projection": {"_id": 1}, "limit": PROBED_MAX, **named})
         probe = TransactionRead(run, sees_writes=False, is_checked=False)
         try:
             response = await probe.call("POST", path, run.options, database=run.database, body=body)
@@ -313,8 +334,9 @@ class TransactionRead:
         run.moment_count += 1
         if self._pending:
             details = details | {"body": orjson.dumps(orjson.loads(details["body"]) | {"pending": self._pending})}
-        if self._is_checked and self._groups is None and run.checks_bytes < NARROWED_BYTES_MAX:
-            details = _preferring_read_set(details) if path.endswith(NARROWED) else details
+        is_narrowed = path.endswith(NARROWED) and run.checks_bytes < NARROWED_BYTES_MAX
+        if self._is_checked and self._groups is None:
+            details = _preferring_read_set(details) if path.endswith(QUERIES) else details
         elif self._narrowed_at is not None:
             self._check_reads(_reads_of(path, details), self._narrowed_at)
             self._narrowed_at = None
@@ -336,10 +358,10 @@ class TransactionRead:
         index = response.fields.get("Raftdoc-Index", "")
         # Each further group has responded at another point in time.
         run.moment_count += max(len(indexes_of_documents(index)) - 1, 0)
-        if path.endswith(NARROWED):
+        if is_narrowed:
             # The caller does not have to parse it again.
             response = response._replace(parsed=response.object())
-        self._check(path, details, index, _read_set_of(response))
+        self._check(path, details, index, _read_set_of(response) if is_narrowed else None)
         return response
 
     async def _send_to_snapshot(self, method: str, path: str, details: dict[str, Any], *, is_final: bool) -> Response:
@@ -403,10 +425,21 @@ def _refuse_late_read(run: Run) -> None:
 
 
 def _preferring_read_set(details: dict[str, Any]) -> dict[str, Any]:
-    """Ask the node what a query has read. It then refuses a view. A node of an earlier release ignores this."""
+    """Ask the node what a query has read. It then refuses a view, and a default collation.
+
+    A node of an earlier release ignores this.
+    """
     headers = dict(details.get("conditions", ()))
     headers["Prefer"] = ", ".join(filter(None, [headers.get("Prefer"), "read-set"]))
     return details | {"conditions": [*headers.items()]}
+
+
+def _with_default(details: dict[str, Any], collation: Json) -> dict[str, Any]:
+    """Return a query with a collation, unless it has one."""
+    if collation is None:
+        return details
+    body = orjson.loads(details["body"])
+    return details if body.get("collation") else details | {"body": orjson.dumps(body | {"collation": collation})}
 
 
 def _read_set_of(response: Response) -> list[Read] | None:

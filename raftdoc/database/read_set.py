@@ -45,7 +45,7 @@ class ReadSet:
         self._collection = collection
         self._read = read
         # Safety: apply compares by code point, so other strings may equal those that a collation has looked up.
-        is_narrowed = store.level >= NARROWED_SINCE and not is_collated(read.body)
+        is_narrowed = store.level >= NARROWED_SINCE and not is_collated(read.body) and "exact_filter" not in read.body
         self._joined = request.joined_reads = JoinedReads() if is_narrowed else None
         # A second query must evaluate the filter in the same way.
         request.now_ms = request.now_ms or store.wall_ms()
@@ -60,8 +60,6 @@ class ReadSet:
         if filter is None:
             return joined
         prefix = None if named_id(filter) is not None else prefix_of(self._read, limit)
-        if prefix is not None and prefix.is_natural and self._joined.has_insertion_order:
-            prefix = None
         if prefix is not None and (last := await self._last(prefix, answer)) is not None:
             filter = prefix.up_to(await self._store.aside_if_large(len(last), orjson.loads, last))
         return [(self._collection, filter), *joined]
@@ -84,6 +82,7 @@ class ReadSet:
         since the first query. Then the first one had as many documents up to there, and needed no others.
         """
         body = prefix.last_one() | {"hint": self._read.body.get("hint")}
+        body = self._store.collations.exact(body) if self._read.body.get("collation") else body
         read = await self._store.aside_if_large(0, _repeatable, body, is_brief=is_brief(body))
         if read is None:
             return None

@@ -11,7 +11,7 @@ from functools import lru_cache
 from itertools import repeat
 from typing import Any, Final, NamedTuple
 
-from raftdoc.document import encode_key
+from raftdoc.document import encode_key, id_key
 from raftdoc.document.key import INVERTED, ascending_key, ascending_keys
 from raftdoc.document.path import MISSING, Path, Reached, is_index, parse_path
 from raftdoc.document.tagged import tag_of
@@ -20,10 +20,12 @@ from raftdoc.errors import InvalidQuery, shown
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.allowance import REACHED_TESTS, Allowance
+from raftdoc.query.filters.named import named_id
 from raftdoc.query.indexes.keys import EMPTY_ARRAY_KEY, EMPTY_ARRAY_KEY_DESCENDING
 from raftdoc.query.metadata import GEO_DISTANCE, METADATA, SORTABLE
-from raftdoc.query.values.collation import Collation, Reach, reach_of, with_texts
+from raftdoc.query.values.collation import Collation, Reach, has_text, reach_of, with_texts
 from raftdoc.query.values.literals import child_pointer, is_number, number_of
+from raftdoc.query.values.numbers import as_long
 from raftdoc.query.values.type_names import type_name
 
 NATURAL: Final = "$natural"
@@ -51,6 +53,8 @@ class Sort(NamedTuple):
     is_natural: bool = False
     """Whether it asks for the collection's own order. That is the order of the ids, unless the collection is capped."""
     collation: Collation | None = None
+    first_id: bytes | None = None
+    """If set, all that counts is whether a document has this id key: see `exact_id_first`."""
 
     @property
     def has_id(self) -> bool:
@@ -63,6 +67,8 @@ class Sort(NamedTuple):
             QueryOverBudget: the fields go through too many elements of arrays.
         """
         if self.collation is not None:
+            if self.first_id is not None:
+                return bytes([encode_key(document["_id"]) != self.first_id])
             document = self._folded(self.collation, document)
         keys: list[bytes] = []
         allowance: Allowance | None = None
@@ -91,6 +97,8 @@ class Sort(NamedTuple):
         The documents need only the members with which the paths begin.
         """
         if self.collation is not None:
+            if self.first_id is not None:
+                return [*map(self.key, documents)]
             documents = [self._folded(self.collation, document) for document in documents]
         columns = []
         for path, is_descending in self.fields:
@@ -142,6 +150,17 @@ def parse_sort(
     return Sort(fields, collation=collation)
 
 
+def exact_id_first(filter: JsonValue, collation: Collation | None) -> Sort | None:
+    """Return the order for a valid filter without a sort, if it names an id that others may equal under a collation.
+
+    Ids are unique by code point. So `a` and `A` can both exist, and a change of one document must not take the other.
+    """
+    id = None if collation is None else named_id(filter)
+    if id is None or not has_text(id):
+        return None
+    return Sort((SortField(("_id",), is_descending=False),), collation=collation, first_id=id_key(id))
+
+
 def by_id_if_natural(spec: JsonValue) -> JsonValue:
     """Return a sort as it is for a collection that is not capped."""
     return {"_id": spec[NATURAL]} if isinstance(spec, dict) and spec.keys() == {NATURAL} else spec
@@ -154,11 +173,12 @@ def _parse_field(name: str, value: JsonValue, pointer: str, reading: Reading | N
         raise InvalidQuery(
             f"the direction of a sort must be 1 or -1, not {shown(value)}", pointer=pointer, mongo_code=15974
         )
-    number = number_of(value)
-    # MongoDB ignores the fraction: 1.5 is ascending.
-    if not -2 < number < 2 or int(number) == 0:
+    # MongoDB ignores the fraction of a double: 1.5 is ascending.
+    direction = as_long(value)
+    if direction not in (1, -1):
+        number = number_of(value)
         raise InvalidQuery(f"the direction of a sort must be 1 or -1, not {number}", pointer=pointer, mongo_code=15975)
-    return SortField(parse_path(name, pointer), is_descending=int(number) < 0)
+    return SortField(parse_path(name, pointer), is_descending=direction == -1)
 
 
 def _by_metadata(value: dict[str, JsonValue], pointer: str, reading: Reading) -> SortField:

@@ -57,6 +57,7 @@ class Collection:
     is_view: bool = False
     derived: Derived | None = None
     """What this node knows of its derived indexes. None: it has none."""
+    has_collation: bool = False
     is_described_anew: bool = False
     """Whether this slice has changed the descriptor."""
 
@@ -81,10 +82,11 @@ class Collection:
             self.order and self.order.copy(),
             self.is_view,
             self.derived,
+            self.has_collation,
         )
 
     def set_options(self, options: bytes) -> None:
-        """Set other options. The kind of a collection never changes."""
+        """Set other options. The kind of a collection and its collation never change."""
         self.options, self.rules = options, rules_of(options)
         self.is_described_anew = True
         if self.order is not None:
@@ -146,6 +148,7 @@ class Collection:
 def new_collection(keys: GroupKeys, name: str, id_: int, created_ms: int, options: bytes) -> Collection:
     """Return a collection without documents and indexes."""
     collection = Collection(name, id_, created_ms, options, keys.document_prefix(id_), rules=rules_of(options))
+    collection.has_collation = b'"collation":' in options and "collation" in orjson.loads(options)
     if b'"view_on":' in options or b'"cap_bytes":' in options:
         parsed = orjson.loads(options)
         collection.is_view = "view_on" in parsed

@@ -154,7 +154,7 @@ def test_a_document_that_is_too_large_is_named_by_its_line_and_the_others_are_cr
     assert (code, said) == (1, "2999 created, 1 refused")
     assert count(client, "large") == 2999
     said = raftdoc(raftdoc_cluster, "import", DATABASE, "large", str(path)).stderr
-    assert "line 1501: the document is over the limit of 1048576 bytes" in said
+    assert "line 1501: the document is over the limit of 16777216 bytes" in said
 
 
 @pytest.mark.extended
@@ -462,6 +462,17 @@ def test_members_of_an_id_are_columns_of_a_table_that_can_be_imported(
         assert imported(raftdoc_cluster, ending, path, "--upsert") == (0, "2 created")
         copies: Collection[dict[str, object]] = client.database(DATABASE).collection(ending)
         assert copies.find().to_list() == documents
+
+
+@pytest.mark.extended
+def test_a_folder_of_parquet_has_the_documents_of_a_view_without_ids(
+    raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
+) -> None:
+    parquet, database = pytest.importorskip("pyarrow.parquet"), client.database(DATABASE)
+    database["viewed"].insert_many([{"n": 1}, {"n": 2}])
+    database.create_collection("view", {"view_on": "viewed", "pipeline": [{"$unset": "_id"}]})
+    assert main(["export", "--url", raftdoc_cluster.urls[0], DATABASE, "view", f"{tmp_path}/view/"]) == 0
+    assert sorted(parquet.read_table(tmp_path / "view").to_pydict().get("n", [])) == [1, 2]
 
 
 @pytest.mark.extended

@@ -117,6 +117,7 @@ async def test_a_view_is_not_written_and_does_not_read_itself(shop: Any) -> None
     await shop.create_collection("outer", viewOn="view")
     for call in (view.insert_one({}), view.delete_one({"_id": 1}), view.create_index("n"), view.index_information()):
         assert await refusal(call) == 166
+    assert await refusal(view.watch()) == 166
     assert await refusal(shop.command("collMod", "view", viewOn="orders", pipeline=[{"$unionWith": "outer"}])) == 5
     await view.drop()
     assert (await ids(shop.outer.find()), await ids(shop.orders.find())) == ([], [1])
@@ -177,9 +178,30 @@ async def test_a_time_series_needs_its_time_and_expires_by_it(world: World, shop
     assert await ids(series.find()) == [2]
 
 
+async def test_out_makes_a_time_series_and_replaces_no_other_kind(shop: Any) -> None:
+    def out(name: str, **options: Any) -> Any:
+        return shop.orders.aggregate([{"$out": {"db": "shop", "coll": name, **options}}])
+
+    await shop.orders.insert_one({"_id": 1, "at": datetime(2020, 1, 1)})
+    await shop.create_collection("log", capped=True, size=4096)
+    await shop.create_collection("view", viewOn="orders")
+    for _ in range(2):
+        await out("series", timeseries={"timeField": "at"})
+    assert (await ids(shop.series.find()), (await shop.series.options())["timeseries"]["timeField"]) == ([1], "at")
+    assert await refusal(out("series", timeseries={"timeField": "other"})) == 7406103
+    assert (await refusal(out("log")), await refusal(out("view"))) == (17152, 166)
+
+
 async def test_no_new_kind_is_created_before_the_upgrade_has_finished(world: World, client: Any) -> None:
     await client.shop.orders.insert_one({})
     world.node("n1").level = 2
     for options in ({"capped": True, "size": 4096}, {"viewOn": "orders"}, {"validator": {"n": 1}}):
         with pytest.raises(OperationFailure, match="cluster version"):
             await client.shop.create_collection("new", **options)
+
+
+async def test_a_null_member_of_a_join_in_a_view_counts_as_missing(client: Any) -> None:
+    await client.shop.orders.insert_one({"_id": 1})
+    join = {"from": "orders", "localField": "_id", "foreignField": "_id", "as": "same", "through": None}
+    view = await client.shop.create_collection("view", viewOn="orders", pipeline=[{"$lookup": join}])
+    assert await view.find().to_list() == [{"_id": 1, "same": [{"_id": 1}]}]

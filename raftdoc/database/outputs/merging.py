@@ -6,8 +6,6 @@ from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-import orjson
-
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import filter_of
 from raftdoc.database.outputs.spec import Change, Output
@@ -19,18 +17,22 @@ from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, JsonValue, check_id, document_of, encode_json, id_key
 from raftdoc.document.later_types import as_stored_at
 from raftdoc.document.path import MISSING, Path, is_index, values_at
+from raftdoc.document.pieces import decode_json
 from raftdoc.errors import DuplicateKey, InvalidQuery, NotFound, PreconditionFailed, UpdateRefused
 from raftdoc.errors.mongo_codes import IMMUTABLE_FIELD
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
 from raftdoc.query.context import Budget, Context
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.expressions.expression import evaluate
+from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.operators import is_operators
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.reads.answers import Steps, find_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.query.updates.pipeline import run_update_pipeline
+from raftdoc.query.values.collation import Collation, under
 from raftdoc.query.values.order import identity_key
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.requests import Request
@@ -110,6 +112,7 @@ class Merging:
         """Draws a seed of `$rand` for each document."""
         self._read_count = 1
         """The number of documents to read next. It doubles while they are small."""
+        self._collation = None if output.is_by_id else output.collation
         self.index: str | None = None
         """The unique index by which documents are found; None: they are found by their ids."""
 
@@ -133,11 +136,12 @@ class Merging:
             index = status.info.definition
             # An index whose build is running or has failed may have several documents for a value.
             is_unique = index.unique and index.partial is None and index.state == "ready"
-            if is_unique and {name for name, _ in index.fields} == fields:
+            if is_unique and index.collation == output.collation and {name for name, _ in index.fields} == fields:
                 self.index = index.name
                 return
         detail = (
-            f"$merge can find documents by {', '.join(sorted(fields))} only if a unique index has just these fields"
+            f"$merge can find documents by {', '.join(sorted(fields))} only if a unique index has just these fields, "
+            "and the collation of the pipeline"
         )
         raise InvalidQuery(detail, pointer=f"{output.pointer}/on", mongo_code=NOT_UNIQUE)
 
@@ -181,7 +185,10 @@ class Merging:
         item = tried[-1].item
         refused = next(each for each in made if update_steps.insert(each.id, each.text) == item.step)
         # Safety: one read finds the inserted document or the counterpart. Between two reads, that could come and go.
-        read = parse_find({"filter": {"$and": [self._filter(refused), *self._row_filter]}, "projection": {"_id": 1}})
+        body: dict[str, Any] = {"filter": {"$and": [self._filter(refused), *self._row_filter]}}
+        if self._collation is not None:
+            body = {"filter": self._filter(refused), "exact_filter": {"$and": [{}, *self._row_filter]}}
+        read = parse_find(self._collated(body | {"projection": {"_id": 1}}))
         pending = encode_transaction([], tried, bytes_max=self._bytes_max, answer=TRIAL)
         output, query = self._output, PreparedRead.of(replace(read, pending=pending), find_work)
         try:
@@ -202,20 +209,23 @@ class Merging:
         """Return the id of the document that each one finds by its fields."""
         path, *others = self._output.on
         # A projection takes a number for the name of a field, so it would not show the value at a position.
-        if others or any(map(is_index, path)):
+        is_listed = not others and not any(map(is_index, path))
+        values = [key_of(self._output, decode_json(each.text))[0] for each in made] if is_listed else []
+        # In `$in`, a pattern would find the strings that it matches, and operators are refused.
+        if not is_listed or any(map(is_operators, values)):
             return await fan_out([self._found_alone(each) for each in made])
         # One query for all of them.
-        values = [key_of(self._output, orjson.loads(each.text))[0] for each in made]
         documents, is_more = await self._find({".".join(path): {"$in": values}}, len(values), path)
         if is_more and 0 < len(documents) < len(values):
             # Long arrays have filled the page. The documents behind it must not count as missing.
             half = len(made) // 2
             return await self._found(made[:half]) + await self._found(made[half:])
         ids: dict[Hashable, DocumentId] = {}
+        key_of_value = under(self._collation, identity_key)
         for document in documents:
             for value in values_at(document, path):
-                ids[identity_key(value)] = check_id(document["_id"])
-        return [ids.get(identity_key(value)) for value in values]
+                ids[key_of_value(value)] = check_id(document["_id"])
+        return [ids.get(key_of_value(value)) for value in values]
 
     async def _found_alone(self, made: Made) -> DocumentId | None:
         documents, _ = await self._find(self._filter(made))
@@ -228,7 +238,11 @@ class Merging:
         output = self._output
         shown = {"_id": 1} if path[0] == "_id" else {"_id": 1, ".".join(path): 1}
         body = {"filter": filter, "projection": shown, "limit": limit}
-        return await find(self._store, self._request.step(), output.database, output.collection, body)
+        return await find(self._store, self._request.step(), output.database, output.collection, self._collated(body))
+
+    def _collated(self, body: dict[str, Any]) -> dict[str, Any]:
+        own = {} if self._collation is None else {"collation": self._collation.specification()}
+        return self._store.collations.exact(body | own)
 
     def _filter(self, made: Made) -> dict[str, JsonValue]:
         return {name: {"$eq": value} for name, value in self._fields(made).items()}
@@ -238,17 +252,19 @@ class Merging:
         output = self._output
         while id is not None:
             stored = await get(self._store, self._request.step(), output.database, output.collection, id)
-            if output.is_by_id or await self._passes(stored, [self._filter(made)]):
+            if output.is_by_id or await self._passes(stored, [self._filter(made)], self._collation):
                 return stored if await self._passes(stored, self._row_filter) else None
             # Safety: another document may have got the values since the search.
             id = await self._found_alone(made)
         return None
 
-    async def _passes(self, stored: StoredDocument | None, filters: Sequence[JsonValue]) -> bool:
+    async def _passes(
+        self, stored: StoredDocument | None, filters: Sequence[JsonValue], collation: Collation | None = None
+    ) -> bool:
         if stored is None or not filters:
             return stored is not None
-        filter_, body = parse_filter({"$and": [*filters]}), stored.body
-        return await self._store.aside_if_large(len(body), lambda: filter_.matches(orjson.loads(body)))
+        filter_, body = parse_filter({"$and": [*filters]}, reading=Reading(collation)), stored.body
+        return await self._store.aside_if_large(len(body), lambda: filter_.matches(decode_json(body)))
 
     def _items(
         self, made: Sequence[Made], present: Sequence[StoredDocument | None], bytes_left: int, budget: Budget
@@ -280,7 +296,7 @@ class Merging:
             raise DuplicateKey(f"$merge found the key {key}, and whenMatched is fail", key=key)
         if output.matched == "keepExisting":
             return None
-        old = orjson.loads(stored.body)
+        old = decode_json(stored.body)
         id, merged = check_id(old["_id"]), self._merged(old, made)
         if "_id" in merged and id_key(check_id(merged["_id"])) != id_key(id):
             at = f"{output.pointer}/whenMatched"
@@ -293,7 +309,7 @@ class Merging:
 
     def _merged(self, old: dict[str, Any], made: Made) -> dict[str, Any]:
         """Return what a document becomes that is there."""
-        matched, new = self._output.matched, orjson.loads(made.text)
+        matched, new = self._output.matched, decode_json(made.text)
         if not made.has_own_id:
             del new["_id"]
         if isinstance(matched, Change):
@@ -310,5 +326,5 @@ class Merging:
         return encode_json(self._fields(made)).decode()
 
     def _fields(self, made: Made) -> dict[str, JsonValue]:
-        values = key_of(self._output, orjson.loads(made.text))
+        values = key_of(self._output, decode_json(made.text))
         return {".".join(path): value for path, value in zip(self._output.on, values, strict=True)}

@@ -14,13 +14,12 @@ from functools import partial
 from hashlib import blake2b
 from typing import Final, TypeVar
 
-import orjson
-
 from raftdoc.database.outputs.merging import Made, key_of
 from raftdoc.database.outputs.spec import Output
 from raftdoc.database.store import Store
 from raftdoc.document import DocumentId, document_of, encode_json, encode_key, id_key, id_text, with_id
 from raftdoc.document.later_types import as_stored_at
+from raftdoc.document.pieces import decode_json
 from raftdoc.document.value import id_value, stored_as_id
 from raftdoc.errors import DuplicateKey
 from raftdoc.limits import MIB
@@ -29,6 +28,7 @@ from raftdoc.query.external_sort import ExternalSorter
 from raftdoc.query.reads.answers import Steps
 from raftdoc.query.spill import Spill
 from raftdoc.query.spool import Spool
+from raftdoc.query.values.collation import under
 from raftdoc.routing.pacing import SLICE_BYTES
 from raftdoc.routing.requests import Request
 
@@ -69,12 +69,12 @@ class MadeDocuments:
         """
         store, output, slice_bytes = self._store, self._output, 0
         for text in documents:
-            value = await store.aside_if_large(len(text), partial(orjson.loads, as_stored_at(store.level, text)))
+            value = await store.aside_if_large(len(text), partial(decode_json, as_stored_at(store.level, text)))
             parsed = await store.aside_if_large(len(text), partial(document_of, value, bytes_max=bytes_max))
             id = new_id(self._count) if parsed.id is None else parsed.id
             if not output.is_by_id:
                 # Not as JSON: 1 and 1.0 find the same document, so they have to keep their order.
-                key = encode_key(key_of(output, value))
+                key = under(output.collation, encode_key)(key_of(output, value))
             elif parsed.id is None:
                 # Each attempt gives it another id, but its sort key has to stay the same, whatever else the pipeline
                 # returns by then. No key of an id begins so.

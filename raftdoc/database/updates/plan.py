@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 import orjson
 
 from raftdoc.document import DocumentId, JsonValue, can_be_id, check_id, document_of, id_key, id_value
+from raftdoc.document.document import json_bytes_max
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.later_types import as_stored_at
 from raftdoc.document.names import NAMES_SINCE
@@ -42,7 +43,7 @@ from raftdoc.query.plans.inline_cost import is_brief
 from raftdoc.query.projections.projection import Projection, parse_projection
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.text_search import with_text_test
-from raftdoc.query.sort import BY_DISTANCE, Sort, parse_sort
+from raftdoc.query.sort import BY_DISTANCE, Sort, exact_id_first, parse_sort
 from raftdoc.query.spec_size import PORTABLE, fits
 from raftdoc.query.updates.tree import DOLLAR_NAME
 from raftdoc.query.updates.update import CHECKED_LEVEL, Update, parse_encoded_update, parse_update
@@ -102,6 +103,11 @@ class UpdateSpec:
     def is_collated(self) -> bool:
         """Whether it names a collation other than the simple one."""
         return not is_simple(self.collation)
+
+    @property
+    def takes_default(self) -> bool:
+        """Whether the default collation of its collection applies. It does not to a document that the caller named."""
+        return self.collation is None and self.named is None
 
     @property
     def only_id(self) -> DocumentId | None:
@@ -181,6 +187,8 @@ class Plan:
             self.filter = self.filter.scored()
         elif self.sort is None and self.filter.near is not None and not spec.multi:
             self.sort, self.filter, self._sorts_by_metadata = BY_DISTANCE, self.filter.measured(), True
+        if collation is not None and not (self.sort and self.sort.fields):
+            self.sort = exact_id_first(spec.filter if own is None else spec.own_filter, collation)
         self._projection: Projection | None = None
         if spec.projection is not None:
             self._projection = parse_projection(spec.projection, "/projection", reading=Reading(collation))
@@ -462,7 +470,7 @@ class Plan:
 
     def _applied(self, document: dict[str, JsonValue], *, is_insert: bool) -> dict[str, JsonValue]:
         assert self._update is not None
-        bytes_max = self.spec.bytes_max
+        bytes_max = json_bytes_max(self.spec.bytes_max)
         return self._update.apply(
             document, filter=self._placing, context=self.context, is_insert=is_insert, bytes_max=bytes_max
         )

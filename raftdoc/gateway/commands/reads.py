@@ -8,13 +8,14 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from bson.decimal128 import Decimal128
 from bson.int64 import Int64
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.document import DocumentId, JsonValue, encode_json, id_value
 from raftdoc.errors import Compacted, IsView, NotFound
-from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
+from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.change_streams.streams import STAGE, ChangeStream
 from raftdoc.gateway.codec.converter import Converter
 from raftdoc.gateway.codec.documents import CONVERTED_AT_ONCE_BYTES_MAX, encode_values
@@ -25,9 +26,10 @@ from raftdoc.gateway.commands.search_indexes import LIST_STAGE, listed_search_in
 from raftdoc.gateway.commands.tails import Tail
 from raftdoc.gateway.monitoring.collection_stats import collection_stats
 from raftdoc.gateway.monitoring.usage import Usage
-from raftdoc.gateway.options.field_types import BOOLEAN, check_types
+from raftdoc.gateway.options.field_types import BOOLEAN, check_types, count_of, number_in
 from raftdoc.gateway.protocol.failures import (
     HISTORY_LOST,
+    MISSING_FIELD,
     NAMESPACE_NOT_FOUND,
     NOT_IN_TRANSACTIONS,
     CommandRefused,
@@ -36,7 +38,7 @@ from raftdoc.gateway.protocol.failures import (
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import BATCH_BYTES, FIRST_BATCH, FIRST_PAGE, Cursors
 from raftdoc.gateway.reads.without_input import SOURCE, run_without_collections, run_without_input, taking_nothing
-from raftdoc.gateway.request.command import Command, CommandResult, Row, checked_namespace, integer_of, shown_bson
+from raftdoc.gateway.request.command import Command, CommandResult, Row, checked_namespace, shown_bson
 from raftdoc.gateway.request.databases import in_database
 from raftdoc.gateway.request.hints import Hints, in_order
 from raftdoc.gateway.settings import GatewaySettings
@@ -57,6 +59,7 @@ from raftdoc.query.reads.requests import ReadRequest
 from raftdoc.query.reads.viewed import as_pipeline, found_stages, values_in
 from raftdoc.query.sort import NATURAL, by_id_if_natural
 from raftdoc.query.stages.stage import WRONG_STAGE_FORM
+from raftdoc.query.values.collation import has_text
 from raftdoc.read_sets.dependencies import joined_by
 from raftdoc.statemachine.outcome import StoredDocument
 
@@ -69,6 +72,7 @@ SESSIONS: Final = "$listLocalSessions"
 TAILING: Final = frozenset({"tailable", "awaitData"})
 NEEDS_PLAN: Final = frozenset({"sort", "projection", "skip", "hint", "min", "max", "batchSize"}) | TAILING
 """Options of a find that are more than a filter, unless they are empty."""
+DOLLAR_IN_PATH: Final = 16410
 BOUNDS: Final = frozenset({"min", "max"})
 COUNT_GROUP: Final = {"_id": 1, "n": {"$sum": 1}}
 """The stage with which drivers count documents."""
@@ -139,6 +143,8 @@ class Reads:
         return self._find_by_id_in(transaction, command, collection, id)
 
     async def _find_by_id_in(self, transaction: Transaction, command: Command, collection: str, id: DocumentId) -> Body:
+        if has_text(id) and await self._pending.default_collation(transaction, command, collection):
+            return await self._find(command, collection, command.json("filter"), None, command.integer("limit", 0))
         try:
             got = await self._pending.read(transaction, command, collection, id)
         except IsView:
@@ -199,10 +205,10 @@ class Reads:
 
     async def _in_view(self, command: Command, collection: str, stages: list[Any], body: dict[str, Any]) -> FindAnswer:
         """Return the first page of a pipeline that reads a view. `body` has the other members of the read."""
-        source, stages = await self._database.views.expanded(
+        source, members = await self._database.views.expanded(
             command.request, command.database, collection, stages, command.collation()
         )
-        asked = {name: body[name] for name in requests.AGGREGATE_MEMBERS if name in body} | {"pipeline": stages}
+        asked = {name: body[name] for name in requests.AGGREGATE_MEMBERS if name in body} | members
         return await self._over(command, source, asked)
 
     def _run_find(
@@ -219,6 +225,8 @@ class Reads:
     def _find_by_id(self, command: Command, collection: str, id: DocumentId) -> CommandResult:
         """Answer a find by id, the most frequent query: without a plan, and synchronously if this node leads."""
         namespace = command.namespace(collection)
+        if has_text(id) and self._database.collations.has_one(command.database, collection):
+            return self._find(command, collection, command.json("filter"), None, command.integer("limit", 0))
         try:
             found = self._database.get_document(command.request, command.database, collection, id)
         except NotFound:
@@ -246,6 +254,11 @@ class Reads:
             document = None
         except IsView:
             return await self._find(command, command.collection(), command.json("filter"), None, 1)
+        if document is None and has_text(filter_ := command.json("filter")):
+            # The node may not have known that another id is equal under the default collation.
+            collection = command.collection()
+            if self._database.collations.has_one(command.database, collection) is not False:
+                return await self._find(command, collection, filter_, None, command.integer("limit", 0))
         return _one_batch(namespace, [] if document is None else await self.converted(command, [document.body]))
 
     async def run(
@@ -286,13 +299,16 @@ class Reads:
         given = {name: value for name, value in body.items() if value is not None}
         if "collation" in command.body:
             given = command.with_collation(given)
+        transaction = self._transactions.around(command)
+        if transaction is not None and "collation" not in given:
+            default = await self._pending.default_collation(transaction, command, collection)
+            given |= {} if default is None else {"collation": default}
         request = await self._parser.run(
             partial(parse, given),
             command.size,
             command.request.deadline_ns,
             at_once_bytes=QUERY_PARSED_AT_ONCE_BYTES_MAX,
         )
-        transaction = self._transactions.around(command)
         if transaction is None:
             return request
         return replace(request, pending=await self._pending.for_read(transaction, command, collection, given))
@@ -320,6 +336,8 @@ class Reads:
     # aggregate, count, distinct -------------------------------------------------------------------
 
     async def aggregate(self, command: Command) -> Body:
+        if "pipeline" not in command.body:
+            raise CommandRefused("BSON field 'aggregate.pipeline' is missing but a required field", MISSING_FIELD)
         pipeline = command.variables(self.now_of(command)).in_pipeline(command.json("pipeline"))
         if not isinstance(pipeline, list) or not all(isinstance(stage, dict) for stage in pipeline):
             raise CommandRefused("'pipeline' option must be specified as an array of objects", TYPE_MISMATCH)
@@ -327,11 +345,13 @@ class Reads:
         if pipeline and len(pipeline[0]) > 1:
             detail = f"the first stage must be an object with exactly one member, not {len(pipeline[0])}"
             raise CommandRefused(detail, WRONG_STAGE_FORM)
+        if pipeline and isinstance(sort := pipeline[0].get("$sort"), dict) and NATURAL in sort:
+            raise CommandRefused(f"$sort cannot have {NATURAL}: give it as the hint", DOLLAR_IN_PATH)
         if pipeline and command.is_in_transaction:
             # Safety: these stages see no held writes, and the commit could not check what they have read.
             for name in pipeline[0].keys() & {STAGE, COLLECTION_STATS, LIST_STAGE}:
                 raise CommandRefused(f"{name} cannot be in a multi-document transaction.", NOT_IN_TRANSACTIONS)
-        collection = None if command.body[command.name] == 1 else command.collection()
+        collection = _aggregated_collection(command)
         if pipeline and STAGE in pipeline[0]:
             return await self._watch(command, collection, pipeline)
         pipeline, output = await self._outputs.split(command, collection, pipeline)
@@ -424,7 +444,7 @@ class Reads:
 
     async def count(self, command: Command) -> Body:
         collection = command.collection()
-        skip, limit = command.integer("skip", 0), command.integer("limit", 0)
+        skip, limit = command.skip_and_limit()
         filter_ = await self._hints.narrowed(command, collection, command.json("query")) or None
         body = {"filter": filter_, "hint": await self._hints.name(command, collection)}
         n = max(0, await self._count(command, collection, body, skip + limit if limit else None) - skip)
@@ -457,6 +477,10 @@ class Reads:
 
     async def distinct(self, command: Command) -> Body:
         collection = command.collection()
+        if command.body.get("writeConcern") is not None:
+            raise CommandRefused("distinct does not support a write concern", INVALID_OPTIONS)
+        if command.body.get("key") is None:
+            raise CommandRefused("BSON field 'distinct.key' is missing but a required field", MISSING_FIELD)
         body = {
             "field": command.json("key"),
             "filter": await self._hints.narrowed(command, collection, command.json("query")) or None,
@@ -476,9 +500,19 @@ def _one_batch(namespace: str, documents: list[Any] | DocumentArray) -> Body:
     return {"cursor": {"firstBatch": documents, "id": NO_CURSOR, "ns": namespace}, "ok": 1.0}
 
 
+def _aggregated_collection(command: Command) -> str | None:
+    """Return the collection of an `aggregate`, or None for the number 1, which stands for the database."""
+    named = command.body[command.name]
+    if number_in(named) is None:
+        return command.collection()
+    if (named.to_decimal() if isinstance(named, Decimal128) and number_in(named) == 1 else number_in(named)) != 1:
+        raise CommandRefused(f"aggregate must be a collection's name or 1, not {shown_bson(named)}", BAD_VALUE)
+    return None
+
+
 def _size(body: Body) -> int | None:
     """Return the requested batch size, or None if the client gave none."""
-    return integer_of(body, "batchSize", 0) if "batchSize" in body else None
+    return count_of(body, "batchSize")
 
 
 def _is_tailable(command: Command) -> bool:

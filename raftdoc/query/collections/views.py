@@ -30,6 +30,7 @@ class View(NamedTuple):
     source: str
     """The collection or the view that it reads."""
     stages: list[Any]
+    collation: Any = None
 
     @property
     def reads(self) -> list[str]:
@@ -39,7 +40,7 @@ class View(NamedTuple):
 
 def view_of(options: Mapping[str, Any]) -> View | None:
     """Return the view that the options of a collection define, or None."""
-    return View(options["view_on"], options["pipeline"]) if "view_on" in options else None
+    return View(options["view_on"], options["pipeline"], options.get("collation")) if "view_on" in options else None
 
 
 def check_pipeline(stages: Any, pointer: str) -> None:
@@ -99,7 +100,10 @@ def joined_names(stages: list[Any]) -> Iterator[str]:
 
 
 def _spelled_out(spec: Any) -> dict[str, Any]:
-    return {"coll": spec} if isinstance(spec, str) else dict(spec)
+    """Return the members of a join. As for its parser, one that is null is not there."""
+    if isinstance(spec, str):
+        return {"coll": spec}
+    return {name: member for name, member in spec.items() if member is not None or name == "startWith"}
 
 
 def expanded(collection: str, stages: list[Any], views: Mapping[str, View]) -> tuple[str, list[Any]]:

@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping
 from decimal import Decimal
 from typing import Final
 
-from raftdoc.document.tagged import INT32_MAX, INT32_MIN, date_ms_of, double_value
+from raftdoc.document.tagged import INT32_MAX, date_ms_of, double_value
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
-from raftdoc.limits import INTEGER_MIN
+from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.expressions.calendar import add_ms, is_date
 from raftdoc.query.expressions.operands import binary, compile_operands, is_nullish, nary, ranged, unary
 from raftdoc.query.expressions.scope import Builder, Code, Frame, Scope, Value, fold
@@ -28,6 +28,7 @@ from raftdoc.query.values.numbers import (
 from raftdoc.query.values.type_names import type_name
 
 NOT_NUMERIC: Final = 28765
+_PLAIN: Final = (int, float)
 _MOD_BY_ZERO: Final = 16610
 ROUND_PLACE_MIN: Final = -20
 ROUND_PLACE_MAX: Final = 100
@@ -49,7 +50,9 @@ def _add_date(terms: list[Value], others: list[Value], pointer: str) -> Value:
         if is_date(value):
             if date is not None:
                 raise fault("only one of the values to be added can be a date", pointer, 16612)
-            date = add_ms(value, numbers.combined(numbers.add, 0, terms), pointer)
+            # Each move of a date reads and writes its text, so it is not moved by nothing before the next move.
+            is_first = not terms and len(others) > 1
+            date = value if is_first else add_ms(value, numbers.combined(numbers.add, 0, terms), pointer)
         elif date is not None and is_number(value):
             date = add_ms(date, value, pointer)
         else:
@@ -66,14 +69,22 @@ def _build_add(spec: Value, scope: Scope, pointer: str) -> Code:
     def run(frame: Frame) -> Value:
         first, second = run_left(frame), run_right(frame)
         if type(first) is int and type(second) is int:
-            is_narrow = INT32_MIN <= first <= INT32_MAX and INT32_MIN <= second <= INT32_MAX
-            return first + second if is_narrow else numbers.add(first, second)
+            total = first + second
+            # Only a small sum of large terms needs the tag of a long.
+            if (0 <= first <= INT32_MAX and 0 <= second <= INT32_MAX) or INT32_MAX < total <= INTEGER_MAX:
+                return total
+            return numbers.add(first, second)
+        if type(first) in _PLAIN and type(second) in _PLAIN:
+            # A sum begins at 0, so that of two negative zeros is positive.
+            return numbers.add(first + 0, second)
         return _add([first, second], pointer)
 
     return fold(run, [left, right], scope)
 
 
 def _subtract(left: Value, right: Value, pointer: str) -> Value:
+    if type(left) in _PLAIN and type(right) in _PLAIN:
+        return numbers.subtract(left, right)
     if is_nullish(left) or is_nullish(right):
         return None
     if is_number(left) and is_number(right):
@@ -118,6 +129,8 @@ def _build_mod(spec: Value, scope: Scope, pointer: str) -> Code:
 
 def _remainder(by_zero: int) -> Callable[[Value, Value, str], Value]:
     def remainder(left: Value, right: Value, pointer: str) -> Value:
+        if type(left) is int and type(right) is int and 0 <= left <= INT32_MAX and 0 < right <= INT32_MAX:
+            return left % right
         if is_number(left) and is_number(right):
             if is_zero(right):
                 is_of_decimals = by_zero == _MOD_BY_ZERO and (is_decimal(left) or is_decimal(right))
@@ -149,6 +162,8 @@ def of_number(function: Callable[[Value, str], Value], mongo_code: int) -> Calla
 
 
 def _absolute(value: Value, pointer: str) -> Value:
+    if type(value) is not dict and value != INTEGER_MIN:
+        return abs(value)
     number = untagged(value)
     if type(number) is float:
         return double_value(abs(number))
@@ -188,6 +203,8 @@ def _rounding(rounding: str) -> Callable[[list[Value], str], Value]:
 
 
 def _checked_place(place: Value, pointer: str) -> int:
+    if type(place) is int and ROUND_PLACE_MIN <= place <= ROUND_PLACE_MAX:
+        return place
     if not is_number(place):
         raise fault(f"the place must be a number, not {type_name(place)}", pointer, 16004)
     if numbers.as_long(place) is None:

@@ -8,13 +8,19 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
-import orjson
-
+from raftdoc.document.bson_size import bson_size
 from raftdoc.document.json_writer import encode_json
+from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import date_ms_of
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
-from raftdoc.limits import DOCUMENT_ROOM_BYTES, LIST_BYTES_MAX, SCAN_SLICE_BYTES, VIOLATIONS_EXAMINED_MAX
+from raftdoc.limits import (
+    DOCUMENT_BYTES_CEILING,
+    DOCUMENT_ROOM_BYTES,
+    LIST_BYTES_MAX,
+    SCAN_SLICE_BYTES,
+    VIOLATIONS_EXAMINED_MAX,
+)
 from raftdoc.query.context import Budget, Context
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.plans.counters import Counters
@@ -109,13 +115,13 @@ def violations_work(query: ViolationsQuery) -> Work[FindAnswer]:
                 yield FindAnswer(found, Position("p", reader.epoch, b"", last), Stats(examined, 0, None))
                 return
             examined, last = examined + 1, key
-            if row_filter is not None and not row_filter.matches(orjson.loads(body)):
+            if row_filter is not None and not row_filter.matches(decode_json(body)):
                 yield None
                 continue
             fault = rules.fault(body, now_ms)
             if fault is not None:
                 told = {"pointer": fault.pointer, "rule": fault.rule, "detail": fault.text}
-                found.append(encode_json({"_id": orjson.loads(body)["_id"], **told}))
+                found.append(encode_json({"_id": decode_json(body)["_id"], **told}))
             yield None
         yield FindAnswer(found, None, Stats(examined, 0, None))
 
@@ -188,10 +194,10 @@ def get_each(query: GetManyQuery, reader: DocumentReader, context: Context) -> I
             context.budget.on_loop = False
             yield None
         slice_bytes += len(body)
-        if row_filter is not None and not row_filter.matches(orjson.loads(body)):
+        if row_filter is not None and not row_filter.matches(decode_json(body)):
             continue
         if query.projection is not None:
-            body = encode_result(query.projection.apply(orjson.loads(body), everything, context))
+            body = encode_result(query.projection.apply(decode_json(body), everything, context))
             if context.budget.rest():
                 yield None
         yield position, body
@@ -233,12 +239,19 @@ def pipeline_answer(
             yield None
             continue
         text = write(document)
-        if len(text) > LIST_BYTES_MAX + DOCUMENT_ROOM_BYTES:
+        if len(text) > LIST_BYTES_MAX + DOCUMENT_ROOM_BYTES and not _fits_as_bson(text):
             detail = f"a document of the result is more than {LIST_BYTES_MAX} bytes: use $unwind or $project"
             raise QueryOverBudget(detail, pointer="/pipeline", mongo_code=NO_DISK_USE_ALLOWED)
         if pager.add(text):
             yield None
     yield FindAnswer(pager.documents, None, stats(), pager.rest())
+
+
+def _fits_as_bson(text: bytes) -> bool:
+    """Return whether a document of a result is no larger than a stored one can be."""
+    if len(text) > DOCUMENT_BYTES_CEILING + DOCUMENT_ROOM_BYTES:
+        return False
+    return bson_size(decode_json(text)) <= LIST_BYTES_MAX + DOCUMENT_ROOM_BYTES
 
 
 def whole_answer(

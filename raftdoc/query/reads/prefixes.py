@@ -4,6 +4,8 @@
 
 A filter and a sort compare differently: `$gt` stays within a type, and takes any element of an array. So the filter
 leaves out only the documents that certainly come later. One with an array in a sort field is never among them.
+
+No filter can say which documents of a capped collection come first. So apply checks all of such a collection.
 """
 
 from __future__ import annotations
@@ -50,11 +52,6 @@ class Prefix(NamedTuple):
         fields = [*(() if self.sort is None else self.sort.fields), SortField(ID_PATH, is_descending=False)]
         return fields[: min(FIELDS_MAX, 1 + [field.path for field in fields].index(ID_PATH))]
 
-    @property
-    def is_natural(self) -> bool:
-        """Whether it follows the collection's own order, which is that of the ids unless the collection is capped."""
-        return self.sort is None or self.sort.is_natural
-
     def last_one(self) -> dict[str, Any]:
         """Return the body of a find for the last document."""
         fields = () if self.sort is None else self.sort.fields
@@ -94,7 +91,7 @@ def prefix_of(read: ReadRequest[Any], limit: int | None) -> Prefix | None:
         return _of_pipeline(query)
     if limit is None:
         return None
-    filter = read.body.get("filter") or {}
+    filter = _all_of([spec for name in ("filter", "exact_filter") if (spec := read.body.get(name))])
     if not isinstance(query, FindQuery):
         return Prefix(filter, None, 0, limit, shows_order=False)
     prefix, projection = Prefix(filter, query.sort, query.skip, limit, shows_order=True), query.projection
@@ -108,8 +105,11 @@ def _of_pipeline(query: AggregateQuery) -> Prefix | None:
     if head.limit is None or nearest_in(head.filter.root) is not None:
         return None
     specs: list[Any] = [stage.spec for stage in stages[: head.filter_count] if isinstance(stage, Match)]
-    filter = {"$and": specs} if len(specs) > 1 else next(iter(specs), {})
-    return Prefix(filter, head.sort, head.skip, head.limit, shows_order=not head.rest.stages)
+    return Prefix(_all_of(specs), head.sort, head.skip, head.limit, shows_order=not head.rest.stages)
+
+
+def _all_of(filters: list[Any]) -> dict[str, Any]:
+    return {"$and": filters} if len(filters) > 1 else next(iter(filters), {})
 
 
 def _value_at(document: dict[str, Any], path: Path) -> Any:

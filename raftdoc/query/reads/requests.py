@@ -28,7 +28,7 @@ from raftdoc.query.plans.position_token import Position
 from raftdoc.query.projections.projection import WITHOUT_METADATA, Projection, parse_projection
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.selection import Selection
-from raftdoc.query.sort import BY_DISTANCE, Sort, parse_sort
+from raftdoc.query.sort import BY_DISTANCE, Sort, exact_id_first, parse_sort
 from raftdoc.query.values.collation import Collation, parse_collation
 
 Body = dict[str, Any]
@@ -138,6 +138,8 @@ def _find_query(body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: int = LI
         raise _wrong("the tail of a collection cannot be searched with $text", "/tail")
     if is_tailing and sort is not None and (not sort.is_natural or sort.fields[0].is_descending):
         raise _wrong("the tail of a collection is read in the order of the inserts, so it cannot be sorted", "/sort")
+    if collation is not None and sort is None and not is_tailing:
+        sort = exact_id_first(body.get("filter"), collation)
     return FindQuery(
         filter=filter,
         hint=selection.hint,

@@ -73,7 +73,8 @@ def request_id(staged: Staged) -> str:
 
 def add_index(target: DatabaseSlice, collection: Collection, definition: IndexDefinition, cohort: str = "") -> None:
     """Add an index that the collection does not have. It is built by later commands, if there are documents."""
-    needs_build = not definition.is_search and (collection.document_count or _prepared_documents(target, collection))
+    is_built_here = not definition.is_search and not definition.is_suspended
+    needs_build = is_built_here and (collection.document_count or _prepared_documents(target, collection))
     state: IndexState = "building" if needs_build else "ready"
     definition = definition._replace(id=collection.next_index_id, state=state)
     collection.next_index_id += 1

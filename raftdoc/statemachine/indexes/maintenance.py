@@ -14,12 +14,12 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-import orjson
-
 from raftdoc.document import decode_key
 from raftdoc.document.json_writer import encode_json, is_same_json
 from raftdoc.document.path import MISSING
+from raftdoc.document.pieces import decode_json
 from raftdoc.errors import DuplicateKey, NotIndexable
+from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
 from raftdoc.limits import INDEX_KEY_BYTES_MAX, INDEX_SHARE_MAX
 from raftdoc.query.indexes.collated import as_written
 from raftdoc.query.indexes.keys import decode_values
@@ -80,7 +80,7 @@ def maintain(
         Refused: another document has the key in a unique index, or an index cannot take the document.
     """
     staged = target.staged
-    indexes = [index for index in collection.indexes if index.holds(id_key)]
+    indexes = _holding(target, collection, id_key, old, None if is_decided else new)
     if not indexes:
         return
     body = b"" if old is None else old[DOCUMENT_BODY:]
@@ -89,8 +89,8 @@ def maintain(
     # An array is seldom on the path of an index that had none so far. But this document may be the first.
     step_count_max = element_count and element_count * sum([len(index.definition.fields) for index in indexes])
     staged.afford(step_count_max // INDEX_STEPS_PER_US)
-    before = None if old is None else orjson.loads(body)
-    after = None if new is None else orjson.loads(new)
+    before = None if old is None else decode_json(body)
+    after = None if new is None else decode_json(new)
     level, plans, failures = staged.progress.feature_level, [], []
     grown = NOT_GROWN
     if new is not None and before is not None and after is not None:
@@ -150,6 +150,35 @@ def _concerned_of_large(
     indexes = [each for each in indexes if each.maker.members is None or _differ(each.maker.members, *documents)]
     found = [(index, added_entries(staged, index, id_key, *documents)) for index in indexes]
     return indexes, {index.prefix: _Plan(index, NO_ENTRIES, added) for index, added in found if added is not None}
+
+
+def _holding(
+    target: DatabaseSlice, collection: Collection, id_key: bytes, old: bytes | None, checked: bytes | None
+) -> list[CollectionIndex]:
+    """Return the indexes that have a document. Raises as `_check_has_entries` does for its new body `checked`."""
+    indexes = []
+    for index in collection.indexes:
+        if index.definition.collation is not None and checked is not None:
+            _check_has_entries(target, collection, index, old, checked)
+        if index.holds(id_key):
+            indexes.append(index)
+    return indexes
+
+
+def _check_has_entries(
+    target: DatabaseSlice, collection: Collection, index: CollectionIndex, old: bytes | None, new: bytes
+) -> None:
+    """Refuse a write that may give a document a new key in a unique index that cannot check it now."""
+    definition = index.definition
+    if not definition.rejects_duplicates or not index.is_between_tables:
+        return
+    if old is not None and definition.partial is None:
+        target.staged.spend((len(old) + len(new)) // PARSED_BYTES_PER_US)
+        members = frozenset([path.partition(".")[0] for path, _ in definition.fields])
+        if not _differ(members, decode_json(old[DOCUMENT_BODY:]), decode_json(new)):
+            return
+    detail = f"the unique index {definition.name} is suspended until `raftdoc cluster rebuild-collations` has built it"
+    raise _refused(target, collection, NotIndexable(detail, index=definition.name, mongo_code=CANNOT_CREATE_INDEX))
 
 
 def _concerned(
@@ -246,7 +275,7 @@ def add_document(
     body = stored[DOCUMENT_BODY:]
     target.staged.spend(_effort_at_most(index, body))
     try:
-        document, work = orjson.loads(body), DocumentWork(len(body), target.staged.progress.feature_level)
+        document, work = decode_json(body), DocumentWork(len(body), target.staged.progress.feature_level)
         entries, multikey_paths = index.maker.entries(document, work)
         if work.is_beyond_old_limits():
             # Safety: the entries of all indexes are removed in one write, so their limits hold for all together.
@@ -271,7 +300,7 @@ def is_indexable(staged: Staged, index: CollectionIndex, document: bytes) -> boo
     """Return whether a build could make the entries of a document (normal JSON)."""
     staged.spend(_effort_at_most(index, document))
     try:
-        index.maker.entries(orjson.loads(document), DocumentWork(len(document), staged.progress.feature_level))
+        index.maker.entries(decode_json(document), DocumentWork(len(document), staged.progress.feature_level))
     except NotIndexable:
         return False
     return True
