@@ -16,6 +16,7 @@ from functools import partial
 from itertools import dropwhile
 from typing import Final
 
+from raftdoc.document.path import is_object
 from raftdoc.errors import escaped, shown
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.limits import PIPELINE_STAGES_MAX
@@ -226,7 +227,7 @@ def _parse_stages(specs: list[Value], pointer: str, setting: Setting) -> list[St
 
 
 def _parse_stage(spec: Value, pointer: str, setting: Setting) -> Stage:
-    if not isinstance(spec, dict):
+    if not is_object(spec):
         raise fault(f"a stage must be an object, not {type_name(spec)}", pointer, TYPE_MISMATCH)
     if len(spec) != 1:
         raise fault(f"a stage must be an object with exactly one member, not {len(spec)}", pointer, WRONG_STAGE_FORM)

@@ -64,6 +64,8 @@ async def test_a_fusion_ranks_words_and_vectors_together(points):
     words = [{"$match": {"$text": {"$search": "w8 w20"}}}, {"$sort": {"s": {"$meta": "textScore"}}}]
     fusion = {"$rankFusion": {"input": {"pipelines": {"words": words, "near": [search([7.1, 1])]}}}}
     assert await ids(points, fusion) == [8, 7, 20, 6]
+    with pytest.raises(OperationFailure, match="must have 2 elements"):
+        await ids(points, {"$rankFusion": {"input": {"pipelines": {"near": [search([1])]}}}})
     for first in (fusion, search([8, 1], 1)):
         union = {"$unionWith": {"coll": "orders", "pipeline": [first, {"$limit": 1}]}}
         found = await points.aggregate([search([0, 1], 1), union, {"$unset": ["v", "odd", "t"]}])

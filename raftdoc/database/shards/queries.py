@@ -282,7 +282,6 @@ class ShardedQueries:
 
     async def _supply(self, request: Request, reading: _Reading, needed: Needed) -> None:
         """Give the merge the documents that a join may read."""
-
         collection = reading.name_of(needed.collection)
 
         async def supply(stages: list[JsonValue]) -> None:
@@ -294,6 +293,9 @@ class ShardedQueries:
         except QueryOverBudget:
             raise
         except InvalidQuery as fault:
+            if await self._queries.aside(needed.is_search):
+                fault.pointer = "/pipeline"
+                raise
             # The filter may have failed at a document that the join never reads. The merge applies it anyway.
             try:
                 await supply([{"$match": {}}])

@@ -8,6 +8,7 @@ from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
 from raftdoc.document.value import JsonValue
 from raftdoc.query.context import Context
+from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.plans.counters import over_documents_max
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import Stats, Steps
@@ -81,9 +82,14 @@ class Needed(NamedTuple):
 
     collection: str
     stages: list[JsonValue]
-    """A `$match`, and perhaps a `$sort`, a `$limit` and a `$count`."""
+    """A `$match` or a search, and perhaps a `$sort`, a `$limit` and a `$count`."""
     take: Callable[[Sequence[ShareAnswer]], None]
     """Call this with what the shards send for `split.share_of_join`. A collection that does not exist is empty."""
+
+    def is_search(self) -> bool:
+        """Return whether only the shards can do the first stage. Otherwise the merge tests the documents again."""
+        first: Any = self.stages[0]
+        return "$match" not in first or parse_filter(first["$match"], may_search=True).text is not None
 
 
 Answers: TypeAlias = Mapping[int, ShareAnswer]
