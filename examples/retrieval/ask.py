@@ -1,6 +1,6 @@
 """Finds the notes that answer a question, by LangChain's vector store for MongoDB. Only the address is raftdoc's.
 
-    pip install langchain-mongodb huggingface-hub onnxruntime tokenizers
+    pip install langchain-mongodb huggingface-hub onnxruntime "tokenizers<1"
     python examples/retrieval/ask.py mongodb://127.0.0.1:27017 "Can I get my money back?"
 
 The first run downloads a model of 90 MB.

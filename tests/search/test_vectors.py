@@ -55,7 +55,9 @@ def some_form(random, vector):
     return random.choice(wrong), False
 
 
-@pytest.mark.parametrize("similarity", ["cosine", "euclidean", "dotProduct"])
+@pytest.mark.parametrize(
+    "similarity", ["cosine", *[pytest.param(name, marks=pytest.mark.extended) for name in ("euclidean", "dotProduct")]]
+)
 def test_a_search_finds_the_nearest_matches_while_the_index_lags(tmp_path, similarity):
     random, collection, stored = Random(similarity), Lagging(tmp_path, index_of(3, similarity)), {}
     for _ in range(100):
