@@ -148,6 +148,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "indexes: a document may have long keys, and as many entries as a long array has elements",
                 "indexes: the kinds hashed and wildcard, and the options hidden and prepare_unique",
                 "indexes: the kind text; peers: queries and updates with `$text` and `$meta`",
+                "indexes: the kind search; peers: `$search`",
                 "indexes: the kind vector, which SET_INDEX can define anew; peers: `$vectorSearch` and `$rankFusion`",
                 "indexes: the kinds 2dsphere and 2d, which refuse shapes that are not valid; peers: their operators",
                 "indexes: the commands CREATE_INDEXES and SET_INDEX; ALIGN has cohorts, and changes options in place",

@@ -34,6 +34,7 @@ from raftdoc.query.stages.joins import build_lookup, build_union_with
 from raftdoc.query.stages.metadata import WITH_NEW_DOCUMENTS, carrying_metadata
 from raftdoc.query.stages.plain import Match
 from raftdoc.query.stages.rank_fusion import RANK_FUSION, RankFusion, build_rank_fusion
+from raftdoc.query.stages.ranked_search import build_search
 from raftdoc.query.stages.redact import build_redact
 from raftdoc.query.stages.rewrite import needed, rewritten, with_limits
 from raftdoc.query.stages.sections import run_sections
@@ -75,6 +76,7 @@ STAGES: Final[Mapping[str, StageBuilder]] = {
     "$setWindowFields": build_set_window_fields,
     "$fill": build_fill,
     "$densify": build_densify,
+    "$search": build_search,
     "$vectorSearch": build_vector_search,
     RANK_FUSION: build_rank_fusion,
 }

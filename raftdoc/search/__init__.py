@@ -5,6 +5,9 @@ Only `installed` is imported when a node starts. It loads a library when the nod
     installed     the table of the libraries, and which of them this node has
     text_index    the segments of text indexes, and `$text` over them
     text_match    `$text` and its score for one document
+    ranked_index     `$search`: its operators, BM25 and highlights
+    ranked_segments  the segments of its indexes; `ranked_fields` says what they have of a document
+    typos         similar words: the door to rapidfuzz
     words         the words of a text, and their terms
     stems         stems and stop words: the door to tantivy
     postings      the rows that have each term

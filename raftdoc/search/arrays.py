@@ -6,7 +6,7 @@ A large file is mapped, so the system decides how much of it is in memory. It st
 from __future__ import annotations
 
 import mmap
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
@@ -24,23 +24,33 @@ MAPPED_BYTES_MIN: Final = 256 * KIB
 
 def write_arrays(path: Path, arrays: Mapping[str, Array]) -> None:
     """Write arrays of one dimension."""
+    with path.open("wb") as file:
+        file.writelines(encoded_arrays(arrays))
+
+
+def encoded_arrays(arrays: Mapping[str, Array]) -> Iterator[bytes | memoryview]:
+    """Yield the content of their file."""
     table, offset = {}, 0
     for name, array in arrays.items():
         table[name] = array.dtype.str, len(array), offset
         offset += _aligned(array.nbytes)
     head = msgpack.packb(table)
-    with path.open("wb") as file:
-        file.write(len(head).to_bytes(ALIGNMENT, "big") + head.ljust(_aligned(len(head)), b"\0"))
-        for array in arrays.values():
-            file.write(np.ascontiguousarray(array).data)
-            file.write(bytes(_aligned(array.nbytes) - array.nbytes))
+    yield len(head).to_bytes(ALIGNMENT, "big") + head.ljust(_aligned(len(head)), b"\0")
+    for array in arrays.values():
+        yield np.ascontiguousarray(array).data
+        yield bytes(_aligned(array.nbytes) - array.nbytes)
+
+
+def _content(path: Path) -> bytes | mmap.mmap:
+    with path.open("rb") as file:
+        is_large = path.stat().st_size >= MAPPED_BYTES_MIN
+        return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if is_large else file.read()
 
 
 class ArrayFile:
-    def __init__(self, path: Path) -> None:
-        with path.open("rb") as file:
-            is_large = path.stat().st_size >= MAPPED_BYTES_MIN
-            self.data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if is_large else file.read()
+    def __init__(self, source: Path | bytes) -> None:
+        """`source` is the file, or its content."""
+        self.data = source if isinstance(source, bytes) else _content(source)
         length = int.from_bytes(self.data[:ALIGNMENT], "big")
         self._table = msgpack.unpackb(self.data[ALIGNMENT : ALIGNMENT + length])
         self._start = ALIGNMENT + _aligned(length)

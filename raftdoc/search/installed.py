@@ -32,8 +32,15 @@ def _shapes() -> Library:
     return ShapesLibrary()
 
 
+def _ranked() -> Library:
+    from raftdoc.search.ranked_index import RankedIndexes
+
+    return RankedIndexes()
+
+
 LIBRARIES: Final[Mapping[str, Row]] = {
     "text": Row(("numpy", "tantivy"), _text),
+    "ranked": Row(("numpy", "rapidfuzz", "tantivy"), _ranked),
     "vector": Row(("numpy", "usearch"), _vector),
     "shapes": Row(("numpy",), _shapes),
 }

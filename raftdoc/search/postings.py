@@ -114,7 +114,11 @@ class Postings:
         self._rows, self._values = file.array("rows"), file.array("values")
 
     def at(self, number: int) -> Scores:
-        start, stop = self._starts[number], self._starts[number + 1]
+        return self.span(number, number + 1)
+
+    def span(self, first_term: int, stop_term: int) -> Scores:
+        """Return the postings of some terms, one after the other. So only `summed` puts their rows in order."""
+        start, stop = self._starts[first_term], self._starts[stop_term]
         return Scores(self._rows[start:stop], self._values[start:stop])
 
     def of(self, terms: Sequence[str]) -> list[Scores]:

@@ -39,7 +39,7 @@ _INDEX_OPTIONS: Final[Schema] = {
     "name": TEXT,
     "fields": {
         "type": "object",
-        "additionalProperties": {"enum": [1, -1, "hashed", "text", "2dsphere", "2d", "vector", "filter"]},
+        "additionalProperties": {"enum": [1, -1, "hashed", "text", "search", "2dsphere", "2d", "vector", "filter"]},
         "minProperties": 1,
         "maxProperties": limits.INDEX_FIELDS_MAX,
         "description": "Paths and their directions. The order matters. `$**` at the end of a path is a wildcard.",
@@ -52,6 +52,8 @@ _INDEX_OPTIONS: Final[Schema] = {
     "weights": {"type": "object", "description": "In a text index: the weight of each field that does not have 1."},
     "default_language": TEXT | {"description": "In a text index: the language of the strings, if it is not english."},
     "language_override": TEXT | {"description": "In a text index: the field that names another, if not `language`."},
+    "languages": {"type": "object", "description": "In a search index: the language of each field that has stems."},
+    "definition": {"type": "object", "description": "In a search index: the form in which a driver has defined it."},
     "vectors": {"type": "object", "description": "In a vector index: `dimensions` and `similarity` of each vector."},
     "min": {"type": "number", "description": "In a 2d index: the least coordinate, if it is not -180."},
     "max": {"type": "number", "description": "In a 2d index: the greatest coordinate, if it is not 180."},
@@ -66,8 +68,8 @@ _INDEX_OPTIONS: Final[Schema] = {
     },
 }
 _CHANGES: Final[Schema] = {
-    "fields": _INDEX_OPTIONS["fields"] | {"description": "Only in a vector index, which is then built anew."},
-    "vectors": _INDEX_OPTIONS["vectors"],
+    "fields": _INDEX_OPTIONS["fields"] | {"description": "Only in a vector or search index, which is then built anew."},
+    **{name: _INDEX_OPTIONS[name] for name in ("vectors", "languages", "definition")},
     "hidden": _INDEX_OPTIONS["hidden"],
     "prepare_unique": _INDEX_OPTIONS["prepare_unique"],
     "expire_after_s": COUNT_OR_NULL | {"description": "Null: documents do not expire any more."},

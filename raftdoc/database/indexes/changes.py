@@ -25,7 +25,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import Outcome
 
-CHANGEABLE: Final = (*IN_PLACE, "fields", "vectors")
+CHANGEABLE: Final = (*IN_PLACE, "fields", "vectors", "languages", "definition")
 """The last ones only in a search index."""
 
 

@@ -524,7 +524,7 @@ def _with_source(command: Command, pipeline: list[Any]) -> list[Any]:
 
 def _needs_no_other(pipeline: list[Any]) -> bool:
     """Return whether a pipeline joins nothing, and has a first stage that no `$match` may come before."""
-    is_search = any(name in stage for stage in pipeline[:1] for name in ("$vectorSearch", "$rankFusion"))
+    is_search = any(name in stage for stage in pipeline[:1] for name in ("$search", "$vectorSearch", "$rankFusion"))
     return is_search and not any(joined_by(pipeline))
 
 

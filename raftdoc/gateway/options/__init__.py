@@ -13,6 +13,7 @@ index_specifications  the options and keys of indexes, in both directions
 text_indexes          the same for what only text indexes have
 search_indexes        the definitions of search indexes
 geo_indexes           the same for indexes of shapes
+search_mappings       the definitions of search indexes for `$search`
 index_bounds          what a hint, `min` and `max` leave out, as conditions
 drivers      workarounds for particular drivers
 """

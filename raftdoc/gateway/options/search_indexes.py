@@ -11,8 +11,10 @@ from typing import Any, Final, NamedTuple
 from raftdoc.document.path import is_object
 from raftdoc.errors import shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
+from raftdoc.gateway.options.search_mappings import ranked_definition, ranked_specification
 from raftdoc.gateway.protocol.failures import MISSING_FIELD, CommandRefused
 from raftdoc.query.indexes.definition import IndexDefinition, IndexKind
+from raftdoc.query.indexes.ranked import RANKED
 from raftdoc.query.indexes.vector import FILTER_WORD, VECTOR, VECTOR_WORD, vector_fields
 from raftdoc.query.values.literals import as_whole_number, is_number
 
@@ -81,6 +83,7 @@ def _vector_definition(index: IndexDefinition) -> dict[str, Any]:
 
 
 TYPES: Final[Mapping[str, SearchType]] = {
+    "search": SearchType(RANKED, ranked_specification, ranked_definition),
     "vectorSearch": SearchType(VECTOR, _vector_specification, _vector_definition),
 }
 

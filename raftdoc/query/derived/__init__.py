@@ -15,6 +15,7 @@ documents that are the same in its snapshot, and evaluates the others, the *delt
     marks        the ids that apply has written, in their order
     rows         the id and the revision of each row of a segment
     library      the interface of the libraries; `text` adds what `$text` needs
+    ranked       what `$search` needs of its library
     vectors      what `$vectorSearch` needs of its library
     shapes       what the operators for shapes need of theirs
 

@@ -9,6 +9,7 @@
     text           parses `$text`
     nearest      reads the operand of `$vectorSearch`
     spatial        parses and tests the operators for shapes
+    ranked         parses the operand of `$search`
     position       the array element that the positional `$` means
     allowance      limits the work for one document
     portable       which conditions may run at apply

@@ -19,6 +19,7 @@ from raftdoc.document.value import JsonValue
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.filters.nearest import VectorSearch
+from raftdoc.query.filters.ranked import RankedSearch
 from raftdoc.query.filters.schema import Schema
 from raftdoc.query.filters.text import TextSearch
 from raftdoc.query.shapes.nearness import Nearness
@@ -211,9 +212,9 @@ class SchemaMatch:
 
 @dataclass(frozen=True, slots=True)
 class Text:
-    """`$text`. A filter has at most one, and only below And and Or."""
+    """`$text`, or `$search`. A filter has at most one, and only below And and Or."""
 
-    search: TextSearch
+    search: TextSearch | RankedSearch
     is_scored: bool = False
     """Whether the request reads the score, so that each document gets it as metadata."""
     test: Callable[[dict[str, JsonValue]], bool] | None = None

@@ -10,6 +10,7 @@
     text             the kind that has the words of strings, and which strings of a document these are
     vector           the kind that has vectors, and the fields that filter them
     geo              the kinds 2dsphere and 2d, and which shapes they refuse
+    ranked           the kind for `$search`
     searches         what the planner and these two tell each other
     partial_filters  reads the filter of a partial index
     membership       the partial filter, and fields that cannot have arrays

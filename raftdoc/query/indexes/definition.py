@@ -35,7 +35,7 @@ SWITCHES: Final = ("hidden", "prepare_unique")
 SWITCHES_LEVEL: Final = 3
 IN_PLACE: Final = (*SWITCHES, "expire_after_s", "unique")
 """The options that can be changed without a build."""
-SEARCH_LIBRARIES: Final = frozenset({"vector"})
+SEARCH_LIBRARIES: Final = frozenset({"vector", "ranked"})
 """Those of the kinds that are search indexes."""
 
 

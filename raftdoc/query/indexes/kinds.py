@@ -30,13 +30,14 @@ from raftdoc.query.indexes.geo import PLANE, SPHERE
 from raftdoc.query.indexes.hashed import HASHED
 from raftdoc.query.indexes.ordered import ORDERED
 from raftdoc.query.indexes.partial_filters import parse_partial
+from raftdoc.query.indexes.ranked import RANKED
 from raftdoc.query.indexes.text import TEXT
 from raftdoc.query.indexes.vector import VECTOR
 from raftdoc.query.indexes.wildcard import WILDCARD
 from raftdoc.query.spec_size import PORTABLE
 from raftdoc.query.values.collation import parse_collation
 
-KINDS: Final[tuple[IndexKind, ...]] = (TEXT, SPHERE, PLANE, VECTOR, WILDCARD, HASHED, ORDERED)
+KINDS: Final[tuple[IndexKind, ...]] = (TEXT, RANKED, SPHERE, PLANE, VECTOR, WILDCARD, HASHED, ORDERED)
 """The first kind that claims the fields of a specification gets it. The ordered kind claims all, so it comes last."""
 COMMON_MEMBERS: Final = ("name", "fields", "hidden", "collation", "tables")
 

@@ -5,6 +5,7 @@
     answers       the work of each request
     selection     the documents that a request selects
     derived_search  how a request reads from a derived index; `text_search` does so for `$text`
+    ranked_search   does so for `$search`
     vector_search   does so for `$vectorSearch`
     geo_plans     chooses an index of shapes; `geo_search` reads it
     find          a page of documents; `sorted_rows` and `long_finds` sort where no index does

@@ -11,6 +11,7 @@ from raftdoc.errors import IndexRequired
 from raftdoc.query.context import Context
 from raftdoc.query.filters.ast import nearest_in
 from raftdoc.query.filters.filter import Filter
+from raftdoc.query.filters.ranked import RankedSearch
 from raftdoc.query.plans.costs import LARGE_RANGE_KEYS
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.execute import Rows, Skip, run_plan
@@ -23,6 +24,7 @@ from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.derived_search import DerivedSearch
 from raftdoc.query.reads.geo_plans import geo_plan
+from raftdoc.query.reads.ranked_search import ranked_plan
 from raftdoc.query.reads.text_search import text_plan
 from raftdoc.query.reads.vector_search import vector_plan
 
@@ -75,6 +77,9 @@ def plans_for(
         plan, nearest = vector_plan(wanted, reader)
         return Plans(plan, (), nearest)
     if wanted.filter.text is not None:
+        if isinstance(asked := wanted.filter.text.search, RankedSearch):
+            plan, ranked = ranked_plan(asked, wanted, reader)
+            return Plans(plan, (), ranked)
         plan, search = text_plan(wanted, reader)
         return Plans(plan, (), search)
     if (wanted.filter.spatial is not None or wanted.hint is not None) and (geo := geo_plan(wanted, reader)):

@@ -10,7 +10,7 @@ import heapq
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass, replace
 from math import inf
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 from raftdoc.document import JsonValue, decode_key
 from raftdoc.document.key import INVERTED
@@ -23,7 +23,7 @@ from raftdoc.query.derived.text import ScoredRows, TextLibrary, TextQuery
 from raftdoc.query.filters.ast import Always, And, Compare, In, Node, Or, Text, text_in
 from raftdoc.query.filters.fields import flattened
 from raftdoc.query.filters.filter import Filter
-from raftdoc.query.filters.text import TEXT_METADATA
+from raftdoc.query.filters.text import TEXT_METADATA, TextSearch
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.text import TEXT, prefix_paths
 from raftdoc.query.metadata import METADATA, with_metadata
@@ -50,12 +50,15 @@ BRIEF_POSTINGS_MAX: Final = 20_000
 _BY_ID: Final = SortField(ID_PATH, is_descending=False)
 _BY_SCORE: Final = frozenset([SortField((METADATA, name), is_descending=True) for name in TEXT_METADATA])
 
+Segments: TypeAlias = list[tuple[SegmentRows, ScoredRows]]
+Delta: TypeAlias = list[tuple[bytes, float]]
+"""The id key and the score of each match outside the segments, in the order of the ids."""
+
 
 class _Found(NamedTuple):
     query: TextQuery
-    segments: list[tuple[SegmentRows, ScoredRows]]
-    delta: list[tuple[bytes, float]]
-    """The id key and the score of each match outside the segments, in the order of the ids."""
+    segments: Segments
+    delta: Delta
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +78,7 @@ class TextRead:
         if self.branches:
             yield from self._with_branches(found, reader, context, counters, after)
             return
-        scored = _by_score(found, after) if self.is_by_score else _by_id(found, b"" if after is None else after.id_key)
+        scored = (by_score if self.is_by_score else by_id)(found.segments, found.delta, after)
         is_scored, confirm = self.text.is_scored, found.query.confirm
         hits = (Hit(id_key, dict.fromkeys(TEXT_METADATA, score) if is_scored else None) for id_key, score in scored)
         rest = self.filter.with_text(Always(True) if confirm is None else replace(self.text, test=confirm))
@@ -93,7 +96,7 @@ class TextRead:
 
     def _query(self, reader: DocumentReader, budget: Budget) -> Generator[None, None, TextQuery]:
         library = cast(TextLibrary, (yield from reader.derived(self.index).library(budget)))
-        return library.query(self.index, self.text.search, self.prefix)
+        return library.query(self.index, _search_of(self.filter), self.prefix)
 
     def _find(self, reader: DocumentReader, budget: Budget) -> Generator[None, None, _Found]:
         split = yield from reader.derived(self.index).split(budget)
@@ -115,7 +118,7 @@ class TextRead:
         self, found: _Found, reader: DocumentReader, context: Context, counters: Counters, after: Position | None
     ) -> Rows:
         def entries() -> Chunks:
-            for id_key, _ in _by_id(found, b""):
+            for id_key, _ in by_id(found.segments, found.delta, None):
                 yield [IndexEntry(b"", id_key, b"")]
             for plan in self.branches:
                 for row in run_plan(plan, reader, None, counters):
@@ -132,31 +135,39 @@ class TextRead:
                 yield row
 
 
-def _by_id(found: _Found, after: bytes) -> Iterator[tuple[bytes, float]]:
+def by_id(segments: Segments, delta: Delta, position: Position | None) -> Iterator[tuple[bytes, float]]:
+    """Iterate over (id key, score) after a position."""
+    after = b"" if position is None else position.id_key
+
     def of(rows: SegmentRows, scored: ScoredRows) -> Iterator[tuple[bytes, float]]:
         return ((rows.id_key(row), score) for row, score in scored.by_row(rows.row_after(after) if after else 0))
 
-    return heapq.merge([each for each in found.delta if each[0] > after], *[of(*each) for each in found.segments])
+    return heapq.merge([each for each in delta if each[0] > after], *[of(*each) for each in segments])
 
 
-def _by_score(found: _Found, after: Position | None) -> Iterator[tuple[bytes, float]]:
+def by_score(segments: Segments, delta: Delta, after: Position | None) -> Iterator[tuple[bytes, float]]:
+    """The same, the best first."""
     last: Any = inf if after is None else decode_key(after.first.translate(INVERTED))[0]
     start = -last, b"" if after is None else after.id_key
 
     def of(rows: SegmentRows, scored: ScoredRows) -> Iterator[tuple[float, bytes]]:
         return ((-score, rows.id_key(row)) for row, score in scored.by_score(last))
 
-    delta = sorted([(-score, id_key) for id_key, score in found.delta])
-    merged = heapq.merge(delta, *[of(*each) for each in found.segments])
+    merged = heapq.merge(sorted([(-score, id_key) for id_key, score in delta]), *[of(*each) for each in segments])
     return ((each[1], -each[0]) for each in merged if each > start)
 
 
 def with_text_test(filter: Filter, reader: DocumentReader, budget: Budget) -> Generator[None, None, Filter]:
     """Return a filter with `$text` that can test any document of a collection. Raises as `text_plan` does."""
-    assert filter.text is not None, filter.root
     index = _text_index(reader)
     library = cast(TextLibrary, (yield from reader.derived(index).library(budget)))
-    return _tested(filter, library.query(index, filter.text.search))
+    return _tested(filter, library.query(index, _search_of(filter)))
+
+
+def _search_of(filter: Filter) -> TextSearch:
+    search = None if filter.text is None else filter.text.search
+    assert isinstance(search, TextSearch), filter.root
+    return search
 
 
 def _tested(filter: Filter, query: TextQuery) -> Filter:
@@ -183,14 +194,20 @@ def text_plan(wanted: PlanRequirements, reader: DocumentReader) -> tuple[Plan, T
         raise _no_plan(f"the text index {index.name} is partial: the filter must have its condition too")
     prefix = tuple([_equal_value(path, beside, index) for path in prefix_paths(index)])
     branches = tuple([_branch_plan(branch, wanted, reader) for branch in others])
+    plan = scored_plan(index, wanted, knows_scores=not branches)
+    return plan, TextRead(index, filter, filter.text, prefix, branches, plan.presorted is not None)
+
+
+def scored_plan(index: IndexDefinition, wanted: PlanRequirements, *, knows_scores: bool = True) -> Plan:
+    """Return the plan of a search that gives its rows by id; or the best first, if the plan is `presorted`."""
+    sort = wanted.sort
     fields = () if sort is None or not wanted.is_ordered else sort.fields
-    is_by_score = bool(fields) and fields[0] in _BY_SCORE and not branches
+    is_by_score = bool(fields) and fields[0] in _BY_SCORE and knows_scores
     left = fields[is_by_score:]
     is_sorted = not left or (left[0] == _BY_ID and sort is not None and sort.collation is None)
     kind: SortKind = "none" if not fields else "index" if is_sorted else "memory"
     presorted = Sort(fields[:1]) if is_by_score else None
-    plan = Plan(index, (), True, False, kind, is_covered=False, is_exact=False, presorted=presorted)
-    return plan, TextRead(index, filter, filter.text, prefix, branches, is_by_score)
+    return Plan(index, (), True, False, kind, is_covered=False, is_exact=False, presorted=presorted)
 
 
 def _text_index(reader: DocumentReader) -> IndexDefinition:

@@ -20,6 +20,7 @@ from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.ast import Nearest, nearest_in
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.ranked import RankedSearch
 from raftdoc.query.filters.text import TEXT_METADATA
 from raftdoc.query.metadata import with_metadata
 from raftdoc.query.reads.head import Head, head_of
@@ -127,8 +128,13 @@ class _InShards:
         return pipeline.run(documents if equality is None else with_any(documents, *equality), context)
 
     def _searched(self, match: Match, equality: Equality | None, context: Context) -> Items:
-        """Yield the documents of a `$match` with `$text`. Only the shards can evaluate it."""
+        """Yield the documents of a `$match` with `$text`, or of a `$search`. Only the shards can evaluate it."""
         assert match.filter.text is not None, match.pointer
+        if isinstance(search := match.filter.text.search, RankedSearch):
+            # A shard sends what comes to the sort by the score, so its documents have their metadata.
+            for row in merged(map(rows_of, (yield from self._answers([{"$search": search.spec}])))):
+                yield None if row is None else orjson.loads(row[1])
+            return
         specs = [spec for spec in _specs_of(equality) if spec is not None and fits(spec, SHORT)]
         wrapped: JsonValue = {"document": "$$ROOT", "values": {name: {"$meta": name} for name in sorted(TEXT_METADATA)}}
         answers = yield from self._answers(

@@ -18,6 +18,7 @@ stage, write its builder in the module of its kind, and add it to that module's 
     windows        `$setWindowFields` and `$fill`; `members` checks their specifications, and that of `$densify`
     geo_near       `$geoNear`
     metadata       carries scores and the like as far as stages read them
+    ranked_search  `$search`
     vector_search  `$vectorSearch`
     rank_fusion    `$rankFusion`
     rewrite        reorders a pipeline so that it does less work

@@ -39,7 +39,8 @@ def carrying_metadata(stages: Sequence[Stage], specs: Sequence[Value], reader_co
         # A sort has to see the limit that follows it.
         while reader_count < len(made) and isinstance(made[reader_count], Limit | Skip):
             reader_count += 1
-        made.insert(reader_count, Project(WITHOUT_METADATA))
+        if reader_count == len(made) or specs[reader_count].keys().isdisjoint(("$count", "$group")):
+            made.insert(reader_count, Project(WITHOUT_METADATA))
     return made
 
 

@@ -73,6 +73,10 @@ async def test_a_search_on_any_node_sees_the_write_before_it(tmp_path, options):
         assert await ask(world, "n3", "find", body) == [{"_id": 35}, {"_id": 8}]
         join = [{"$limit": 1}, {"$lookup": {"from": "places", "pipeline": best, "as": "best"}}]
         assert (await ask(world, "n4", "aggregate", {"pipeline": join}))[0]["best"] == expected
+        await world.database("n1").create_index(world.request(), "shop", "places", {"fields": {"t": "search"}})
+        search = {"$search": {"autocomplete": {"query": "bes", "path": "t"}}}
+        for pipeline in ([search], [{"$rankFusion": {"input": {"pipelines": {"words": [search]}}}}]):
+            assert await ask(world, "n2", "aggregate", {"pipeline": pipeline}) == [{"_id": 7, "t": "best"}]
 
 
 async def test_a_node_that_starts_again_keeps_its_segments(tmp_path):

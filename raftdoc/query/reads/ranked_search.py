@@ -1,0 +1,119 @@
+"""Reads the documents that `$search` finds.
+
+A score of BM25 depends on all documents. So the delta becomes a segment in memory, and all are scored together.
+For the same reason, a row filter is applied to every row first: a hidden document must not change a score.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from dataclasses import dataclass
+from itertools import compress
+from typing import Any, Final, cast
+
+import orjson
+
+from raftdoc.errors import Unavailable, shown
+from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.query.context import Context
+from raftdoc.query.derived.ranked import RankedLibrary, RankedQuery
+from raftdoc.query.derived.rows import SegmentRows
+from raftdoc.query.derived.view import DELTA_MAX
+from raftdoc.query.filters.ast import Always
+from raftdoc.query.filters.filter import Filter
+from raftdoc.query.filters.ranked import HIGHLIGHTS, SEARCH_SCORE, RankedSearch
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.ranked import RANKED
+from raftdoc.query.metadata import METADATA, SCORE, without_metadata
+from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.execute import PAUSE_ROWS, Rows
+from raftdoc.query.plans.plan import Plan
+from raftdoc.query.plans.position_token import Position
+from raftdoc.query.plans.requirements import PlanRequirements
+from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.derived_search import Hit, fetched_hits
+from raftdoc.query.reads.text_search import NO_TEXT_INDEX, by_id, by_score, scored_plan
+from raftdoc.query.values.literals import fault
+
+DEFAULT_INDEX: Final = "default"
+
+
+@dataclass(frozen=True, slots=True)
+class RankedRead:
+    """See `DerivedSearch`."""
+
+    index: IndexDefinition
+    search: RankedSearch
+    rest: Filter
+    is_by_score: bool
+
+    def rows(self, reader: DocumentReader, context: Context, counters: Counters, after: Position | None) -> Rows:
+        query, all_rows = yield from self._query(reader, counters)
+        segments = [*zip(all_rows, (yield from query.scores()), strict=True)]
+        scored = by_score(segments, [], after) if self.is_by_score else by_id(segments, [], after)
+        hits = (Hit(id_key, {SCORE: score, SEARCH_SCORE: score}) for id_key, score in scored)
+        for row in fetched_hits(hits, reader, self.rest.bind(context), counters):
+            if row is not None and self.search.highlight is not None:
+                document: dict[str, Any] = row.decoded()
+                document[METADATA][HIGHLIGHTS] = query.highlights(without_metadata(document))
+            yield row
+
+    def count(self, reader: DocumentReader, context: Context, counters: Counters) -> Generator[None, None, int | None]:
+        if not self.rest.is_everything:
+            return None
+        query, _ = yield from self._query(reader, counters)
+        return sum(map(len, (yield from query.scores())))
+
+    def _query(
+        self, reader: DocumentReader, counters: Counters
+    ) -> Generator[None, None, tuple[RankedQuery, list[SegmentRows]]]:
+        view, budget = reader.derived(self.index), counters.budget
+        yield from budget.leave_loop()
+        split = yield from view.split(budget)
+        if len(split.delta) > DELTA_MAX and view.shared.failure:
+            # Nothing bounds the delta of an index that cannot be built.
+            raise Unavailable(view.shared.failure)
+        library = cast(RankedLibrary, (yield from view.library(budget)))
+        id_keys: list[bytes] = []
+
+        def delta() -> Generator[dict[str, Any], None, None]:
+            for id_key in split.delta:
+                if (body := reader.get(id_key)) is not None:
+                    id_keys.append(id_key)
+                    yield orjson.loads(body)
+
+        searchers = [*[each.segment.searcher for each in split.segments], library.in_memory(self.index, delta())]
+        all_rows = [*[each.segment.rows for each in split.segments], SegmentRows.of(id_keys, [0] * len(id_keys))]
+        lives = [*[each.live for each in split.segments], b"\1" * len(id_keys)]
+        if reader.row_filter is not None:
+            for number, rows in enumerate(all_rows):
+                lives[number] = yield from _visible(rows, lives[number], reader, reader.row_filter)
+        return library.query(self.index, self.search, [*zip(searchers, lives, strict=True)]), all_rows
+
+
+def _visible(rows: SegmentRows, live: bytes, reader: DocumentReader, filter: Filter) -> Generator[None, None, bytes]:
+    visible = bytearray(live)
+    for count, row in enumerate(compress(range(len(live)), live), 1):
+        body = reader.get(rows.id_key(row))
+        assert body is not None, row
+        visible[row] = filter.matches(orjson.loads(body))
+        if not count % PAUSE_ROWS:
+            yield None
+    return bytes(visible)
+
+
+def ranked_plan(search: RankedSearch, wanted: PlanRequirements, reader: DocumentReader) -> tuple[Plan, RankedRead]:
+    """Return the plan of a `$search`, and what runs it.
+
+    Raises:
+        InvalidQuery: there is no such index, or the request has a hint.
+    """
+    if wanted.hint is not None:
+        raise fault("a pipeline with $search cannot have a hint", wanted.hint_pointer, BAD_VALUE)
+    indexes = {index.name: index for index in reader.indexes if index.kind is RANKED}
+    name = search.index_name or (next(iter(indexes)) if len(indexes) == 1 else DEFAULT_INDEX)
+    if name not in indexes:
+        detail = f'there is no search index {shown(name)}: create one with fields such as {{"title": "search"}}'
+        raise fault(detail, "/pipeline/0/$search", NO_TEXT_INDEX)
+    plan = scored_plan(indexes[name], wanted)
+    return plan, RankedRead(indexes[name], search, wanted.filter.with_text(Always(True)), plan.presorted is not None)

@@ -1,0 +1,21 @@
+"""`$search`. It is a `$match` that only its index can evaluate, and a `$sort` by the score."""
+
+from __future__ import annotations
+
+from raftdoc.query.expressions.scope import Value
+from raftdoc.query.filters.ast import Text
+from raftdoc.query.filters.filter import Filter
+from raftdoc.query.filters.ranked import HIGHLIGHTS, SEARCH_SCORE, parse_ranked_search
+from raftdoc.query.metadata import SCORE
+from raftdoc.query.stages.plain import Match
+from raftdoc.query.stages.sort import SortStage
+from raftdoc.query.stages.stage import Setting, Several
+from raftdoc.query.stages.vector_search import BY_SCORE, NOT_FIRST, check_place
+
+
+def build_search(spec: Value, pointer: str, setting: Setting) -> Several:
+    """Raise InvalidQuery unless it is the first stage, and its operators are valid."""
+    check_place("$search", pointer, setting, not_first=NOT_FIRST)
+    search = parse_ranked_search(spec, pointer)
+    setting.reading.metadata = frozenset([SCORE, SEARCH_SCORE, *([HIGHLIGHTS] if search.highlight else [])])
+    return Several((Match(Filter(Text(search, is_scored=True)), {}, pointer, None), SortStage(BY_SCORE, pointer)))

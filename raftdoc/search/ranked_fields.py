@@ -1,0 +1,59 @@
+"""What a segment of a search index has of a document. A term begins with its path and its space."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from raftdoc.document.path import is_object
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.ranked import languages_of
+from raftdoc.query.indexes.wildcard import WILDCARD_NAME
+from raftdoc.query.values.languages import NO_LANGUAGE
+from raftdoc.search.text_match import WordsOf
+from raftdoc.search.words import Words
+
+LENGTH: Final = "\0"
+"""Its only term is the empty one, whose value is the number of words."""
+TERMS: Final = "\1"
+WORDS: Final = "\2"
+"""The folded words, where the terms are stems."""
+VALUES: Final = "\3"
+"""The keys of whole values, in hexadecimal digits, which keep their order."""
+VECTOR_LENGTH_MIN: Final = 64
+"""An array of this many floats is left out: it is an embedding."""
+
+
+def space_of(path: str, space: str) -> str:
+    """Return the beginning of the terms of a space. Its path has no control characters."""
+    return path.encode("unicode_escape").decode() + space
+
+
+class RankedFields:
+    def __init__(self, index: IndexDefinition, words_of: WordsOf) -> None:
+        self._languages = languages_of(index)
+        self._of_others = self._languages.pop(WILDCARD_NAME, None)
+        self._parents = {path[:at] for path in self._languages for at, letter in enumerate(path) if letter == "."}
+        self._words_of = words_of
+        self.plain = words_of((NO_LANGUAGE, False, False))
+
+    def words(self, path: str) -> Words:
+        """Return the analyser of a path."""
+        return self._words_of((self._languages.get(path) or self._of_others or NO_LANGUAGE, False, False))
+
+    def values(self, members: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+        """Yield each scalar of a document that the index has, behind its path."""
+        for name, value in members.items():
+            path = prefix + name
+            if self._of_others is not None or path in self._languages or path in self._parents:
+                yield from self._below(path, value)
+
+    def _below(self, path: str, value: Any) -> Iterator[tuple[str, Any]]:
+        if type(value) is list:
+            if len(value) < VECTOR_LENGTH_MIN or float not in map(type, value):
+                for element in value:
+                    yield from self._below(path, element)
+        elif is_object(value):
+            yield from self.values(value, f"{path}.")
+        elif self._of_others is not None or path in self._languages:
+            yield path, value

@@ -1,0 +1,21 @@
+"""The door to rapidfuzz, which finds the words that differ from one by few typing errors."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from rapidfuzz import process
+from rapidfuzz.distance import OSA
+
+
+def similar(word: str, known: Sequence[str], edits_max: int, *, is_prefix: bool) -> dict[str, int]:
+    """Return the similar words, each with its distance. Two swapped letters are one error.
+
+    `is_prefix`: the word is compared with their beginnings.
+    """
+    found: dict[str, int] = {}
+    lengths = range(max(1, len(word) - edits_max), len(word) + edits_max + 1)
+    for compared in ([each[:length] for each in known] for length in lengths) if is_prefix else [known]:
+        for _, distance, at in process.extract(word, compared, scorer=OSA.distance, score_cutoff=edits_max, limit=None):
+            found[known[at]] = min(int(distance), found.get(known[at], edits_max))
+    return found
