@@ -29,7 +29,7 @@ from raftdoc.query.stages.facet import NOT_IN_FACET
 from raftdoc.query.stages.fields import Set
 from raftdoc.query.stages.plain import Match
 from raftdoc.query.stages.sort import SortStage
-from raftdoc.query.stages.stage import Setting, Several
+from raftdoc.query.stages.stage import Setting, Several, Stage
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.order import is_true
 from raftdoc.query.values.type_names import type_name
@@ -54,9 +54,9 @@ def build_geo_near(spec: Value, pointer: str, setting: Setting) -> Several:
         raise fault(f"$geoNear has no member {shown(unknown[0])}", f"{pointer}/{escaped(unknown[0])}", BAD_VALUE)
     if not setting.is_first:
         raise fault("$geoNear must be the first stage of a pipeline", pointer, NOT_FIRST)
-    stages = _match(spec, pointer, setting), SortStage(BY_DISTANCE, pointer), *_outputs(spec, pointer)
+    stages: tuple[Stage, ...] = (_match(spec, pointer, setting), SortStage(BY_DISTANCE, pointer))
     setting.reading.metadata = GEO_METADATA
-    return Several(stages)
+    return Several((*stages, *_outputs(spec, pointer)))
 
 
 def spec_of(near: Near, query: Value, context: Context) -> Value:
