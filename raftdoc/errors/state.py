@@ -94,7 +94,7 @@ class LibraryMissing(Conflict):
     def __init__(self, nodes: Sequence[str]) -> None:
         super().__init__(
             f"the library of this kind of index is missing on {', '.join(nodes)}: "
-            "run `pip install 'raftdoc[search]'` there, and restart the node"
+            "in a clone of raftdoc there, run pip install '.[search]', and restart the node"
         )
 
 

@@ -40,7 +40,7 @@ async def test_other_index_of_the_same_name_is_a_conflict(shop: Api) -> None:
     ("body", "code", "pointer"),
     [
         ({}, "invalid_query", "/fields"),
-        ({"fields": {"a": "text"}}, "invalid_query", "/fields/a"),
+        ({"fields": {"a": "sideways"}}, "invalid_query", "/fields/a"),
         ({"fields": {"a..b": 1}}, "invalid_query", "/fields/a..b"),
         ({"fields": {"a": 1}, "background": True}, "unknown_option", "/background"),
         ({"fields": {"a": 1}, "partial": {"a": {"$where": "x"}}}, "invalid_query", "/partial/a/$where"),

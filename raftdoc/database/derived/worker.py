@@ -29,7 +29,7 @@ log = logging.getLogger("raftdoc.database")
 
 WORK: Final = "building a search index"
 ROUND_INTERVAL_S: Final = 0.25
-CORE_SHARE: Final = 0.5
+CORE_SHARE: Final = 0.3
 """The builds take this share of the time while clients write and no read waits for them."""
 JOBS_MAX: Final = 4
 MERGES_MAX: Final = 2
@@ -175,7 +175,7 @@ class DerivedWorker:
     async def _begin(self, index: DerivedIndex, found: Found) -> Building | None:
         library = await self._library(found.stored.definition.kind.library or "")
         if library is None or self._store is None:
-            index.failure = f"node {self._node.node} lacks the library of this index: install raftdoc[search] there"
+            index.failure = f"node {self._node.node} lacks the library of this index: install the extra `search`"
             return None
         index.failure = ""
         replica = self._node.replicas.get(found.group)

@@ -117,5 +117,5 @@ async def test_an_index_is_refused_while_a_node_lacks_its_library(tmp_path):
     world = World(3, segments=tmp_path)
     world.members[NodeId("n2")].segments = None
     async with world:
-        with pytest.raises(LibraryMissing, match=r"missing on n2: run `pip install 'raftdoc\[search\]'`"):
+        with pytest.raises(LibraryMissing, match="missing on n2: in a clone of raftdoc there, run pip install"):
             await create(world, {})
