@@ -47,7 +47,7 @@ def test_sameness_is_of_fields_and_options(one, other, is_same) -> None:
         ({"fields": ["a"]}, "/fields"),
         ({"fields": {"a": 2}}, "/fields/a"),
         ({"fields": {"a": True}}, "/fields/a"),
-        ({"fields": {"a": "text"}}, "/fields/a"),
+        ({"fields": {"a": "sideways"}}, "/fields/a"),
         ({"fields": {"_id": 1}}, "/fields"),
         ({"fields": {f"f{number}": 1 for number in range(INDEX_FIELDS_MAX + 1)}}, "/fields"),
         ({"fields": {"a": 1}, "name": ""}, "/name"),
