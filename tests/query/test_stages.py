@@ -71,10 +71,11 @@ EVERY_STAGE = {
 
 
 def test_every_stage_is_tried_below() -> None:
-    assert EVERY_STAGE.keys() == STAGES.keys()
+    # A search reads an index instead of an input: see tests/search.
+    assert EVERY_STAGE.keys() == STAGES.keys() - {"$geoNear", "$rankFusion", "$search", "$vectorSearch"}
 
 
-@pytest.mark.parametrize("name", sorted(STAGES))
+@pytest.mark.parametrize("name", sorted(EVERY_STAGE))
 def test_a_stage_hands_pauses_on_and_gives_the_same_without(name: str) -> None:
     reader = Shelf(other=[{"a": 1}, {"a": 2}])
     with_pauses = [item for document in ITEMS for item in (None, document)]
@@ -86,7 +87,7 @@ def test_a_stage_hands_pauses_on_and_gives_the_same_without(name: str) -> None:
         assert paused.count(None) == len(ITEMS)
 
 
-@pytest.mark.parametrize("name", sorted(STAGES))
+@pytest.mark.parametrize("name", sorted(EVERY_STAGE))
 def test_no_stage_changes_what_it_is_given(name: str) -> None:
     items = [{"_id": 1, "a": 1, "tags": ["x", "y"], "o": {"p": [{"q": 1}]}}]
     before = repr(items)
