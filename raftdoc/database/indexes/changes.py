@@ -25,8 +25,8 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import Outcome
 
-CHANGEABLE: Final = (*IN_PLACE, "suspended", "fields", "vectors")
-"""The last two only in a search index."""
+CHANGEABLE: Final = (*IN_PLACE, "suspended", "fields", "vectors", "languages", "definition")
+"""The last four only in a search index."""
 
 
 class CreatedIndexes(NamedTuple):

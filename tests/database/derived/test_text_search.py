@@ -73,6 +73,10 @@ async def test_a_search_on_any_node_sees_the_write_before_it(tmp_path, options):
         assert await ask(world, "n3", "find", body) == [{"_id": 35}, {"_id": 8}]
         join = [{"$limit": 1}, {"$lookup": {"from": "places", "pipeline": best, "as": "best"}}]
         assert (await ask(world, "n4", "aggregate", {"pipeline": join}))[0]["best"] == expected
+        await world.database("n1").create_index(world.request(), "shop", "places", {"fields": {"t": "search"}})
+        search = {"$search": {"autocomplete": {"query": "bes", "path": "t"}}}
+        for pipeline in ([search], [{"$rankFusion": {"input": {"pipelines": {"words": [search]}}}}]):
+            assert await ask(world, "n2", "aggregate", {"pipeline": pipeline}) == [{"_id": 7, "t": "best"}]
 
 
 async def test_a_node_that_starts_again_keeps_its_segments(tmp_path):
@@ -113,5 +117,5 @@ async def test_an_index_is_refused_while_a_node_lacks_its_library(tmp_path):
     world = World(3, segments=tmp_path)
     world.members[NodeId("n2")].segments = None
     async with world:
-        with pytest.raises(LibraryMissing, match=r"missing on n2: run `pip install 'raftdoc\[search\]'`"):
+        with pytest.raises(LibraryMissing, match="missing on n2: in a clone of raftdoc there, run pip install"):
             await create(world, {})
