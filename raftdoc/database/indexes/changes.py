@@ -72,7 +72,7 @@ class IndexChanges:
         outcome = await self._writes.write(request, database, command, collection=collection)
         with applied():
             statuses = await self._after(request, database, collection)
-            last_request, names = outcome.data
+            last_request, names = outcome.data["last_request"], outcome.data["names"]
             return CreatedIndexes(outcome, [created_index(statuses, each) for each in wanted], names, last_request)
 
     async def _failed_in_shards(self, request: Request, database: str, collection: str) -> list[tuple[str, int]]:

@@ -97,8 +97,8 @@ def create_indexes(
 
     `failed`: the name and the time of creation of each index whose build has failed in other shards.
 
-    Outcome: ok, data = the `last_request` for
-    `drop_failed_index`, and the names of the new indexes; conflict with the reason; limit_reached.
+    Outcome: ok, data = {"last_request" for `drop_failed_index`, "names" of the new indexes}; conflict with the reason;
+    limit_reached.
     """
     specifications = [encode_json(definition.specification()) for definition in definitions]
     return encode(Op.CREATE_INDEXES, idempotency, collection, specifications, failed)

@@ -59,7 +59,8 @@ def create_indexes(target: DatabaseSlice, command: Command) -> Outcome:
         add_index(target, collection, definition, request if len(new) > 1 else "")
         if target.writer is not None:
             target.writer.add_schema(staged, CREATE_INDEX, collection, encode_json(definition.specification()))
-    return Outcome(OK, created=bool(new), data=(request, tuple([each.name for each in new])), time_ms=staged.time_ms)
+    data = {"last_request": request, "names": tuple([each.name for each in new])}
+    return Outcome(OK, created=bool(new), data=data, time_ms=staged.time_ms)
 
 
 def conflict_of(wanted: IndexDefinition, others: Iterable[IndexDefinition]) -> str:

@@ -80,12 +80,17 @@ KEYED = {
     commands.set_collection: ("c", {"note": "kept"}),
     commands.drop_collection: ("c",),
     commands.rename_collection: ("c", "d"),
+    commands.copy_capped: ("c", "d", 4096),
     commands.create_index: ("c", INDEX),
+    commands.create_indexes: ("c", [INDEX]),
+    commands.set_index: ("c", "n_1", {"hidden": True}),
+    commands.rebuild_index: ("c", "n_1", None),
     commands.drop_index: ("c", "n_1"),
     commands.drop_index_of: ("c", "n_1", INDEX.fields),
     commands.set_changes: (commands.ChangesAction.KEEP,),
     commands.begin_restore: (Index(7),),
     commands.close_database: ("shop",),
+    commands.remember: ("a choice",),
     commands.refuse: ("collection_not_found",),
 }
 """Every command of a database that takes a key, with arguments that it can be done with."""
