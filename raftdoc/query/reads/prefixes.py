@@ -72,7 +72,11 @@ class Prefix(NamedTuple):
             same.append({name: {"$eq": value}})
         if not later:
             return self.filter
-        return {"$and": [self.filter, {"$nor": later}]} if self.filter else {"$nor": later}
+        if not self.filter:
+            return {"$nor": later}
+        # The filter of a grant stays in the outermost `$and`, where the commit finds it and does not add it again.
+        conditions = self.filter["$and"] if self.filter.keys() == {"$and"} else [self.filter]
+        return {"$and": [*conditions, {"$nor": later}]}
 
 
 def prefix_of(read: ReadRequest[Any], limit: int | None) -> Prefix | None:
