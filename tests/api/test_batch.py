@@ -105,8 +105,8 @@ async def test_nothing_is_done_if_a_line_is_not_valid(shop: Api) -> None:
         ({"collection": "orders", "get": "1", "idempotency_key": "k"}, "/idempotency_key"),
         ({"collection": "orders", "delete": {"_id": "1"}, "idempotency_key": 7}, "/idempotency_key"),
         (put("1", 3), "/replace/document"),
-        (put("1", {"a": {"$x": 1}}), "/replace/document/a/$x"),
-        (put("1", {"a": {"$x": 1}}, if_match='"3e0"'), "/replace/document/a/$x"),
+        (put("1", {"a": {"$oid": 1, "b": 1}}), "/replace/document/a/$oid"),
+        (put("1", {"a": {"$oid": 1, "b": 1}}, if_match='"3e0"'), "/replace/document/a/$oid"),
         (put("1", {"_id": "2"}), "/replace/document/_id"),
         (put([], {}), "/replace/_id"),
     ]:

@@ -69,7 +69,7 @@ async def test_a_retry_does_nothing_twice(sales: Api, stage: dict[str, Any]) -> 
     ("stage", "code", "pointer"),
     [
         ({"$out": 5}, "invalid_query", "/pipeline/0/$out"),
-        ({"$out": "a/b"}, "invalid_query", "/pipeline/0/$out"),
+        ({"$out": "a$b"}, "invalid_query", "/pipeline/0/$out"),
         ({"$merge": {"into": "report", "when_matched": "fail"}}, "unknown_option", "/pipeline/0/$merge/when_matched"),
         ({"$merge": {"into": "report", "whenMatched": "add"}}, "invalid_query", "/pipeline/0/$merge/whenMatched"),
         ({"$merge": {"into": "report", "on": "sku"}}, "invalid_query", "/pipeline/0/$merge/on"),

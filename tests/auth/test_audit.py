@@ -92,7 +92,7 @@ async def test_a_pipeline_is_noted_if_it_writes(call: Callable[..., Any], server
     orders = "/v1/dbs/shop/collections/orders"
     await call("PUT", "/v1/dbs/shop")
     await call("PUT", f"{orders}/docs/7", {})
-    for stages in ([], [{"$out": "copy"}], [{"$out": "no/name"}]):
+    for stages in ([], [{"$out": "copy"}], [{"$out": "no$name"}]):
         await call("POST", f"{orders}/aggregate", {"pipeline": stages})
     await server.close(drain_s=1)
     noted = [json.loads(line) for line in file.read_text(encoding="utf-8").splitlines()]

@@ -25,7 +25,7 @@ WRONG: dict[str, Use] = {
     "no documents": lambda docs: docs.insert_many([]),
     "a number for documents": lambda docs: docs.insert_many(7),
     "an id that is no scalar": lambda docs: docs.get({1}),
-    "an id that is None": lambda docs: docs.get(None),
+    "an id that is an empty list": lambda docs: docs.get([]),
     "an id that is a list": lambda docs: docs.put(["a"], {}),
     "an id that UTF-8 has not": lambda docs: docs.get("\ud800"),
     "a revision that is a number": lambda docs: docs.put("a", {}, if_revision=3),

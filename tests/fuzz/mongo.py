@@ -19,6 +19,7 @@ from raftdoc.document.document import ParsedDocument
 from raftdoc.errors import InvalidDocument, InvalidId, InvalidName, TooLarge
 from raftdoc.gateway.codec.documents import parsed_document, stored_document
 from raftdoc.gateway.codec.encoding import encode_documents
+from raftdoc.gateway.codec.references import decode_documents
 from raftdoc.gateway.codec.values import DEPTH_MAX, json_of
 from raftdoc.gateway.protocol import compression, framing
 from raftdoc.gateway.protocol.framing import HEADER, OP_COMPRESSED, OP_MSG, OP_QUERY, BadFrame
@@ -110,5 +111,6 @@ def check_document(document: dict[str, Any]) -> None:
     assert general is not None, stored
     assert stored == general[0], (stored, general)
     (returned,) = encode_documents([stored])
-    again = stored_document(bson.decode(returned, framing.AS_SENT), lambda: 1, DOCUMENT_BYTES_MAX)[1]
+    (sent_back,) = decode_documents(returned, framing.AS_SENT)
+    again = stored_document(sent_back, lambda: 1, DOCUMENT_BYTES_MAX)[1]
     assert orjson.loads(again) == orjson.loads(stored), (again, stored)

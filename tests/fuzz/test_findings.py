@@ -70,7 +70,7 @@ def test_a_manifest_with_impossible_members_is_refused(members: dict[str, Any]) 
                 b'{"op":"insert","at":1}',
                 b'{"op":[],"at":"0:1","_id":1}',
                 b'{"op":"insert","at":"home:1","_id":1}',
-                b'{"op":"insert","at":"0:1","_id":null}',
+                b'{"op":"insert","at":"0:1","_id":[]}',
                 b'{"op":"insert","at":"0:1","_id":1,"time_ms":-1,"document":{}}',
             ],
         ),

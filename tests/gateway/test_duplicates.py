@@ -61,10 +61,11 @@ async def test_a_merge_by_another_field_does_not_blame_the_id(orders: Any) -> No
     assert "_id_" not in str(refused.value)
 
 
-@pytest.mark.parametrize(("value", "count", "code"), [([1, 2], 1, 67), ("tea" * 9000, 1, 67), (1, 2, 11000)], ids=type)
+@pytest.mark.parametrize(("value", "count", "code"), [([1, 2], 1, 171), ("tea" * 9000, 1, 67), (1, 2, 11000)], ids=type)
 async def test_a_failed_build_reports_a_duplicate_only_if_there_is_one(
-    orders: Any, value: object, count: int, code: int
+    orders: Any, monkeypatch: pytest.MonkeyPatch, value: object, count: int, code: int
 ) -> None:
+    monkeypatch.setattr("raftdoc.query.indexes.work.INDEX_KEY_BYTES_MAX", 9000)
     await orders.insert_many([{"a": value, "b": value} for _ in range(count)])
     with pytest.raises(OperationFailure) as refused:
         await orders.create_index(["a", "b"], unique=True)

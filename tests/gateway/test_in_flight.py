@@ -112,7 +112,7 @@ async def test_a_slow_command_is_noted_with_its_query_and_plan(world: World, fil
 @pytest.mark.parametrize(
     ("command", "code"),
     [
-        ({"find": Code("orders")}, 14),
+        ({"find": Code("orders")}, 73),
         ({"explain": {"find": Code("orders")}}, 73),
         ({"update": "orders", "updates": [1]}, 14),
         ({"delete": "orders", "deletes": ["a"]}, 14),

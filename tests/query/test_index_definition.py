@@ -53,7 +53,7 @@ def test_sameness_is_of_fields_and_options(one, other, is_same) -> None:
         ({"fields": {"a": 1}, "name": ""}, "/name"),
         ({"fields": {"a": 1}, "name": "_id_"}, "/name"),
         ({"fields": {"a": 1}, "name": 7}, "/name"),
-        ({"fields": {"é": 1}, "name": "é_1"}, "/name"),
+        ({"fields": {"é": 1}, "name": "é\0"}, "/name"),
         ({"fields": {"a": 1}, "unique": 1}, "/unique"),
         ({"fields": {"a": 1}, "sparse": None}, "/sparse"),
         ({"fields": {"a": 1}, "sparse": True, "partial": {"a": 1}}, "/sparse"),

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 
 from raftdoc.document import decode_key, id_key
+from raftdoc.document.value import NULL_ID
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.named import named_id
@@ -25,7 +26,8 @@ from tests.document.values import json_values
         ({"_id": {"$gt": 17}}, None),
         ({"_id": {"$eq": 17, "$gt": 3}}, None),
         ({"_id": {"$regex": "^a"}}, None),
-        ({"_id": {"$eq": None}}, None),
+        ({"_id": {"$eq": None}}, NULL_ID),
+        ({"_id": {"$eq": [17]}}, None),
         ({"_id.city": "Ulm"}, None),
         ([], None),
     ],

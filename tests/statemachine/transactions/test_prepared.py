@@ -383,7 +383,8 @@ def test_an_index_is_not_ready_while_a_prepared_document_can_make_it_fail(
 ) -> None:
     if vote == "in an empty collection":
         runner.one(commands.delete("stock", "ink"))
-    both = [prepare(writes=[insert("pen", qty="x" * 10_000)]), commands.create_index("stock", INDEX)]
+    index = parse_index_definition({"fields": {"a": 1, "b": 1}})
+    both = [prepare(writes=[insert("pen", a=[1], b=[1])]), commands.create_index("stock", index)]
     runner.run(*(reversed(both) if vote == "during the build" else both))
     build(runner)
     assert index_states(runner) == ["building"]

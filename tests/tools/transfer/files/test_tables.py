@@ -89,7 +89,7 @@ def test_all_faults_are_told_at_once(tmp_path: Path) -> None:
         ("a, b;c, d\nw, x;y, z\n", {}, "a semicolon or a comma may separate the columns: --delimiter ';'"),
         ("a,b\n1,2\n", {"types": {"c": "number"}}, "no column c; it has a, b"),
         ("a,b\n1,2\nx,2\n", {"types": {"a": "number"}}, "line 3, column a: 'x' is not a number"),
-        ("$a,_$a\n1,2\n", {}, r"line 2: .*\$a"),
+        ("$oid,a\n1,2\n", {}, r"line 2: .*\$oid"),
     ],
 )
 def test_what_would_lose_or_mix_up_something_is_refused(
