@@ -408,8 +408,10 @@ HTTP_FIRST_REQUEST_S: Final = 0.5
 """How long a node that stops waits for the first request of a new connection."""
 HTTP_LINGER_S_MAX: Final = 2
 """How long a connection that was refused in mid-body is still read, so that the answer arrives."""
-CURSOR_BYTES_MAX: Final = 6656
-"""The length of a feed token, which has to fit in a header. The cursor of a list can be longer."""
+CURSOR_BYTES_MAX: Final = 15 * KIB
+"""The length of a feed token that has the longest ids of two shards. The cursor of a list can be longer."""
+HTTP_TOKEN_HEADER_BYTES_MAX: Final = 16 * KIB
+"""The length of the header `Last-Event-ID`, in which every feed token has to fit."""
 
 # MongoDB's protocol -----------------------------------------------------------------------------
 MONGO_MESSAGE_BYTES_MAX: Final = 48_000_000

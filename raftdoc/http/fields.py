@@ -6,7 +6,7 @@ import re
 from typing import Final, NamedTuple, TypeAlias
 
 from raftdoc.errors import HeadersTooLarge, MalformedHttp
-from raftdoc.limits import HTTP_HEADER_BYTES_MAX
+from raftdoc.limits import HTTP_HEADER_BYTES_MAX, HTTP_TOKEN_HEADER_BYTES_MAX
 
 Fields: TypeAlias = dict[bytes, bytes]
 """Header fields by name in lower case. A value has no white space around it."""
@@ -19,6 +19,7 @@ _TEXT: Final = bytes([0x09, *range(0x20, 0x7F), *range(0x80, 0x100)])
 """The bytes that a value may have."""
 _NONE: Final[frozenset[bytes]] = frozenset()
 _SENT_ONCE: Final = frozenset({b"content-length", b"host", b"transfer-encoding"})
+_TOKEN: Final = b"last-event-id:"
 _LENGTH: Final = re.compile(rb"\d{1,19}")
 _LENGTH_MAX: Final = 1 << 63
 _LOWER: Final = {
@@ -53,6 +54,11 @@ class Header(NamedTuple):
         return bool(self.length or self.codings)
 
 
+def line_bytes_max(line: bytes | bytearray) -> int:
+    """Return the limit of a line of a header, without its CRLF."""
+    return HTTP_TOKEN_HEADER_BYTES_MAX if line[: len(_TOKEN)].lower() == _TOKEN else HTTP_HEADER_BYTES_MAX
+
+
 def read_header(text: bytes) -> Header:
     """Return what a header says; each of its lines ends in CRLF, and the empty one behind them is left out.
 
@@ -66,8 +72,10 @@ def read_header(text: bytes) -> Header:
         raise MalformedHttp("a header field has a control character, or does not end in CRLF")
     if len(lines) > FIELDS_MAX:
         raise MalformedHttp(f"there are more than {FIELDS_MAX} header fields")
-    if len(text) > HTTP_HEADER_BYTES_MAX and (longest := max(map(len, lines))) > HTTP_HEADER_BYTES_MAX:
-        raise HeadersTooLarge("a header field", limit=HTTP_HEADER_BYTES_MAX, came=longest)
+    if len(text) > HTTP_HEADER_BYTES_MAX:
+        for line in lines:
+            if len(line) > (limit := line_bytes_max(line)):
+                raise HeadersTooLarge("a header field", limit=limit, came=len(line))
     fields: Fields = {}
     repeated = _NONE
     for line in lines:

@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 
 from raftdoc.errors import HeadersTooLarge, MalformedHttp, RaftdocError, TargetTooLong
 from raftdoc.http.bodies import NO_BODY, Body, Flow, Framing, framing_of
-from raftdoc.http.fields import FIELDS_MAX, Header, read_header
-from raftdoc.limits import HTTP_HEADER_BYTES_MAX, HTTP_HEADER_KEPT_BYTES_MAX, HTTP_PATH_BYTES_MAX
+from raftdoc.http.fields import FIELDS_MAX, Header, line_bytes_max, read_header
+from raftdoc.limits import HTTP_HEADER_KEPT_BYTES_MAX, HTTP_PATH_BYTES_MAX
 
 BODY_BYTES_WAITING_MAX: Final = 128 * 1024
 """The most that is buffered of an unread body. Then the connection pauses reading."""
@@ -190,15 +190,18 @@ class RequestParser:
                 raise TargetTooLong("the path with its query", limit=HTTP_PATH_BYTES_MAX)
         elif _REQUEST_LINE.fullmatch(begun, 0, line_end - 1) is None:
             raise _no_request(begun[: line_end - 1])
-        elif _longest_line(begun[max(line_end, begun.rfind(b"\n", 0, checked)) :]) > HTTP_HEADER_BYTES_MAX:
-            raise HeadersTooLarge("a header field", limit=HTTP_HEADER_BYTES_MAX)
+        elif limit := _exceeded_limit(begun[max(line_end, begun.rfind(b"\n", 0, checked)) :]):
+            raise HeadersTooLarge("a header field", limit=limit)
         elif self._begun_lines > FIELDS_MAX + 1:
             raise MalformedHttp(f"there are more than {FIELDS_MAX} header fields")
 
 
-def _longest_line(lines: bytearray) -> int:
-    """Return the length of the longest line without its CRLF. Of the last CRLF, only a part may have arrived."""
-    return max([len(line) - line.endswith(b"\r") for line in lines.split(b"\n")])
+def _exceeded_limit(lines: bytearray) -> int | None:
+    """Return the limit of the first line that is too long. Of the last CRLF, only a part may have arrived."""
+    for line in lines.split(b"\n"):
+        if len(line) - line.endswith(b"\r") > (limit := line_bytes_max(line)):
+            return limit
+    return None
 
 
 def _read_line(line: bytes) -> tuple[str, str, str]:

@@ -13,7 +13,12 @@ from aiohttp.http_exceptions import HttpProcessingError
 from raftdoc.errors import HeadersTooLarge, MalformedHttp, RaftdocError
 from raftdoc.http.bodies import Body
 from raftdoc.http.requests import BODY_BYTES_WAITING_MAX, RequestHead, RequestParser
-from raftdoc.limits import HTTP_HEADER_BYTES_MAX, HTTP_HEADER_KEPT_BYTES_MAX
+from raftdoc.limits import (
+    CURSOR_BYTES_MAX,
+    HTTP_HEADER_BYTES_MAX,
+    HTTP_HEADER_KEPT_BYTES_MAX,
+    HTTP_TOKEN_HEADER_BYTES_MAX,
+)
 
 PUT = b"PUT /a HTTP/1.1\r\nHost: t\r\nContent-Length: 2\r\n\r\n{}"
 CHUNKS = b"PUT /a HTTP/1.1\r\nHost: t\r\nTransfer-Encoding: chunked\r\n\r\n3;x=y\r\nabc\r\n1\r\nd\r\n0\r\nA: b\r\n\r\n"
@@ -228,6 +233,15 @@ def test_a_header_field_at_the_limit_may_be_cut_within_its_crlf() -> None:
     begun = b"GET / HTTP/1.1\r\nHost: t\r\n" + b"X: ".ljust(HTTP_HEADER_BYTES_MAX, b"x")
     parser, found = parsed(begun + b"\r", b"\n\r\n")
     assert (len(found), parser.fault) == (1, None)
+
+
+@pytest.mark.parametrize("cut", [0, 30, -2])
+def test_the_longest_token_of_a_feed_fits_into_its_header(cut: int) -> None:
+    whole = b"GET / HTTP/1.1\r\nHost: t\r\nLast-Event-ID: %b\r\n\r\n"
+    longest, beyond = whole % (b"x" * CURSOR_BYTES_MAX), whole % (b"x" * HTTP_TOKEN_HEADER_BYTES_MAX)
+    parser, found = parsed(longest[:cut], longest[cut:])
+    assert (len(found), parser.fault) == (1, None)
+    assert type(parsed(beyond[:cut], beyond[cut:])[0].fault) is HeadersTooLarge
 
 
 @pytest.mark.parametrize("cut", [0, 20, 100])

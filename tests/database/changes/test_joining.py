@@ -15,7 +15,13 @@ from raftdoc.database.changes.token import BEGINNING, EPOCH_BYTES, Holder, Joint
 from raftdoc.database.reads.cursors import CursorKey
 from raftdoc.document import id_key
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
-from raftdoc.limits import CURSOR_BYTES_MAX, DOCUMENT_ID_BYTES_MAX, NAME_LENGTH_MAX, SHARDS_MAX
+from raftdoc.limits import (
+    COLLECTION_NAME_BYTES_MAX,
+    CURSOR_BYTES_MAX,
+    DOCUMENT_ID_BYTES_MAX,
+    NAME_LENGTH_MAX,
+    SHARDS_MAX,
+)
 from raftdoc.statemachine.changes.retention import end_of
 
 PARTS = 3
@@ -111,7 +117,7 @@ def test_a_token_can_be_sent_back_however_long_ids_are_and_however_many_shards_h
     """It names the last document of each shard that is in the midst of telling them."""
     key = CursorKey(bytes(32), 2)
     epoch = bytes(EPOCH_BYTES * (SHARDS_MAX + 2))
-    longest = "n" * NAME_LENGTH_MAX, id_key("\1" * DOCUMENT_ID_BYTES_MAX)
+    longest = "n" * COLLECTION_NAME_BYTES_MAX, id_key("\1" * DOCUMENT_ID_BYTES_MAX)
     reached = [Reached(1 << 60, BEGINNING, 1 << 42)] * (SHARDS_MAX + 1)
     while left := [number for number, each in enumerate(reached) if each.watermark is not None]:
         told = [number for number in left if number not in put_off(reached)]
