@@ -113,3 +113,7 @@ class Moment:
         for key in sorted(self._documents):
             if key > watermark and collection in (None, key[0]):
                 yield *key, self._documents[key]
+
+    def order_of(self, collection: str, id_key: bytes) -> int:
+        """No collection is capped."""
+        return 0

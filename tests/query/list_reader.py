@@ -17,6 +17,7 @@ class ListReader:
     indexes: tuple[IndexDefinition, ...] = ()
     row_filter: Filter | None = None
     epoch = 0
+    insertion_order = None
 
     def __init__(self, bodies: dict[bytes, bytes], rules: CollectionRules | None = None) -> None:
         self._bodies = bodies

@@ -19,6 +19,8 @@ VALUES: list[Any] = [
     *[None, True, 1, 1 << 40, 0.5, "é", list(range(11)), {"ä": {}}],
     *[{"$date": "2020-01-01T00:00:00Z"}, {"$oid": "0" * 24}, {"$numberDecimal": "1"}],
     *[{"$binary": {"base64": "YWI=", "subType": subtype}} for subtype in ("00", "02")],
+    *[{"$timestamp": {"t": 1, "i": 2}}, {"$code": "é"}, {"$minKey": 1}, {"$maxKey": 1}],
+    *[{"$regularExpression": {"pattern": "é", "options": "im"}}, {"$numberLong": "1"}, {"$numberDouble": "NaN"}],
 ]
 
 
