@@ -76,9 +76,7 @@ def main():
             for count in (100, 200):
                 found, ms = search(library, index, segment, queries, filter_, {"numCandidates": count})
                 recall = sum(map(len, map(set.intersection, found, wanted))) / (LIMIT * QUERY_COUNT)
-                print(
-                    f"{percent} %, {count} candidates: recall {recall:.3f}, {ms:.2f} ms; exact {exact_ms:.1f} ms"
-                )
+                print(f"{percent} %, {count} candidates: recall {recall:.3f}, {ms:.2f} ms; exact {exact_ms:.1f} ms")
 
 
 if __name__ == "__main__":
