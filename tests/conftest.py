@@ -12,11 +12,11 @@ from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.tiers import is_quick, mark_repetitions
+from tests.tiers import TESTS, is_quick, mark_repetitions
 
 if TYPE_CHECKING:
     from raftdoc.testing import LocalCluster
@@ -78,6 +78,17 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, Any, Any]:
+    """Let each worker begin with other folders. In a fresh clone, all would otherwise compile each module at once."""
+    report = yield
+    worker = getattr(collector.config, "workerinput", None)
+    if worker is not None and collector.path == TESTS and report.passed:
+        first = len(report.result) * int(worker["workerid"].removeprefix("gw")) // worker["workercount"]
+        report.result = report.result[first:] + report.result[:first]
+    return report
+
+
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Do not even import what `--quick` leaves out: every worker would collect all of it."""
     return True if config.getoption("--quick") and not is_quick(collection_path) else None
@@ -85,6 +96,9 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(tryfirst=True)  # `-m extended` must see the marks that are added here.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if hasattr(config, "workerinput"):
+        # All workers must have the tests in the same order.
+        items.sort(key=lambda item: item.path.parts[: len(TESTS.parts) + 1])
     mark_repetitions(items)
     runs_long = config.getoption("--long")
     runs_extended = runs_long or config.getoption("--extended")

@@ -24,6 +24,7 @@ QUICK = (
     "wire",
 )
 """The folders and files of `--quick`: the lowest packages, and requests through the layers above them."""
+ASYNC_CASES_MAX = 3
 
 
 def is_quick(path: Path) -> bool:
@@ -32,9 +33,9 @@ def is_quick(path: Path) -> bool:
 
 
 def mark_repetitions(items: Iterable[pytest.Item]) -> None:
-    """Mark as extended the cases beyond `usual_cases`, and those of an `async` test that only combine values anew.
+    """Mark as extended the cases beyond `usual_cases`, and all but the most varied ones of an `async` test.
 
-    Most `async` tests start nodes, so a full grid of parameters, event loops and cluster sizes is expensive there.
+    Most `async` tests start nodes, so each case of their parameters, event loops and cluster sizes is expensive.
     """
     tests: dict[str, list[pytest.Function]] = defaultdict(list)
     for item in items:
@@ -44,7 +45,7 @@ def mark_repetitions(items: Iterable[pytest.Item]) -> None:
     for cases in tests.values():
         limit = cases[0].get_closest_marker("usual_cases")
         if limit or cases[0].get_closest_marker("asyncio"):
-            usual = covering([case.callspec._idlist for case in cases])[: limit.args[0] if limit else None]
+            usual = covering([case.callspec._idlist for case in cases])[: limit.args[0] if limit else ASYNC_CASES_MAX]
             for number, case in enumerate(cases):
                 if number not in usual:
                     case.add_marker(pytest.mark.extended)

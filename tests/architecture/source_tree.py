@@ -12,6 +12,7 @@ from typing import NamedTuple
 REPOSITORY = Path(__file__).resolve().parents[2]
 PACKAGE = REPOSITORY / "raftdoc"
 PURE_PACKAGES = ("raft", "document", "statemachine", "wire", "http", "read_sets", "query", "sharding", "access")
+TREES = ("raftdoc", "tests", "examples", "jepsen-lite")
 
 
 class Source(NamedTuple):
@@ -32,12 +33,12 @@ class Source(NamedTuple):
 
 
 @cache
-def sources(*trees: str) -> tuple[Source, ...]:
-    """Return every Python file below the named directories of the repository."""
+def sources(*trees: str, named: str = "*.py") -> tuple[Source, ...]:
+    """Return the Python files below the named directories of the repository."""
     # All that is read is kept: to look for garbage among it would double the time.
     gc.disable()
     try:
-        return tuple(_read(path) for tree in trees for path in sorted((REPOSITORY / tree).rglob("*.py")))
+        return tuple(_read(path) for tree in trees for path in sorted((REPOSITORY / tree).rglob(named)))
     finally:
         gc.enable()
 
@@ -57,7 +58,7 @@ def product() -> tuple[Source, ...]:
 
 
 def everything() -> tuple[Source, ...]:
-    return sources("raftdoc", "tests", "examples", "jepsen-lite")
+    return sources(*TREES)
 
 
 @cache

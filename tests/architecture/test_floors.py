@@ -54,6 +54,7 @@ def test_a_node_starts_without_the_http_client_that_hardly_any_needs() -> None:
     assert run.stdout.split() == ["False"]
 
 
+@pytest.mark.extended
 def test_no_modules_import_each_other_in_a_circle() -> None:
     """Imports inside functions and under TYPE_CHECKING count too: they hide a circle from Python, not from a reader."""
     by_name = {

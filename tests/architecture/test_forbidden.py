@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 
+import pytest
+
 from raftdoc.server.settings import SETTINGS
 
 from .source_tree import PURE_PACKAGES, Source, calls, everything, imports, product, sources
@@ -63,6 +65,7 @@ def test_no_timeout_can_swallow_a_cancellation() -> None:
     assert swallowing == []
 
 
+@pytest.mark.extended
 def test_nothing_is_raised_within_except_star() -> None:
     """The Python 3.11.2 of Debian 12 puts it into a group, which the next handler does not look for."""
     raised = [
@@ -111,6 +114,7 @@ def test_pure_floors_neither_log_nor_measure() -> None:
     assert acting == []
 
 
+@pytest.mark.extended
 def test_no_test_sleeps_instead_of_waiting_for_a_condition() -> None:
     asleep = [
         f"{source.name}:{line}" for source in sources("tests") for name, line in calls(source) if name == BLOCKING_SLEEP
@@ -118,6 +122,7 @@ def test_no_test_sleeps_instead_of_waiting_for_a_condition() -> None:
     assert asleep == []
 
 
+@pytest.mark.extended
 def test_an_asynchronous_sleep_in_a_test_stands_in_a_loop_that_looks() -> None:
     outside = [
         f"{source.name}:{node.lineno}"
@@ -135,6 +140,7 @@ def _outside_loops(node: ast.AST) -> Iterator[ast.AST]:
             yield from _outside_loops(child)
 
 
+@pytest.mark.extended
 def test_no_mock_and_no_patch() -> None:
     mocked = [
         f"{source.name}:{line} {name}"
@@ -145,6 +151,7 @@ def test_no_mock_and_no_patch() -> None:
     assert mocked == []
 
 
+@pytest.mark.extended
 def test_bytes_from_outside_never_become_code() -> None:
     dangerous = {"pickle", "marshal", "shelve", "dill"}
     found = [

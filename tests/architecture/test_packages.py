@@ -5,14 +5,15 @@ from __future__ import annotations
 import ast
 import re
 
-from .source_tree import PACKAGE, everything, product
+from .source_tree import PACKAGE, REPOSITORY, TREES, sources
 
 CATCH_ALL_NAMES = {"utils", "util", "helpers", "helper", "common", "base", "misc", "manager", "managers"}
 LISTED = re.compile(r"^ *([a-z_]+)  +[^ ]", re.MULTILINE)
 
 
 def test_no_module_has_a_name_that_says_nothing() -> None:
-    vague = [source.name for source in everything() if CATCH_ALL_NAMES & set(source.path.stem.split("_"))]
+    paths = [path for tree in TREES for path in (REPOSITORY / tree).rglob("*.py")]
+    vague = [path for path in paths if CATCH_ALL_NAMES & set(path.stem.split("_"))]
     assert vague == []
 
 
@@ -20,8 +21,8 @@ def test_every_package_has_a_contract_and_something_in_it() -> None:
     packages = [path for path in PACKAGE.iterdir() if (path / "__init__.py").exists()]
     without_contract = [
         source.name
-        for source in product()
-        if source.path.stem == "__init__" and source.package and not ast.get_docstring(source.tree)
+        for source in sources("raftdoc", named="__init__.py")
+        if source.package and not ast.get_docstring(source.tree)
     ]
     empty = [path.name for path in packages if len(list(path.rglob("*.py"))) < 2]
     assert without_contract == []
@@ -30,19 +31,18 @@ def test_every_package_has_a_contract_and_something_in_it() -> None:
 
 def test_the_modules_that_a_package_lists_are_there() -> None:
     missing = []
-    for source in everything():
-        if source.path.stem == "__init__":
-            there = {path.stem for path in source.path.parent.iterdir()}
-            listed = LISTED.findall(ast.get_docstring(source.tree) or "")
-            missing += [(source.name, name) for name in listed if name not in there]
+    for source in sources(*TREES, named="__init__.py"):
+        there = {path.stem for path in source.path.parent.iterdir()}
+        listed = LISTED.findall(ast.get_docstring(source.tree) or "")
+        missing += [(source.name, name) for name in listed if name not in there]
     assert missing == []
 
 
 def test_a_package_that_lists_its_modules_names_all_of_them() -> None:
     left_out = []
-    for source in product():
+    for source in sources("raftdoc", named="__init__.py"):
         text = ast.get_docstring(source.tree) or ""
-        if source.path.stem == "__init__" and LISTED.search(text):
+        if LISTED.search(text):
             folder = source.path.parent
             there = {path.stem for path in folder.glob("[a-z]*.py")}
             there |= {path.parent.name for path in folder.glob("*/__init__.py")}

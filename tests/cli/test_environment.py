@@ -17,6 +17,7 @@ NO_PROXY_HERE = "http://127.0.0.1:9"
 
 @pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("command", [["status"], ["cluster", "status"], ["shell", "-c", "dbs"]])
+@pytest.mark.extended
 def test_commands_ask_the_node_itself_whatever_proxy_is_set(raftdoc_cluster: LocalCluster, command: list[str]) -> None:
     environment = os.environ | dict.fromkeys(("http_proxy", "HTTP_PROXY", "all_proxy"), NO_PROXY_HERE)
     line = [sys.executable, "-m", "raftdoc", command[0], *command[1:], "--url", raftdoc_cluster.urls[0]]

@@ -68,6 +68,7 @@ def report(ended: subprocess.CompletedProcess[str]) -> dict[str, Any]:
     return value
 
 
+@pytest.mark.extended
 def test_log_and_groups_are_shown_and_nothing_is_changed(data: Path) -> None:
     before = contents(data)
     ended = inspect(data)

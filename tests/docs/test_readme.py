@@ -14,7 +14,9 @@ import pytest
 
 from .manual import REPOSITORY, manual
 
-SET_UP = re.compile(r"^python3 -m venv \.venv && .*$", re.MULTILINE)
+SET_UP = re.compile(r"^python3 -m venv --upgrade-deps \.venv && .*$", re.MULTILINE)
+VENV = "python3 -m venv --upgrade-deps .venv"
+"""The pip of Debian 12 takes twice as long as a current one to read the lists of the packages' files."""
 INSTALL = (
     ".venv/bin/pip install -q --no-compile --require-hashes -r requirements.lock",
     ".venv/bin/pip install -q --no-deps --no-build-isolation -e .",
@@ -27,8 +29,8 @@ def set_up_commands() -> list[list[str]]:
 
 def test_there_are_two_set_up_commands_of_one_line_each() -> None:
     assert set_up_commands() == [
-        ["python3 -m venv .venv", *INSTALL, ".venv/bin/raftdoc dev"],
-        ["python3 -m venv .venv", *INSTALL, ".venv/bin/python -m pytest -n auto --dist worksteal"],
+        [VENV, *INSTALL, ".venv/bin/raftdoc dev"],
+        [VENV, *INSTALL, ".venv/bin/python -m pytest -n auto --dist worksteal"],
     ]
 
 

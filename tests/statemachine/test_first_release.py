@@ -10,6 +10,8 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from raftdoc.document import encode_json, id_key
 from raftdoc.errors import InvalidRequest
 from raftdoc.levels import LEVEL_MIN
@@ -81,6 +83,7 @@ def asked_changes(level: int) -> tuple[bytes, list[tuple[str, bytes]]]:
     return setup, asked
 
 
+@pytest.mark.extended
 def test_replicas_of_the_first_release_and_of_this_one_do_not_part(tmp_path: Path) -> None:
     first_release = release_or_skip("0.1.0", tmp_path)
     setup, asked = asked_changes(LEVEL_MIN)

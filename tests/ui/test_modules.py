@@ -45,6 +45,7 @@ def run(browser: Browser, raftdoc_cluster: LocalCluster) -> Iterator[Any]:
     assert look.faults == []
 
 
+@pytest.mark.extended
 def test_a_document_read_and_written_is_the_same_text(run: Any) -> None:
     written = run("core/json.js", "(m, text) => m.write(m.parse(text))", DOCUMENT)
     assert written == DOCUMENT.replace("\\u2028", "\u2028")

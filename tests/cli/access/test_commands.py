@@ -65,6 +65,7 @@ def ada(terminal: Terminal) -> Terminal:
     ],
     ids=" ".join,
 )
+@pytest.mark.extended
 def test_a_command_without_a_login_says_in_one_line_what_to_do(terminal: Terminal, command: list[str]) -> None:
     (terminal.home / "new.ndjson").write_text("{}")
     refused = terminal.run(*command)

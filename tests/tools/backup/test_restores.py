@@ -106,6 +106,7 @@ def _run(cluster: LocalCluster, work: Callable[[AsyncClient], Awaitable[Any]]) -
 
 @pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("parts", [1, 3])
+@pytest.mark.extended
 def test_a_restore_that_was_interrupted_continues(
     cluster: LocalCluster, client: Client, tmp_path: Path, capsys: pytest.CaptureFixture[str], parts: int
 ) -> None:

@@ -40,6 +40,7 @@ def files(
     return subprocess.run(line, capture_output=True, timeout=60, check=False, cwd=cwd, input=given)
 
 
+@pytest.mark.extended
 def test_one_file_there_and_back(raftdoc_cluster: LocalCluster, shop: Database, tmp_path: Path) -> None:
     (tmp_path / "ink.png").write_bytes(CONTENT)
     done = files(raftdoc_cluster, "put", "ink.png", "a/b.png", cwd=tmp_path)
