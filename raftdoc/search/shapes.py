@@ -18,6 +18,7 @@ import numpy as np
 import orjson
 from numpy.typing import NDArray
 
+from raftdoc.errors import NotIndexable
 from raftdoc.query.derived.shapes import Candidate, Equalities, Matches
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.geo import ANY_HASH, PLANE, hash_at, shape_fields
@@ -81,7 +82,10 @@ class ShapesWriter:
 
     def add(self, bodies: Sequence[bytes]) -> None:
         for row, document in enumerate(map(orjson.loads, bodies), self._row_count):
-            if self._membership is not None and not self._membership.has(document, DocumentWork(None)):
+            try:
+                if self._membership is not None and not self._membership.has(document, DocumentWork(None)):
+                    continue
+            except NotIndexable:
                 continue
             hashes = [hash_at(document, path) for path in self._hashed_paths]
             for path, field in self._fields.items():

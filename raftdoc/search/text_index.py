@@ -22,6 +22,7 @@ import orjson
 from xxhash import xxh3_128_hexdigest
 
 from raftdoc.document import JsonValue
+from raftdoc.errors import NotIndexable
 from raftdoc.query.derived.generation import LiveSegment
 from raftdoc.query.filters.text import TextSearch
 from raftdoc.query.indexes.definition import IndexDefinition
@@ -94,13 +95,17 @@ class TextWriter:
         numbers: list[int] = []
         strings: list[tuple[int, int, int, float]] = []
         for row, document in enumerate(map(orjson.loads, bodies), self._row_count):
-            if not self._fields.has(document):
+            try:
+                if not self._fields.has(document):
+                    continue
+                values = self._fields.other_values(document)[: self._prefix_length] if self._prefix_length else []
+                texts = [*self._fields.strings(document)]
+            except NotIndexable:
                 continue
-            if self._prefix_length:
-                values = self._fields.other_values(document)[: self._prefix_length]
+            if values:
                 numbers.append(self._postings.number_of(_prefix_term(values)))
                 strings.append((1, row, 1, 1.0))
-            for text, weight, language in self._fields.strings(document):
+            for text, weight, language in texts:
                 words, start = self._words_of((language, False, False)), len(numbers)
                 for piece in words.pieces(text):
                     numbers += map(self._numbers_of(words).__getitem__, piece)

@@ -96,3 +96,18 @@ async def test_an_index_needs_its_collection_and_a_known_type(orders):
         await orders.create_search_index(SearchIndexModel(definition(), "near", "vectorSearch"))
     with pytest.raises(OperationFailure, match="type of a search index"):
         await orders.create_search_index(SearchIndexModel(definition(), "near", "other"))
+
+
+async def test_each_kind_of_index_takes_the_default_collation_as_in_mongodb(orders):
+    places = await orders.database.create_collection("places", collation={"locale": "en", "strength": 2})
+    await places.insert_many([{"_id": n, "v": [n, 1], "odd": "nY"[n % 2], "t": "cafe"} for n in range(4)])
+    await places.create_search_index(SearchIndexModel(definition(), "near", "vectorSearch"))
+    await places.create_search_index(SearchIndexModel({"mappings": {"dynamic": True}}))
+    assert await ids(places, search([0, 1], filter={"odd": "y"})) == [1, 3]
+    assert await ids(places, {"$search": {"text": {"query": "cafe", "path": "t"}}}) == [0, 1, 2, 3]
+    await places.create_index([("v", "2dsphere")])
+    assert (await places.index_information())["v_2dsphere"]["collation"]["locale"] == "en"
+    for key in (("t", "text"), ("v", "2d")):
+        with pytest.raises(OperationFailure, match="collation simple"):
+            await places.create_index([key])
+        await places.create_index([key], collation={"locale": "simple"})

@@ -7,8 +7,10 @@ from random import Random
 
 import pytest
 
-from raftdoc.errors import InvalidQuery
+from raftdoc.errors import InvalidQuery, NotIndexable
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.query.indexes.work import DocumentWork
 from raftdoc.query.reads.prefixes import prefix_of
 from raftdoc.query.reads.requests import parse_aggregate, parse_find
 from raftdoc.search import point_arrays, shapes
@@ -145,3 +147,10 @@ def test_apply_refuses_a_polygon_that_crosses_itself(tmp_path):
 def test_the_read_set_of_the_nearest_documents_does_not_end_at_an_id():
     assert prefix_of(parse_find({"filter": {"at": {"$near": [0, 0]}}}), 3) is None
     assert prefix_of(parse_aggregate({"pipeline": [geo_near(), {"$limit": 3}]}), None) is None
+
+
+def test_a_suspended_index_still_refuses_a_shape_that_is_not_valid():
+    index = parse_index_definition({"fields": {"at": "2dsphere"}, "collation": {"locale": "en"}})
+    assert index.is_suspended
+    with pytest.raises(NotIndexable, match="no valid shape"):
+        index.key_maker().entries({"at": [200, 0]}, DocumentWork(20))

@@ -12,6 +12,7 @@ from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.text import SEARCH_LENGTH_MAX, parse_text_search
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.search import arrays, postings
+from raftdoc.search.text_index import TextIndexes
 from raftdoc.statemachine import commands
 from tests.search.lagging import Lagging
 
@@ -170,3 +171,15 @@ def test_apply_refuses_unknown_languages_arrays_beside_the_text_and_a_second_tex
         assert not world.put({"_id": 1, **members}).is_ok
     assert world.put({"_id": 1, "language": "DE", "other": {"language": "xx"}}).is_ok
     assert world.runner.one(commands.create_index("c", parse_index_definition(TITLES))).code == "conflict"
+
+
+def test_a_document_that_the_index_refuses_does_not_stop_the_builder(tmp_path):
+    # The builder runs beside the build of the log, which may not have reached the document yet.
+    index = parse_index_definition({"fields": {"k": 1, "t": "text"}})
+    library = TextIndexes()
+    writer = library.create(index, str(tmp_path))
+    refused = [{"k": [1], "t": "cafe"}, {"k": 1, "t": "cafe", "language": "other"}]
+    writer.add([*map(orjson.dumps, [*refused, {"k": 1, "t": "cafe"}])])
+    writer.finish()
+    (found,) = library.open(index, str(tmp_path)).postings.of(["cafe"])
+    assert found.rows.tolist() == [2]

@@ -55,6 +55,9 @@ class IndexCollations:
             if self._directory.level < definition.level:
                 raise UpgradeUnfinished(definition.level, self._directory.level)
             await check_library(self._nodes, request, library)
+        if definition.is_search:
+            # As in Atlas, it knows nothing of the default collation.
+            return definition
         if definition.collation is None:
             default = await self._defaults.of(request, database, collection)
             if default is None or definition.is_simple_by_choice:

@@ -261,13 +261,13 @@ class Plan:
         `was_found`: a query by the filter has just returned this version of it. If the filter draws with `$rand`, that
         draw counts: the document would need luck twice. Without the text index, nothing else is known of `$text`.
         """
-        if self._lacks_text_index:
+        if self.lacks_text_index:
             return was_found
         seed = self.context.seed
         return self.filter.matches(document, self.context) or (was_found and self.context.seed != seed)
 
     @property
-    def _lacks_text_index(self) -> bool:
+    def lacks_text_index(self) -> bool:
         return self.filter.text is not None and self.filter.text.test is None
 
     def take_text_index(self, reader: DocumentReader, budget: Budget) -> Generator[None, None, None]:

@@ -221,6 +221,9 @@ class Search:
 
         It stops reading after `bytes_max`: other writes may have made the documents far larger than they were.
         """
+        if self._plan.lacks_text_index:
+            # Safety: a retry gets here although its own search has failed. Without the index, nothing would match.
+            await self._find_ids()
         replica = await self._barrier()
         self._check_epoch(replica)
         documents, unread = self._first_stored(replica, keys, bytes_max)

@@ -16,7 +16,10 @@ class SegmentWriter(Protocol):
         """About the most memory that it takes until it has finished. The builder ends a segment by this number."""
 
     def add(self, bodies: Sequence[bytes]) -> None:
-        """Add documents, as JSON. Each one is the next row, even if the index has nothing of it."""
+        """Add documents, as JSON. Each one is the next row, even if the index has nothing of it.
+
+        It has nothing of a document that it refuses. Apply has not come to that one yet, and will fail the build.
+        """
 
     def finish(self) -> None:
         """Complete the files. They need not be synced: a checksum finds those that a crash has damaged."""

@@ -150,10 +150,10 @@ class IndexDefinition(NamedTuple):
 
     def key_maker(self) -> KeyMaker:
         """Return a new maker of the index's entries."""
-        if self.collation is None:
+        # A derived index has no keys to fold. Only its partial filter follows the collation, and needs the tables.
+        if self.collation is None or (self.kind.library is not None and self.partial is None):
             return self.kind.key_maker(self)
         if self.kind.library is not None:
-            # It has no keys to fold. Only its partial filter follows the collation.
             maker = self.kind.key_maker(self)
         else:
             inner = self.kind.key_maker(self._replace(partial=None, partial_root=None))

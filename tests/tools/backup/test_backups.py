@@ -576,3 +576,31 @@ def test_a_restore_and_a_copy_have_every_kind_of_index(
         for suffix in ("", "-restored", "-copied")
     ]
     assert others == [own, own]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("options", [{}, {"collation": {"locale": "en", "strength": 2}}])
+def test_a_restore_can_be_searched_with_every_kind_of_derived_index(
+    run: Run, raftdoc_database: Database, copies: Client, tmp_path: Path, options: dict[str, Any]
+) -> None:
+    shop, simple = raftdoc_database, {"locale": "simple"}
+    shop.create_collection("places", options)
+    places = shop["places"]
+    places.insert_many([{"_id": n, "t": f"cafe w{n}", "v": [n, 1], "at": [n, 1]} for n in range(3)])
+    places.create_index({"t": "text"}, weights={"t": 3}, default_language="de", collation=simple)
+    places.create_index({"v": "2d"}, min=0, max=10, collation=simple)
+    places.create_index({"t": 1, "at": "2dsphere"})
+    places.create_index({"t": "search"})
+    places.create_vector_index("v", 2, similarity="euclidean")
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    assert run("restore", shop.name, str(tmp_path), "--as", f"{shop.name}-restored")[0] == 0
+    restored = copies[f"{shop.name}-restored"]["places"]
+    assert [*map(definition_of, restored.indexes())] == [*map(definition_of, places.indexes())]
+    for first in (
+        {"$match": {"$text": {"$search": "w2"}}},
+        {"$geoNear": {"near": [2, 1], "key": "v"}},
+        {"$geoNear": {"near": [2, 1], "key": "at", "spherical": True}},
+        {"$search": {"text": {"query": "w2", "path": "t"}}},
+        {"$vectorSearch": {"path": "v", "queryVector": [2, 1], "limit": 1}},
+    ):
+        assert [each["_id"] for each in restored.aggregate([first, {"$limit": 1}])] == [2]
