@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import re
 
-from .source_tree import PACKAGE, REPOSITORY, TREES, sources
+from .source_tree import PACKAGE, REPOSITORY, TREES, product, sources
 
 CATCH_ALL_NAMES = {"utils", "util", "helpers", "helper", "common", "base", "misc", "manager", "managers"}
 LISTED = re.compile(r"^ *([a-z_]+)  +[^ ]", re.MULTILINE)
