@@ -160,7 +160,7 @@ class Connection(asyncio.Protocol):
         if len(data) < length:
             self._wanted = length
             return False
-        message = bytes(data[:length])
+        message = bytes(data if len(data) == length else data[:length])
         del data[:length]
         self._wanted = HEADER.size
         self._last = message if length <= STREAMED_BYTES_MAX else b""

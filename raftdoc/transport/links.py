@@ -70,7 +70,7 @@ class OutboundLink(asyncio.Protocol):
     def has_tls(self) -> bool:
         return self._handshake.certified is not None
 
-    def write(self, frame: bytes) -> None:
+    def write(self, frame: bytes | memoryview) -> None:
         """Write a frame on an open link. While `is_paused`, the frame only makes the buffer grow."""
         assert self._transport is not None
         self._transport.write(frame)

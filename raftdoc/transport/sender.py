@@ -12,7 +12,7 @@ from random import Random
 from typing import Any, Final, Protocol
 
 from raftdoc.ids import NodeId
-from raftdoc.limits import PEER_QUEUE_RESERVE_FACTOR
+from raftdoc.limits import MIB, PEER_QUEUE_RESERVE_FACTOR
 from raftdoc.pauses import doubled
 from raftdoc.resolver import Resolver
 from raftdoc.telemetry.metrics import Counter
@@ -24,11 +24,13 @@ from raftdoc.transport.metrics import TransportMetrics
 from raftdoc.transport.settings import TcpSettings
 from raftdoc.transport.tasks import spawn
 from raftdoc.transport.transport import ANSWERS, SENT_ONCE, Lane, Peer, Refusal, parse_address
-from raftdoc.wire.codec import Item, encode_messages, spoken_at
-from raftdoc.wire.frames import FrameKind, encode_frame
+from raftdoc.wire.codec import Item, encode_messages, pack_messages, spoken_at
+from raftdoc.wire.frames import FrameKind, encode_frame, encode_header
 
 log = logging.getLogger("raftdoc.transport")
 
+COPIED_BYTES_MAX: Final = 2 * MIB
+"""A longer body is not copied behind its header, but written by itself."""
 REPLACED: Final = "a new link has replaced it"
 
 
@@ -157,9 +159,9 @@ class Sender:
         if not items:
             self._metrics.dropped_too_new.value += 1
             return
-        body = encode_messages(items, self._version)
+        body = pack_messages(items, self._version)
         if len(body) <= self._settings.frame_bytes_max:
-            self._send_frame(encode_frame(FrameKind.MESSAGES, body), items)
+            self._send_frame(body, items)
         elif len(items) > 1:
             middle = len(items) // 2
             self.send(items[:middle])
@@ -225,12 +227,19 @@ class Sender:
             if link is not None:
                 link.abort(reason)
 
-    def _send_frame(self, frame: bytes, items: list[Item]) -> None:
+    def _send_frame(self, body: memoryview, items: list[Item]) -> None:
         link = self._link
-        if link is not None and link.is_open and not link.is_paused:
-            self._write(link, frame)
-        elif not self.queue.put(frame):
-            self._use_reserve(frame, items)
+        if link is None or not link.is_open or link.is_paused:
+            frame = encode_frame(FrameKind.MESSAGES, body)
+            if not self.queue.put(frame):
+                self._use_reserve(frame, items)
+        elif len(body) <= COPIED_BYTES_MAX:
+            self._write(link, encode_frame(FrameKind.MESSAGES, body))
+        else:
+            self._write(link, encode_header(FrameKind.MESSAGES, body))
+            if link.is_open:
+                link.write(body)
+                self._lane_metrics.sent_bytes.value += len(body)
 
     def _use_reserve(self, frame: bytes, items: list[Item]) -> None:
         """When the queue has no room for a frame, queue those of its messages that are never resent."""

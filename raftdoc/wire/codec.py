@@ -72,9 +72,16 @@ def spoken_at(version: int, items: list[Item]) -> list[Item]:
 
 def encode_messages(items: Sequence[Item], version: int = WIRE_VERSION_MAX) -> bytes:
     """Return the body of one frame with messages of any groups, in this order, for a link of this version."""
+    return bytes(pack_messages(items, version))
+
+
+def pack_messages(items: Sequence[Item], version: int) -> memoryview:
+    """Return what `encode_messages` does, in the library's buffer: to copy a large document takes tens of ms."""
     number_of = _NUMBER_OF
     rows = [(group, number_of[type(message)], message) for group, message in items]
-    return msgpack.packb((version, rows))  # type: ignore[no-any-return]
+    packer = msgpack.Packer(autoreset=False)
+    packer.pack((version, rows))
+    return packer.getbuffer()  # type: ignore[no-any-return]
 
 
 def decode_messages(body: Body, version: int = WIRE_VERSION_MAX) -> list[Item]:

@@ -35,10 +35,15 @@ class Frame(NamedTuple):
     """The body, over bytes that nothing else changes. It is valid for as long as the caller holds it."""
 
 
-def encode_frame(kind: FrameKind, body: bytes) -> bytes:
+def encode_frame(kind: FrameKind, body: bytes | memoryview) -> bytes:
     """Return the frame of a body. The body has at most FRAME_BYTES_MAX."""
+    return encode_header(kind, body) + body
+
+
+def encode_header(kind: FrameKind, body: bytes | memoryview) -> bytes:
+    """Return the bytes of a frame in front of its body."""
     assert len(body) <= FRAME_BYTES_MAX, len(body)
-    return HEADER.pack(len(body), kind, _checksum(kind, body)) + body
+    return HEADER.pack(len(body), kind, _checksum(kind, body))
 
 
 class FrameDecoder:
@@ -65,15 +70,14 @@ class FrameDecoder:
         frames: list[Frame] = []
         view = memoryview(data)
         while self._buffer:
-            # Take only the bytes that the unfinished frame lacks, so that no byte is copied more than twice.
+            # Take only the bytes that the unfinished frame lacks, so that no other frame is copied.
             missing = self._needed - len(self._buffer)
             self._buffer += view[:missing]
             view = view[missing:]
             if len(self._buffer) < self._needed:
                 return frames
-            held = bytes(self._buffer)
-            self._buffer.clear()
-            self._buffer += self._cut(memoryview(held), frames)
+            held, self._buffer = self._buffer, bytearray()
+            self._buffer += self._cut(memoryview(held).toreadonly(), frames)
         self._buffer += self._cut(view, frames)
         return frames
 
