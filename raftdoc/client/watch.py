@@ -23,6 +23,7 @@ from raftdoc.client.exchange import filter_document
 from raftdoc.client.options import CallOptions
 from raftdoc.client.typed import read_typed
 from raftdoc.client.values import DocumentId, DocumentT, encode
+from raftdoc.http.lines import LineSplitter
 
 log = logging.getLogger("raftdoc.client")
 
@@ -163,10 +164,9 @@ class AsyncWatch(Generic[DocumentT]):
             silence_s=SILENCE_S,
             is_endless=True,
         )
-        rest = b""
+        splitter = LineSplitter()
         async for piece in stream:
-            *lines, rest = (rest + piece).split(b"\n")
-            for text in lines:
+            for text in splitter.feed(piece):
                 line = _parse(text)
                 if "$error" in line:
                     problem = line["$error"]

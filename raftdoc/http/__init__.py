@@ -4,6 +4,7 @@
     responses   finds the responses
     fields      the header of a message
     bodies      the framing of a body, and flow control while it arrives
+    lines       cuts a body into lines
     codings     gzip and zstd
     urls        the URL of a node
 

@@ -18,6 +18,7 @@ from raftdoc.client.errors import InvalidRequest, NotFound, RaftdocError, TimedO
 from raftdoc.client.options import CallOptions, indexes_of_documents
 from raftdoc.database.backups.options import SECOND_MS
 from raftdoc.document.shard_hash import spans
+from raftdoc.http.lines import LineSplitter
 from raftdoc.ids import REVISION_ORDINAL_BITS
 from raftdoc.query.collections.options import as_whole, first_options, needs_whole
 from raftdoc.tools.backup.archive import Archive, Listing
@@ -414,10 +415,10 @@ class BackupReader:
             accept=NDJSON,
             silence_s=BATCH_TIMEOUT_S,
         )
-        rest = b""
+        splitter = LineSplitter()
         async with aclosing(stream):
             async for piece in stream:
-                *lines, rest = (rest + piece).split(b"\n")
+                lines = splitter.feed(piece)
                 if not lines:
                     yield None
                     continue

@@ -10,7 +10,7 @@ import pytest
 from raftdoc.cluster.members import status
 from raftdoc.errors import StateCorrupt
 from raftdoc.ids import BootId, GroupId, Incarnation, NodeId, Term
-from raftdoc.limits import KIB, MIB
+from raftdoc.limits import DOCUMENT_BYTES_CEILING, KIB, MIB
 from raftdoc.node.replica import Replica
 from raftdoc.node.snapshot_receiver import Incoming, Stage
 from raftdoc.statemachine.digest import recompute_digest
@@ -105,6 +105,22 @@ async def test_member_that_slept_through_compaction_catches_up_while_writes_cont
         assert is_stored_right(world, away)
         await put(world, first + 200, first + 300)
         await world.until("the log goes on from there", lambda: is_equal(world))
+
+
+@pytest.mark.extended
+async def test_a_snapshot_carries_the_longest_document() -> None:
+    async with small_log() as world:
+        away = await leave_behind(world)
+        # A character takes six bytes in JSON, and one in BSON.
+        body = b'{"_id":"long","s":"%b"}' % (b"\\u0001" * (DOCUMENT_BYTES_CEILING // 6 - 2))
+        database = world.database(await world.leader(DB))
+        await database.create_document(world.request(timeout_ms=60_000), DB, COLLECTION, "long", body)
+        await world.start(away)
+        await world.until("the digests agree", lambda: is_equal(world))
+        replica = replica_on(world, away)
+        assert replica is not None
+        assert replica.incarnation > 1, "it came by the log"
+        assert is_stored_right(world, away)
 
 
 async def test_old_incarnation_is_removed_in_the_background() -> None:

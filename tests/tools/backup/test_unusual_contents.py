@@ -1,4 +1,4 @@
-"""Odd names, unusual ids and the largest documents pass through the client, backups and restores."""
+"""Odd names, unusual ids and the largest documents pass through the client, feeds, backups and restores."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client
 from raftdoc.document.tagged import binary_value
-from raftdoc.limits import DOCUMENT_BYTES_MAX
+from raftdoc.limits import DOCUMENT_BYTES_CEILING, DOCUMENT_BYTES_MAX
 from raftdoc.testing.cluster import LocalCluster
 
 pytestmark = [pytest.mark.one_node, pytest.mark.extended]
@@ -57,3 +57,23 @@ def test_a_document_that_fits_only_as_bson_comes_back(raftdoc_cluster: LocalClus
         assert main(["backup", "restore", *url, "large", str(tmp_path)]) == 0
         assert [document["data"] == binary_value(data, 0) for document in client["large"]["c"].find()] == [True]
         client.drop_database("large")
+
+
+def test_a_feed_and_a_backup_carry_the_longest_document(raftdoc_cluster: LocalCluster, tmp_path: Path) -> None:
+    # A character takes six bytes in JSON, and one in BSON.
+    url, text = ["--url", raftdoc_cluster.urls[0]], "\1" * (DOCUMENT_BYTES_CEILING // 6 - 9)
+    with Client(raftdoc_cluster.urls) as client:
+        database = client.create_database("long")
+        database.keep_changes("1d", old=True)
+        documents = database["c"].with_options(timeout_s=120)
+        documents.put(1, {"s": text})
+        changes = iter(documents.watch(snapshot=True))
+        events = [next(changes), next(changes)]
+        documents.put(1, {"s": text, "n": 1})
+        events.append(next(changes))
+        assert [each.document is not None and each.document["s"] == text for each in events] == [True, False, True]
+        assert main(["backup", "create", *url, "long", str(tmp_path)]) == 0
+        client.drop_database("long")
+        assert main(["backup", "restore", *url, "long", str(tmp_path)]) == 0
+        assert [(each["n"], each["s"] == text) for each in documents.find()] == [(1, True)]
+        client.drop_database("long")

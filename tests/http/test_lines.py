@@ -1,0 +1,16 @@
+"""The lines of a body do not depend on its pieces."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftdoc.http.lines import LineSplitter
+
+
+@given(st.lists(st.text("ab\n", max_size=4).map(str.encode), max_size=6))
+def test_any_pieces_give_the_lines_of_the_whole(pieces: list[bytes]) -> None:
+    splitter = LineSplitter()
+    *lines, rest = b"".join(pieces).split(b"\n")
+    assert [line for piece in pieces for line in splitter.feed(piece)] == lines
+    assert splitter.feed(b"\n") == [rest]
