@@ -27,6 +27,8 @@ SLOW_MS: Final = 100
 """A request that takes at least this long is slow."""
 
 REQUEST_TIMEOUT_MS: Final = 10_000
+REQUEST_TIMEOUT_MS_PER_MIB: Final = 1000
+"""The default timeout grows by this much for each whole MiB of a body, or of a document that is changed."""
 REQUEST_TIMEOUT_MS_MAX: Final = 600_000
 DRAIN_TIMEOUT_MS: Final = 10_000
 WALL_CLOCK_SKEW_MS_MAX: Final = 10_000

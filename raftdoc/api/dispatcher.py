@@ -80,9 +80,11 @@ from raftdoc.levels import LEVEL_MIN
 from raftdoc.limits import (
     ACCOUNT_BYTES_MAX,
     HTTP_HEADER_KEPT_BYTES_MAX,
+    MIB,
     NS_PER_MS,
     OPTIONS_BYTES_MAX,
     QUERY_BODY_BYTES_MAX,
+    REQUEST_TIMEOUT_MS_MAX,
 )
 from raftdoc.routing.cancellation import WHY
 from raftdoc.routing.requests import Request
@@ -96,6 +98,7 @@ JSON_ONLY: Final = (JSON,)
 VERSIONS: Final = ("1.1", "1.0")
 _ABOUT_BODIES: Final = frozenset({b"accept", b"content-length", b"idempotency-key", b"transfer-encoding"})
 """The headers that are checked in a request without a body."""
+TIMEOUT_NS_MAX: Final = REQUEST_TIMEOUT_MS_MAX * NS_PER_MS
 AS_IT_IS: Final = AcceptedCoding(None, False)
 STREAMED_BODIES: Final = frozenset({Body.DOCUMENTS, Body.LINES, Body.FILE})
 """The bodies that their handlers read while they arrive."""
@@ -171,6 +174,7 @@ class Dispatcher:
         """Answer a request on its channel: exactly once, now or later."""
         now_ns = self._now_ns()
         call = Call(message, payload, channel, now_ns, Request(now_ns + self._timeout_ns))
+        call.request.deadline_max_ns = now_ns + TIMEOUT_NS_MAX
         result = self._attempt(call, self._check)
         if type(result) is Response:
             self._respond(call, result)
@@ -340,7 +344,7 @@ class Dispatcher:
     def _take_terms(self, call: Call, terms: Terms) -> None:
         request = call.request
         if terms.timeout_ms is not None:
-            request.deadline_ns = call.started_ns + terms.timeout_ms * NS_PER_MS
+            request.deadline_ns = request.deadline_max_ns = call.started_ns + terms.timeout_ms * NS_PER_MS
         request.consistency = terms.consistency
         request.max_staleness_ms = terms.max_staleness_ms
         request.min_index = terms.min_index
@@ -444,6 +448,8 @@ class Dispatcher:
         return self._receive(call, route, limit, room)
 
     def _call(self, call: Call, route: Route) -> HandlerResult:
+        if len(call.body) >= MIB:
+            call.request.allow_time_for(len(call.body))
         if route.body is Body.READ and len(call.body) > (limit := self._other_bytes_max[Body.OBJECT]):
             if b'"pending"' not in call.body:
                 raise TooLarge("a query without pending writes", limit=limit, came=len(call.body))

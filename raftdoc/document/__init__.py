@@ -30,6 +30,7 @@ It does not know collections, storage or the query language.
     bson_size     the size of a value in BSON
     pieces        decodes long JSON without holding the GIL for long
     members       decodes only the members that a caller needs
+    member_search finds such members in a long document
     path          dotted paths, and what they reach through arrays
     patch         JSON Patch and JSON Merge Patch
     shard_hash    the hash of an id

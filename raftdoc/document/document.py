@@ -24,7 +24,7 @@ from raftdoc.document.key import encode_key
 from raftdoc.document.later_types import RESERVED_NAMES, TYPES_LEVEL, UNTAGGED, tag_at
 from raftdoc.document.names import NAMES_SINCE
 from raftdoc.document.number_forms import with_plain_longs, with_stored_numbers
-from raftdoc.document.pieces import decode_json
+from raftdoc.document.pieces import AT_ONCE_BYTES_MAX, decode_json
 from raftdoc.document.strict_json import (
     NOT_NORMAL,
     TooDeep,
@@ -70,6 +70,8 @@ _TO_CHECK = re.compile(
 )
 """In normal bytes, what may be a name that begins with `$`, unless it is the tag of an object id or a date that is
 surely valid. A name follows `{` or `,`, and a quotation mark in a string follows a backslash."""
+_CHECKED_BYTES_MAX: Final = 64
+"""The pattern looks no further ahead."""
 _WHITE_SPACE: Final = b" \t\r\n"
 
 BSON_SIZE_LEVEL: Final = 3
@@ -157,7 +159,16 @@ def _checked(value: dict[str, JsonValue], normal: bytes, bytes_max: int, level: 
 
 def may_have_dollar_names(normal: bytes) -> bool:
     """Return False if no name in normal bytes begins with `$`, except the tags of usual dates and object ids."""
-    return ord("$") in normal and _TO_CHECK.search(normal) is not None
+    if len(normal) <= AT_ONCE_BYTES_MAX:
+        return ord("$") in normal and _TO_CHECK.search(normal) is not None
+    for start in range(0, len(normal), AT_ONCE_BYTES_MAX):
+        stop = start + AT_ONCE_BYTES_MAX
+        if normal.find(b"$", start, stop + 1) >= 0:
+            # What is found behind `stop` may be cut off. The next search sees all of it.
+            found = _TO_CHECK.search(normal, start, stop + _CHECKED_BYTES_MAX)
+            if found is not None and found.start() < stop:
+                return True
+    return False
 
 
 def document_of(

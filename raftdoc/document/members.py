@@ -13,7 +13,8 @@ from typing import Any, Final
 
 import orjson
 
-from raftdoc.document.pieces import AT_ONCE_BYTES_MAX, decode_each
+from raftdoc.document.member_search import decode_named
+from raftdoc.document.pieces import AT_ONCE_BYTES_MAX
 
 SHARE_MAX: Final = 0.6
 """A share of the bytes of a document. Cutting off less saves no time."""
@@ -24,7 +25,7 @@ _PLAIN_NAME = re.compile(r"\w+", re.ASCII)
 def decode_members(documents: list[bytes], names: Set[str]) -> list[dict[str, Any]]:
     """Return documents (normal JSON) as objects. They may lack members, but none with one of these names."""
     if max(map(len, documents), default=0) > AT_ONCE_BYTES_MAX:
-        return decode_each(documents)
+        return [decode_named(document, names) for document in documents]
     try:
         ends = _decode_ends(documents, names) if documents else None
     except orjson.JSONDecodeError:

@@ -37,7 +37,8 @@ _MAY_BE_PLAIN = re.compile(
 
 def with_stored_numbers(text: bytes) -> bytes:
     """Return JSON whose tagged scalars are valid, with its numbers in the stored form."""
-    return _MAY_BE_PLAIN.sub(_stored, text) if ord("$") in text else text
+    # Both searches are many times faster than the pattern.
+    return _MAY_BE_PLAIN.sub(_stored, text) if ord("$") in text and b'{"$number' in text else text
 
 
 def _stored(found: re.Match[bytes]) -> bytes:

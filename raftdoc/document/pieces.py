@@ -35,11 +35,6 @@ def decode_json(text: bytes) -> Any:
         return orjson.loads(text)
 
 
-def decode_each(texts: list[bytes]) -> list[Any]:
-    """Return `decode_json` of each text, without a call in Python for each short one."""
-    return [*map(orjson.loads if max(map(len, texts), default=0) <= AT_ONCE_BYTES_MAX else decode_json, texts)]
-
-
 def decode_in_pieces(text: bytes, piece_bytes: int = PIECE_BYTES) -> Any:
     """Return the value of JSON without white space.
 
@@ -53,6 +48,11 @@ def decode_in_pieces(text: bytes, piece_bytes: int = PIECE_BYTES) -> Any:
     if stop != len(text):
         raise ValueError(f"more text follows at {stop}")
     return value
+
+
+def decode_at(text: bytes, start: int) -> Any:
+    """Return the value that begins at an offset of valid JSON without white space."""
+    return _value(text, start, PIECE_BYTES)[0]
 
 
 def _value(text: bytes, start: int, piece_bytes: int) -> tuple[Any, int]:

@@ -256,7 +256,7 @@ class GatewayServer:
         self._waiting_bytes += size
         try:
             async with self._turn:
-                return await self._parser.run_in_turn(parse)
+                return await self._parser.run_in_turn(parse, size)
         finally:
             self._waiting_bytes -= size
 

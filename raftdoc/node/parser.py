@@ -11,12 +11,19 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from raftdoc.errors import DeadlineExceeded, OverBudget
-from raftdoc.limits import NS_PER_S, PARSE_QUEUE_BYTES_MAX, PARSED_AT_ONCE_BYTES_MAX
+from raftdoc.limits import MIB, NS_PER_S, PARSE_QUEUE_BYTES_MAX, PARSED_AT_ONCE_BYTES_MAX
 
 T = TypeVar("T")
+
+LONG_BYTES: Final = 2 * MIB
+
+
+class _Lane(NamedTuple):
+    executor: ThreadPoolExecutor
+    turn: asyncio.Lock
 
 
 def is_large(text: bytes) -> bool:
@@ -25,14 +32,17 @@ def is_large(text: bytes) -> bool:
 
 
 class Parser:
-    """The parser of a server. It has one thread, created when it is first needed: two would only compete for
-    the GIL."""
+    """The parser of a server. Its threads are created when they are first needed.
+
+    One takes the work above `LONG_BYTES`, which can last seconds, and one takes the rest. More would only compete for
+    the GIL.
+    """
 
     def __init__(self, now_ns: Callable[[], int]) -> None:
         self._now_ns = now_ns
-        self._executor = ThreadPoolExecutor(1, thread_name_prefix="parser")
+        self._short = _Lane(ThreadPoolExecutor(1, thread_name_prefix="parser"), asyncio.Lock())
+        self._long = _Lane(ThreadPoolExecutor(1, thread_name_prefix="parser-long"), asyncio.Lock())
         self._waiting_bytes = 0
-        self._turn = asyncio.Lock()
 
     async def parse(
         self,
@@ -68,20 +78,25 @@ class Parser:
         self._waiting_bytes += byte_count
         try:
             async with asyncio.timeout((deadline_ns - self._now_ns()) / NS_PER_S):
-                return await asyncio.get_running_loop().run_in_executor(self._executor, work)
+                return await asyncio.get_running_loop().run_in_executor(self._lane(byte_count).executor, work)
         except TimeoutError:
             raise DeadlineExceeded("the body was not parsed before the deadline") from None
         finally:
             self._waiting_bytes -= byte_count
 
-    async def run_in_turn(self, work: Callable[[], T]) -> T:
+    async def run_in_turn(self, work: Callable[[], T], byte_count: int = 0) -> T:
         """Return the result of work that must not be refused, such as the answer to a write that is done.
 
-        The thread has one such work at a time, so a body waits behind one at most.
+        A thread has one such work at a time, so a body waits behind one at most. `byte_count` chooses the thread.
         """
-        async with self._turn:
-            return await asyncio.get_running_loop().run_in_executor(self._executor, work)
+        lane = self._lane(byte_count)
+        async with lane.turn:
+            return await asyncio.get_running_loop().run_in_executor(lane.executor, work)
+
+    def _lane(self, byte_count: int) -> _Lane:
+        return self._long if byte_count > LONG_BYTES else self._short
 
     def close(self) -> None:
         """Start nothing more. The result of running work is not needed any more, but the process waits for its end."""
-        self._executor.shutdown(wait=False, cancel_futures=True)
+        for lane in (self._short, self._long):
+            lane.executor.shutdown(wait=False, cancel_futures=True)

@@ -9,6 +9,7 @@ from typing import Final, Literal, NamedTuple
 from raftdoc.access.caller import Caller
 from raftdoc.errors import NoLeader, NotFound
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index, NodeId
+from raftdoc.limits import MIB, NS_PER_MS, REQUEST_TIMEOUT_MS_PER_MIB
 from raftdoc.query.context import Budget
 from raftdoc.query.joined_reads import JoinedReads
 from raftdoc.routing.cancellation import Cancellation
@@ -117,6 +118,10 @@ class Request:
     """The snapshot that its queries read: see `database.history`. Empty: they read the present state."""
     validates: bool = True
     """False: it asks that no schema or validator refuse its writes (see `auth.permissions`), from version 3 on."""
+    deadline_max_ns: int = 0
+    """How far `allow_time_for` may move the deadline. By default, it cannot."""
+    allowed_ns: int = 0
+    """The time that `allow_time_for` has granted."""
 
     group: GroupId | None = None
     """The group that answered; None while none did, or when more than one did."""
@@ -136,6 +141,13 @@ class Request:
     def is_cancelled(self) -> bool:
         """Whether an administrator has cancelled the request. A client that disconnects does not count."""
         return self.cancellation is not None and self.cancellation.is_requested
+
+    def allow_time_for(self, byte_count: int) -> None:
+        """Extend a default timeout for a large body or document. Only the largest one counts."""
+        more_ns = byte_count // MIB * REQUEST_TIMEOUT_MS_PER_MIB * NS_PER_MS - self.allowed_ns
+        if more_ns > 0 and self.deadline_max_ns > self.deadline_ns:
+            self.allowed_ns += more_ns
+            self.deadline_ns = min(self.deadline_ns + more_ns, self.deadline_max_ns)
 
     def cancel(self) -> None:
         """End the request before its next step."""
@@ -166,6 +178,8 @@ class Request:
             validates=self.validates,
             written=self.written,
             at=self.at,
+            deadline_max_ns=self.deadline_max_ns,
+            allowed_ns=self.allowed_ns,
         )
 
     def in_shard(self, group: GroupId) -> Request:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftdoc.limits import DOCUMENT_BYTES_MAX
+from raftdoc.limits import DOCUMENT_BYTES_MAX, MIB
 from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange
 
 ENDLESS: Final = 1 << 62
@@ -42,6 +42,9 @@ PARSED_BYTES_PER_US: Final = 100
 INDEX_STEPS_PER_US: Final = 2
 """Fields of an index on one element of an array, per microsecond."""
 
+COUNTED_BYTES_MAX: Final = 1 * MIB
+"""A longer document takes long in any case, and so would counting its elements."""
+
 _ARRAY: Final = ord("[")
 
 
@@ -61,7 +64,9 @@ def effort_of_updates(count: int, texts: bytes) -> int:
 
 def elements_in(document: bytes) -> int:
     """Return about how many elements the arrays of a document have at most."""
-    return document.count(b",") + 1 if _ARRAY in document else 0
+    if _ARRAY not in document:
+        return 0
+    return (document.count(b",") if len(document) <= COUNTED_BYTES_MAX else len(document) // 2) + 1
 
 
 def effort_of_change(change: EncodedChange, stored: bytes) -> int:
@@ -72,7 +77,7 @@ def effort_of_change(change: EncodedChange, stored: bytes) -> int:
         # Each copy can double the document.
         copy_count = min(body.count(b'"copy"'), DOCUMENT_BYTES_MAX.bit_length())
         effort += min((len(stored) + len(body)) * ((1 << copy_count) - 1), DOCUMENT_BYTES_MAX) // BYTES_PER_US
-    if b"[" not in stored:
+    if b"[" not in stored or len(stored) > COUNTED_BYTES_MAX:
         return effort
     shard_count = sum(text.count(b":") + text.count(b",") for text in (body, array_filters or b"", guard or b""))
     return effort + shard_count * stored.count(b",") // TESTS_PER_US

@@ -17,6 +17,7 @@ from raftdoc.api.protocol.parsing import Parser, is_large
 from raftdoc.api.server import HttpServer
 from raftdoc.errors import DeadlineExceeded, OverBudget
 from raftdoc.limits import NS_PER_S, OPTIONS_BYTES_MAX, PARSE_QUEUE_BYTES_MAX, PARSED_AT_ONCE_BYTES_MAX
+from raftdoc.node.parser import LONG_BYTES
 
 from .conftest import SMALL, Api
 from .requests import DOCS, put, until
@@ -83,6 +84,15 @@ async def test_the_loop_turns_while_something_large_is_parsed() -> None:
 
     asyncio.get_running_loop().call_soon(loop_turned.set)
     assert await parser.parse(parse, LARGE_TEXT, LATER_NS) == len(LARGE_TEXT)
+    parser.close()
+
+
+async def test_a_long_text_does_not_keep_shorter_ones_waiting() -> None:
+    parser, may_end = make_parser(), threading.Event()
+    long = asyncio.ensure_future(parser.parse(lambda _: may_end.wait(WAIT_S), bytes(LONG_BYTES + 1), LATER_NS))
+    await asyncio.sleep(0)
+    await parser.parse(lambda _: may_end.set(), LARGE_TEXT, LATER_NS)
+    assert await long
     parser.close()
 
 

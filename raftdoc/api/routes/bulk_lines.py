@@ -178,7 +178,7 @@ def _delete(arguments: _Arguments, byte_count: int) -> BulkItem:
 
 def _item(arguments: _Arguments, spec: UpdateSpec, byte_count: int) -> BulkItem:
     # The time is unused here: apply evaluates the operators that need it, with the time of the log.
-    plan = Plan(spec, 0)
+    plan = Plan(spec, 0, is_any_size=True)
     step = plan.by_id_step()
     if step is None:
         # If the line is too long for apply, these say so.

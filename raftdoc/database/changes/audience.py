@@ -10,10 +10,9 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Iterator
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
-import orjson
-
 from raftdoc.database.changes.batches import BATCH_BYTES, EVENT_BYTES, Event, event_of
 from raftdoc.database.changes.scope import Scope
+from raftdoc.document.pieces import decode_json
 from raftdoc.errors import InvalidQuery, NotIndexable, QueryOverBudget
 from raftdoc.query.indexes.entries import KeyMaker
 from raftdoc.query.indexes.kinds import parse_index_definition
@@ -128,7 +127,7 @@ class Parsed:
         for its_body, document in self._known:
             if its_body is body:
                 return document
-        document = orjson.loads(body)
+        document = decode_json(body)
         self._known.append((body, document))
         return document
 

@@ -13,9 +13,8 @@ import hashlib
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeAlias
 
-import orjson
-
 from raftdoc.document import JsonValue, encode_json
+from raftdoc.document.pieces import decode_json
 from raftdoc.errors import InvalidQuery
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.ids import GroupId, Index
@@ -105,7 +104,7 @@ class Scope:
         """Return whether the feed may report a change: a rename is also reported to the feeds of the new name."""
         return self.has(change.collection) or (self.collection is not None and change.is_of(self.collection))
 
-    def means(self, document: bytes, parse: Parse = orjson.loads) -> bool:
+    def means(self, document: bytes, parse: Parse = decode_json) -> bool:
         """Return whether a document is one of the feed's.
 
         Raises:
@@ -113,7 +112,7 @@ class Scope:
         """
         return self.filter is None or self.filter.match_with_cost(parse(document))[0]
 
-    def operation_of(self, change: Change, parse: Parse = orjson.loads) -> str | None:
+    def operation_of(self, change: Change, parse: Parse = decode_json) -> str | None:
         """Return what the feed calls a change of one of its collections. None: the feed does not report it.
 
         Raises:

@@ -42,7 +42,11 @@ class ContentionQueues:
     """The queues of one node. A writer that has lost on another node comes to the leader (`Updates`), so all wait
     there."""
 
-    def __init__(self, now_ns: Callable[[], int], late_detail: str = BEHIND_WRITERS) -> None:
+    def __init__(
+        self, now_ns: Callable[[], int], late_detail: str = BEHIND_WRITERS, turn_s: float | None = None
+    ) -> None:
+        """`turn_s`: how long a turn lasts, if not TURN_S."""
+        self._turn_s = turn_s
         self._late_detail = late_detail
         self._now_ns = now_ns
         self._turns: WeakValueDictionary[Subject, asyncio.Lock] = WeakValueDictionary()
@@ -62,7 +66,7 @@ class ContentionQueues:
     async def turn(
         self, database: str, collection: str, deadline_ns: int, *, key: bytes = b"", wants: Wants | None = None
     ) -> AsyncIterator[None]:
-        """Wait for this writer's turn, in the order of arrival. The turn lasts TURN_S.
+        """Wait for this writer's turn, in the order of arrival.
 
         A writer that names its document by a `key` waits only for others that name it.
 
@@ -87,7 +91,7 @@ class ContentionQueues:
                 self._wants.pop(subject, None)
                 turn.release()
 
-        timer = asyncio.get_running_loop().call_later(TURN_S, end)
+        timer = asyncio.get_running_loop().call_later(self._turn_s or TURN_S, end)
         try:
             yield
         finally:

@@ -4,7 +4,7 @@ Apply holds up the whole database until it is done, on every replica. So the nod
 change from the document as it is, in a thread, and proposes the new document for the case that the revision is still
 the same: apply then only stores it. Where that does not come to an end (others write in between, the document does not
 take the change, its filter does not match) the change itself is proposed, and apply decides: what is answered, and
-remembered under an idempotency key, is the same either way.
+remembered under an idempotency key, is the same either way. The changes of one large document take turns on a node.
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ from typing import Final, NamedTuple
 
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.reads.queries import Queries
+from raftdoc.database.updates.contention import ContentionQueues
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId
-from raftdoc.document.pieces import decode_json
+from raftdoc.document.pieces import AT_ONCE_BYTES_MAX
 from raftdoc.errors import NotFound, PreconditionFailed, RaftdocError
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
@@ -29,6 +30,9 @@ from raftdoc.statemachine.outcome import Outcome, StoredDocument
 LONG_US: Final = 20_000
 """What a change of one document may take at apply, by an estimate that is mostly too high."""
 ATTEMPTS_MAX: Final = 3
+TURN_S: Final = 30.0
+"""How long the change of a large document keeps the next one waiting at most."""
+BEHIND_CHANGES: Final = "the deadline passed while other writers changed the same large document"
 
 
 class Modification(NamedTuple):
@@ -60,22 +64,37 @@ class LongChanges:
         self._writes = writes
         self._reads = reads
         self._queries = queries
+        self._turns = ContentionQueues(reads.now_ns, BEHIND_CHANGES, TURN_S)
 
     def modify(self, request: Request, database: str, modification: Modification) -> Awaitable[Outcome]:
         """Change a document; the awaitable has the outcome, which is ok."""
-        if self._is_long(request, database, modification):
-            return self._modify_long(request, database, modification)
-        return self._propose(request, database, modification)
+        byte_count = self._bytes_if_long(request, database, modification)
+        if byte_count is None:
+            return self._propose(request, database, modification)
+        if byte_count > AT_ONCE_BYTES_MAX:
+            request.allow_time_for(byte_count)
+            return self._modify_in_turn(request, database, modification)
+        return self._modify_long(request, database, modification)
 
-    def _is_long(self, request: Request, database: str, modification: Modification) -> bool:
-        """Estimate by the document as this node has it: a little old, perhaps, and good enough."""
+    def _bytes_if_long(self, request: Request, database: str, modification: Modification) -> int | None:
+        """Return the size of document and change together. None: apply is quick enough.
+
+        Estimate by the document as this node has it: a little old, perhaps, and good enough.
+        """
         if modification.step[0] != StepKind.UPDATE:
-            return False
+            return None
         reading = self._reads.near(request, database, modification.collection, modification.document)
         stored = self._reads.stored_here(reading, database, modification.collection, modification.step[1])
-        return (
-            stored is not None and effort_of_change(modification.changes[modification.step[3]], stored.body) > LONG_US
-        )
+        if stored is None:
+            return None
+        change = modification.changes[modification.step[3]]
+        byte_count = len(stored.body) + len(change[1])
+        return byte_count if byte_count > AT_ONCE_BYTES_MAX or effort_of_change(change, stored.body) > LONG_US else None
+
+    async def _modify_in_turn(self, request: Request, database: str, modification: Modification) -> Outcome:
+        """Wait for the earlier changes of a large document. Of several that begin together, only one could succeed."""
+        async with self._turns.turn(database, modification.collection, request.deadline_ns, key=modification.step[1]):
+            return await self._modify_long(request, database, modification)
 
     async def _modify_long(self, request: Request, database: str, modification: Modification) -> Outcome:
         reading = self._reads.near(request, database, modification.collection, modification.document)
@@ -105,8 +124,8 @@ def _result(modification: Modification, stored: StoredDocument, now_ms: int) -> 
     """Return the write of what the change makes of a document; None: it is for apply to say what becomes of it."""
     try:
         change = Change(modification.changes[modification.step[3]], bytes_max=modification.bytes_max, now_ms=now_ms)
-        document = decode_json(stored.body)
-        if not change.matches(document):
+        document = change.matched(stored.body)
+        if document is None:
             return None
         changed = change.changed(document, is_insert=False) or stored.body
     except RaftdocError:

@@ -18,18 +18,18 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
-import orjson
-
 from raftdoc.document import DocumentId, JsonValue, can_be_id, check_id, document_of, id_key, id_value
 from raftdoc.document.document import json_bytes_max
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.later_types import as_stored_at
+from raftdoc.document.member_search import decode_named
 from raftdoc.document.names import NAMES_SINCE
 from raftdoc.document.path import is_object
+from raftdoc.document.pieces import AT_ONCE_BYTES_MAX, decode_json
 from raftdoc.errors import InvalidQuery, RaftdocError, UpgradeUnfinished
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE
 from raftdoc.levels import LEVEL_MAX
-from raftdoc.limits import DOCUMENT_BYTES_MAX
+from raftdoc.limits import DOCUMENT_BYTES_MAX, MIB
 from raftdoc.query.context import PAUSE_STEPS, Context
 from raftdoc.query.expressions.calendar import tagged_now
 from raftdoc.query.expressions.scope import Reading
@@ -51,6 +51,8 @@ from raftdoc.statemachine.effort import effort_of_change
 
 STEP_EFFORT_MAX = 300
 """A change that takes longer at apply is done here, though it could be done there: there are up to 128 in a chunk."""
+CHANGE_BYTES_MAX = 1 * MIB
+"""A longer update or replacement is done here: every replica would parse it while the other writes wait."""
 ID_PATH = ("_id",)
 
 
@@ -146,6 +148,7 @@ class Found(NamedTuple):
     key: bytes
     revision: int
     document: dict[str, JsonValue]
+    """Perhaps only the members that the plan needs: see `Plan.decoded`."""
     size: int = 0
     """The size of its JSON, in bytes."""
     effort: int = 0
@@ -153,15 +156,19 @@ class Found(NamedTuple):
 
 
 class Plan:
-    def __init__(self, spec: UpdateSpec, now_ms: int, seed: int = 0, level: int = LEVEL_MAX) -> None:
+    def __init__(
+        self, spec: UpdateSpec, now_ms: int, seed: int = 0, level: int = LEVEL_MAX, *, is_any_size: bool = False
+    ) -> None:
         """Parse and check the request. `seed` is for `$rand`: requests with the same seed draw the same numbers.
-        `level` is the cluster version, for a plan that may change documents here.
+        `level` is the cluster version, for a plan that may change documents here. `is_any_size`: the caller has only
+        apply for the change, so that may get a long one.
 
         Raises:
             InvalidQuery: the filter, the update, the array filters or the sort is not valid.
         """
         self.spec = spec
         self._level = level
+        self._is_any_size = is_any_size
         self.context = Context(now=tagged_now(now_ms), seed=seed)
         self._rested_at = self.context.budget.steps_left
         # First, so that an error points into the request.
@@ -222,6 +229,8 @@ class Plan:
         update = self._update
         # Apply takes the position from the guard, which has the conditions of grants too.
         finds_position = self._has_portable_filter and self._own_filter is None
+        if self._change_size > CHANGE_BYTES_MAX and not self._is_any_size:
+            return False
         return update is None or (update.is_portable and (finds_position or not update.uses_position))
 
     def effort(self, body: bytes) -> int:
@@ -243,6 +252,14 @@ class Plan:
         """Have `$$NOW` be this time from now on."""
         self.context.now = tagged_now(now_ms)
 
+    def decoded(self, body: bytes) -> dict[str, Any]:
+        """Return a stored document. Of a large one that the plan deletes or replaces by its id, that may be all."""
+        if len(body) <= AT_ONCE_BYTES_MAX:
+            return decode_named(body, None)
+        is_dropped = self._update is None or self._update.is_replacement
+        is_unread = only_names_id(self.spec.filter) and self.sort is None and not self.has_to_be_shown_first
+        return decode_named(body, {"_id"} if is_dropped and is_unread else None)
+
     def matches(self, document: dict[str, JsonValue], *, was_found: bool = False) -> bool:
         """Return whether a document matches; call `rest` before the next one.
 
@@ -254,7 +271,7 @@ class Plan:
 
     def has_moved_back(self, document: dict[str, JsonValue], queried: bytes) -> bool:
         """Return whether a document sorts behind the version of it that a query has returned as the first."""
-        return self.sort is not None and self.sort.key(document) > self.sort.key(orjson.loads(queried))
+        return self.sort is not None and self.sort.key(document) > self.sort.key(decode_json(queried))
 
     def shown(self, document: bytes, *, before: dict[str, JsonValue] | None = None) -> bytes:
         """Return what the answer shows of a document (JSON, or null).
@@ -268,7 +285,7 @@ class Plan:
         if self._projection is None or document == b"null":
             return document
         self.rest()
-        decoded = orjson.loads(document)
+        decoded = decode_json(document)
         if before is not None and self.spec.answer is ReturnDocument.AFTER:
             self._projection.check_same_element(before, decoded, self._placing, self.context)
         return as_stored_at(self._level, encode_json(self._projection.apply(decoded, self._placing, self.context)))

@@ -375,14 +375,16 @@ class Search:
 
         `queried` is the document that a query by the filter has just returned.
         """
-        if not self._plan.is_brief or any(len(each.body) > LARGE_DOCUMENT_BYTES for each in stored):
+        longest = max([len(each.body) for each in stored], default=0)
+        if not self._plan.is_brief or longest > LARGE_DOCUMENT_BYTES:
+            self._request.allow_time_for(longest)
             return await self._queries.aside(self._matching, stored, queried)
         return self._matching(stored, queried)
 
     def _matching(self, stored: Sequence[StoredDocument], queried: bytes | None) -> list[Found]:
         found = []
         for each in stored:
-            document = decode_json(each.body)
+            document = self._plan.decoded(each.body)
             if each.body == queried or self._plan.matches(document):
                 size, effort = len(each.body), self._plan.effort(each.body)
                 found.append(Found(id_key(document["_id"]), each.revision, document, size, effort))

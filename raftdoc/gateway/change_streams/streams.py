@@ -330,7 +330,7 @@ class ChangeStream:
         # Other clients can use the thread between two slices.
         for piece in divide_events(events, PARSED_AT_ONCE_BYTES_MAX, event_bytes=EVENT_BYTES):
             work = partial(self._convert, piece, [self._token_of(changes, event.reached) for event in piece])
-            shown += work() if is_quick else await self._parser.run_in_turn(work)
+            shown += work() if is_quick else await self._parser.run_in_turn(work, sum(map(_cost_of, piece)))
         return shown
 
     def _convert(self, events: Sequence[Event], tokens: list[dict[str, str]]) -> list[_Shown]:

@@ -34,15 +34,15 @@ _ONLY_MEMBER: Final = slice(6, -1)
 
 
 def stored_document(
-    document: dict[str, Any], new_id: Callable[[], DocumentId], bytes_max: int
+    document: dict[str, Any], new_id: Callable[[], DocumentId], bytes_max: int, *, sent_bytes: int | None = None
 ) -> tuple[DocumentId, bytes]:
-    """Return the id of a document, and its bytes as they are stored.
+    """Return the id of a document, and its bytes as they are stored. `sent_bytes` is the size of its message.
 
     Raises:
         InvalidDocument, InvalidName, InvalidId, TooLarge: it cannot be stored.
     """
     normal = _write_directly(document)
-    if normal is None or (len(normal) > bytes_max and not _fits_as_sent(document, normal, bytes_max)):
+    if normal is None or (len(normal) > bytes_max and not _fits_as_sent(document, normal, bytes_max, sent_bytes)):
         normal, id = parsed_document(document, bytes_max)
     else:
         id = check_id(json_of(document["_id"])) if "_id" in document else None
@@ -50,9 +50,11 @@ def stored_document(
     return id, with_id(normal, id)
 
 
-def _fits_as_sent(document: dict[str, Any], normal: bytes, bytes_max: int) -> bool:
+def _fits_as_sent(document: dict[str, Any], normal: bytes, bytes_max: int, sent_bytes: int | None) -> bool:
     """Return whether a document surely fits as BSON. The codec finds that out ten times as fast as `document_of`."""
-    return len(normal) <= json_bytes_max(bytes_max) and len(bson.encode(document)) <= bytes_max
+    if len(normal) > json_bytes_max(bytes_max):
+        return False
+    return (sent_bytes is not None and sent_bytes <= bytes_max) or len(bson.encode(document)) <= bytes_max
 
 
 def parsed_document(document: dict[str, Any], bytes_max: int) -> ParsedDocument:

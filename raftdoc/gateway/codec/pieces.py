@@ -7,7 +7,7 @@ from typing import Any, Final
 from bson.codec_options import CodecOptions
 
 from raftdoc.document.pieces import PIECE_BYTES
-from raftdoc.gateway.codec.losses import find_loss, size_at, twice, value_size
+from raftdoc.gateway.codec.losses import find_loss, is_as_sent, size_at, twice, value_size
 from raftdoc.gateway.codec.references import decode_documents
 
 _OBJECT: Final = 0x03
@@ -71,10 +71,19 @@ class PieceDecoder:
 
     def _run(self, start: int, stop: int, kind: int) -> Any:
         """Return consecutive members as an object or an array of their own."""
+        if kind == _ARRAY:
+            # The codec would number the elements from 0 again, and `find_loss` would then have to scan them all.
+            piece = self._framed(start, stop, _OBJECT)
+            documents = decode_documents(piece, self._options)
+            if is_as_sent(piece, documents):
+                return [*documents[0][""].values()]
+        return self._decoded(self._framed(start, stop, kind))[0][""]
+
+    def _framed(self, start: int, stop: int, kind: int) -> bytes:
+        """Return a document whose only member has these members, and an empty name."""
         size = stop - start + _EMPTY_BYTES
         head = (size + _EMPTY_BYTES + 2).to_bytes(4, "little") + bytes((kind, 0)) + size.to_bytes(4, "little")
-        (holder,) = self._decoded(b"".join((head, memoryview(self._content)[start:stop], b"\0\0")))
-        return holder[""]
+        return b"".join((head, memoryview(self._content)[start:stop], b"\0\0"))
 
     def _decoded(self, piece: bytes) -> list[dict[str, Any]]:
         documents = decode_documents(piece, self._options)

@@ -27,7 +27,7 @@ from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import NO_VARIABLES, Command, Row, flag_of, shown_bson
 from raftdoc.gateway.request.hints import in_order
 from raftdoc.gateway.request.new_ids import object_id, timed_id
-from raftdoc.gateway.request.retries import keyed_request
+from raftdoc.gateway.request.retries import keyed_in_thread_if_long
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import Transactions
 from raftdoc.gateway.writes.empty_timestamps import BYPASS, filled
@@ -116,7 +116,7 @@ class Writes:
         read = partial(self._modification_spec, command, self._database.wall_ms())
         at_once = QUERY_PARSED_AT_ONCE_BYTES_MAX
         asked, wanted = await self._parser.run(read, command.size, command.request.deadline_ns, at_once_bytes=at_once)
-        request = keyed_request(command, asked)
+        request = await keyed_in_thread_if_long(self._parser, command, asked)
         changed = await self._statements.change(command, collection, wanted, request, command.body.get("hint"))
         state: Body = {"n": int(changed.matched or changed.upserted_id is not None)}
         if not wanted.is_delete:
@@ -125,7 +125,8 @@ class Writes:
             state["upserted"] = bson_of(id_value(changed.upserted_id))
         text = changed.document or b"null"
         convert = partial(changed_document, text, is_held=command.is_in_transaction)
-        value = convert() if len(text) <= CONVERTED_AT_ONCE_BYTES_MAX else await self._parser.run_in_turn(convert)
+        is_short = len(text) <= CONVERTED_AT_ONCE_BYTES_MAX
+        value = convert() if is_short else await self._parser.run_in_turn(convert, len(text))
         return {"lastErrorObject": state, "value": value, "ok": 1.0}
 
     def _modification_spec(self, command: Command, now_ms: int) -> tuple[Body, UpdateSpec]:

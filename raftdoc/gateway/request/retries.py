@@ -6,14 +6,18 @@ for each.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
-from raftdoc.document import encode_json
-from raftdoc.document.number_forms import with_plain_longs
+from raftdoc.document import JsonValue, encode_json
+from raftdoc.document.number_forms import slices, with_plain_longs
+from raftdoc.document.pieces import AT_ONCE_BYTES_MAX
 from raftdoc.errors import Cancelled, RaftdocError
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.protocol.failures import CommandRefused, is_for_all
 from raftdoc.gateway.request.command import Command
+from raftdoc.node.parser import Parser
+from raftdoc.query.plans.inline_cost import is_long
 from raftdoc.routing.fingerprints import Fingerprint
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.idempotency.records import SESSION_PREFIX
@@ -22,6 +26,8 @@ from raftdoc.statemachine.outcome import Idempotency
 RETENTION_MS: Final = 30 * 60 * 1000
 """Drivers forget a session that was idle for so long, and send a command again at once or never."""
 UUID_BYTES: Final = 16
+VALUES_AT_ONCE_MAX: Final = 10_000
+"""The loop makes the fingerprint of a statement with this many values."""
 
 
 def key_of(command: Command, position: int = 0) -> str | None:
@@ -69,7 +75,22 @@ def keyed_request(command: Command, content: object, position: int = 0) -> Reque
     if key is not None:
         fingerprint = Fingerprint([command.name.encode(), command.database.encode()], request.caller)
         # An earlier attempt may have come at a cluster version whose longs have no tags.
-        fingerprint.update(with_plain_longs(content if isinstance(content, bytes) else encode_json(content)))
+        text = content if isinstance(content, bytes) else encode_json(content)
+        for piece in (text,) if len(text) <= AT_ONCE_BYTES_MAX else slices(text, AT_ONCE_BYTES_MAX):
+            fingerprint.update(with_plain_longs(piece))
         request.idempotency = Idempotency(key, fingerprint.digest(), RETENTION_MS)
         request.is_key_fresh = True
     return request
+
+
+async def keyed_in_thread_if_long(
+    parser: Parser, command: Command, content: JsonValue | bytes, position: int = 0
+) -> Request:
+    """Return what `keyed_request` does, without holding up the loop for a large document."""
+    if command.size > AT_ONCE_BYTES_MAX and key_of(command) is not None and _is_long(content):
+        return await parser.run_in_turn(partial(keyed_request, command, content, position), command.size)
+    return keyed_request(command, content, position)
+
+
+def _is_long(content: JsonValue | bytes) -> bool:
+    return len(content) > AT_ONCE_BYTES_MAX if isinstance(content, bytes) else is_long(content, VALUES_AT_ONCE_MAX)

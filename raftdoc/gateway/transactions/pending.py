@@ -7,8 +7,6 @@ from dataclasses import dataclass
 from inspect import isawaitable
 from typing import Any, Final, NamedTuple, TypeVar
 
-import orjson
-
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import filter_of
 from raftdoc.database.database import Database
@@ -17,6 +15,7 @@ from raftdoc.database.store import unless_missing
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.document import DocumentId, JsonValue, id_key
+from raftdoc.document.pieces import decode_json
 from raftdoc.errors import Compacted, Conflict, DefaultCollation, InvalidQuery, IsView, NotFound, QueryOverBudget
 from raftdoc.gateway.protocol.failures import snapshot_too_old
 from raftdoc.gateway.request.command import Command
@@ -226,7 +225,7 @@ def _matching(written: WriteSet, keys: Collection[bytes], filter: JsonValue) -> 
         for key in keys:
             document = written.documents[key]
             for text in [text for text in (document.stored, document.text) if text is not None]:
-                may_match, test_count = match(orjson.loads(text)) if tests_left > 0 else (True, 0)
+                may_match, test_count = match(decode_json(text)) if tests_left > 0 else (True, 0)
                 tests_left -= test_count
                 if may_match:
                     kept.append(key)

@@ -6,9 +6,8 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-import orjson
-
 from raftdoc.database.database import Database
+from raftdoc.document.pieces import decode_json
 from raftdoc.errors import NotFound, NotIndexable
 from raftdoc.gateway.request.command import Command
 from raftdoc.query.indexes.definition import IndexDefinition
@@ -45,7 +44,7 @@ class UniqueValues:
     def _values(self, text: bytes | None) -> set[bytes]:
         if text is None:
             return set()
-        document, work = orjson.loads(text), DocumentWork(len(text))
+        document, work = decode_json(text), DocumentWork(len(text))
         # No id key begins with a zero.
         return {
             b"\0%b\0%b" % (name, key) for name, maker in self._makers for key in maker.entries(document, work).entries

@@ -13,11 +13,10 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-import orjson
-
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId
+from raftdoc.document.pieces import decode_json
 from raftdoc.gateway.transactions.unique_values import Move, UniqueValues
 from raftdoc.read_sets.equalities import keys_at
 from raftdoc.statemachine.documents import update_steps
@@ -144,7 +143,7 @@ class WriteSet:
     def _catch_up(self, path: str, index: _PathIndex) -> Iterator[None]:
         while index.version_count < len(self._versions):
             key, text = self._versions[index.version_count]
-            values = keys_at(orjson.loads(text), path)
+            values = keys_at(decode_json(text), path)
             if len(values) > 1 + len(text) // BYTES_PER_KEY:
                 index.others.add(key)
             else:

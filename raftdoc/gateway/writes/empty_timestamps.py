@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-import orjson
-
 from raftdoc.document import encode_json, encode_value
+from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import timestamp_at, timestamp_value
 from raftdoc.gateway.request.command import Command
 
@@ -32,4 +31,4 @@ def may_have_empty(text: bytes) -> bool:
 
 def filled_text(command: Command, text: bytes, now_ms: int, position: int) -> bytes:
     """Return what `filled` does, for the bytes of a document."""
-    return encode_value(filled(command, orjson.loads(text), now_ms, position)) if may_have_empty(text) else text
+    return encode_value(filled(command, decode_json(text), now_ms, position)) if may_have_empty(text) else text

@@ -17,7 +17,7 @@ from raftdoc.gateway.protocol.failures import CommandRefused, is_for_all
 from raftdoc.gateway.request.command import Command, shown_bson
 from raftdoc.gateway.request.databases import in_database
 from raftdoc.gateway.request.new_ids import NewIds, object_id, rising_ids
-from raftdoc.gateway.request.retries import ends_command, keyed_request
+from raftdoc.gateway.request.retries import ends_command, keyed_in_thread_if_long
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.held_writes import HeldWrites
 from raftdoc.gateway.transactions.open_transactions import Transactions
@@ -54,7 +54,9 @@ class Inserts:
         new_ids: NewIds = partial(object_id, command)
         if any(type(document) is dict and "_id" not in document for document in documents):
             new_ids = await rising_ids(self._database, command)
-        convert = partial(_items, new_ids, documents, self._bytes_max, first, is_ordered=is_ordered)
+        convert = partial(
+            _items, new_ids, documents, self._bytes_max, first, is_ordered=is_ordered, sent_bytes=command.size
+        )
         items, failed = await self._parser.run(convert, command.size, command.request.deadline_ns)
         # A transaction may have deleted the chunks that the check would find.
         if collection == CHUNKS and not command.is_in_transaction:
@@ -83,7 +85,7 @@ class Inserts:
         if transaction is not None:
             refused = await self._held.create(transaction, command, collection, items)
         else:
-            request = keyed_request(command, sent, first)
+            request = await keyed_in_thread_if_long(self._parser, command, sent, first)
             create = self._create_one if len(items) == 1 else partial(self._create_many, command, is_ordered=is_ordered)
             target = _Target(request, command.database, collection)
             refused = await in_database(self._database, command, partial(create, target, items))
@@ -141,14 +143,16 @@ def _item(id: DocumentId, text: bytes) -> BulkItem:
     return BulkItem(id, update_steps.insert(id, text), None, len(text))
 
 
-def _items(new_ids: NewIds, documents: Sequence[Any], bytes_max: int, first: int, *, is_ordered: bool) -> _Items:
+def _items(
+    new_ids: NewIds, documents: Sequence[Any], bytes_max: int, first: int, *, is_ordered: bool, sent_bytes: int
+) -> _Items:
     """Return what to insert, and what cannot be inserted, by their positions; if ordered, nothing behind an error."""
     found = _Items({}, {})
     for position, document in enumerate(documents):
         try:
             if not isinstance(document, dict):
                 raise CommandRefused(f"a document must be an object, not {shown_bson(document)}", TYPE_MISMATCH)
-            id, text = stored_document(document, partial(new_ids, first + position), bytes_max)
+            id, text = stored_document(document, partial(new_ids, first + position), bytes_max, sent_bytes=sent_bytes)
         except RaftdocError as error:
             found.failed[position] = error
             if is_ordered:

@@ -27,7 +27,7 @@ from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import Command, shown_bson
 from raftdoc.gateway.request.databases import in_database
 from raftdoc.gateway.request.hints import Hints, UnusableIndex, order_of
-from raftdoc.gateway.request.retries import ends_command, key_of, keyed_request
+from raftdoc.gateway.request.retries import ends_command, key_of, keyed_in_thread_if_long, keyed_request
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.held_writes import HeldWrites
 from raftdoc.gateway.transactions.open_transactions import Transactions
@@ -208,7 +208,7 @@ class Statements:
         command.request.check_not_cancelled()
         wanted = replace(statement.wanted, following=offered, is_ordered=is_ordered) if offered else statement.wanted
         try:
-            request = keyed_request(command, statement.asked, statement.position)
+            request = await keyed_in_thread_if_long(self._parser, command, statement.asked, statement.position)
             changed = await self.change(command, collection, wanted, request, statement.asked.get("hint"))
         except RaftdocError as error:
             if (is_for_all(error) and statement.position == 0) or ends_command(command, error, 1):
@@ -264,7 +264,8 @@ class Statements:
         if not wanted.multi:
             # The time counts from now, because thousands of statements may have come before this one.
             end_ns = self._database.now_ns() + self._settings.request_timeout_ms * NS_PER_MS
-            request.deadline_ns = min(request.deadline_ns, end_ns)
+            request.deadline_max_ns, request.deadline_ns = request.deadline_ns, min(request.deadline_ns, end_ns)
+            request.allow_time_for(command.size)
         change = partial(self._database.change_documents, request, command.database, collection, wanted)
         try:
             makes_database = wanted.upsert or command.makes_database

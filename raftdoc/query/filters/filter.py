@@ -7,15 +7,20 @@ filter.position({"_id": 1, "grades": [70, 87]}, ("grades",))          1, what th
 
 from __future__ import annotations
 
+from contextlib import suppress
+
+from raftdoc.document.member_search import decode_named
 from raftdoc.document.path import Path
+from raftdoc.document.pieces import AT_ONCE_BYTES_MAX, decode_json
 from raftdoc.document.value import JsonValue
-from raftdoc.errors import InvalidQuery
+from raftdoc.errors import InvalidQuery, QueryOverBudget
 from raftdoc.limits import FILTER_TESTS_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.allowance import Allowance, condition_count
 from raftdoc.query.filters.ast import Always, And, ExprMatch, Node, Nor, Not, Or
 from raftdoc.query.filters.collated import collated
+from raftdoc.query.filters.fields import fields_of_filter
 from raftdoc.query.filters.matcher import Predicate, compile_filter
 from raftdoc.query.filters.parser import FilterParser
 from raftdoc.query.filters.position import ArrayPositions, Count, find_positions, position_at
@@ -90,6 +95,14 @@ class Filter:
         if context is None or not self.uses_expressions:
             return self.match_with_cost(document)[0]
         return self.bind(context)(document)
+
+    def matches_text(self, document: bytes) -> bool:
+        """Return whether a document (normal JSON) matches. Of a long one, only the necessary members are decoded."""
+        if len(document) > AT_ONCE_BYTES_MAX and (names := fields_of_filter(self.root)) is not None:
+            # Safety: the whole document is allowed more tests than these members, so only it can refuse the filter.
+            with suppress(QueryOverBudget):
+                return self.matches(decode_named(document, names))
+        return self.matches(decode_json(document))
 
     def match_with_cost(self, document: dict[str, JsonValue]) -> tuple[bool, int]:
         """Return whether the document matches, and the number of tests."""

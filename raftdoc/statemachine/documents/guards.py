@@ -15,12 +15,11 @@ import orjson
 
 from raftdoc.document import JsonValue
 from raftdoc.document.later_types import as_read_at
-from raftdoc.document.pieces import decode_json
 from raftdoc.errors import InvalidRequest
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.spec_size import SHORT, SizeLimits, check_spec_size
 from raftdoc.statemachine.collection import DOCUMENT_HEADER
-from raftdoc.statemachine.effort import BYTES_PER_US, TESTS_PER_US
+from raftdoc.statemachine.effort import BYTES_PER_US, TESTS_PER_US, elements_in
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import Refused
 from raftdoc.statemachine.staging import Staged
@@ -57,11 +56,10 @@ class Guards(NamedTuple):
         if filter_ is None:
             return True
         effort = len(document) // BYTES_PER_US + filter_.condition_count
-        if b"[" in document:
-            effort += filter_.condition_count * document.count(b",") // TESTS_PER_US
+        effort += filter_.condition_count * elements_in(document) // TESTS_PER_US
         self.staged.spend(effort)
         try:
-            return filter_.matches(decode_json(document))
+            return filter_.matches_text(document)
         except InvalidRequest:
             return False
 

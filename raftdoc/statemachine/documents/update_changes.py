@@ -14,7 +14,7 @@ from raftdoc.document.document import RESERVED, json_bytes_max
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.later_types import TYPES_LEVEL, UNTAGGED, as_read_at
 from raftdoc.document.patch import PatchOperation, apply_json_patch, apply_merge_patch, parse_json_patch
-from raftdoc.document.pieces import decode_json
+from raftdoc.document.pieces import AT_ONCE_BYTES_MAX, decode_json
 from raftdoc.errors import InvalidDocument, InvalidName, InvalidQuery, PatchConflict, TooLarge
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.query.context import Context
@@ -78,6 +78,17 @@ class Change:
     def matches(self, document: Document) -> bool:
         """Return whether a document passes the guard."""
         return self._guard is None or self._guard.matches(document)
+
+    def matches_text(self, body: bytes) -> bool:
+        """Return whether a document (normal JSON) passes the guard."""
+        return self._guard is None or self._guard.matches_text(body)
+
+    def matched(self, body: bytes) -> Document | None:
+        """Return the value of a document (normal JSON) if it passes the guard."""
+        if len(body) > AT_ONCE_BYTES_MAX:
+            return decode_json(body) if self.matches_text(body) else None
+        document: Document = orjson.loads(body)
+        return document if self.matches(document) else None
 
     def changed(self, document: Document, *, is_insert: bool) -> bytes | None:
         """Return the normal bytes of the changed document. None: nothing changes.

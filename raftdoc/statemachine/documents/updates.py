@@ -9,7 +9,6 @@ import orjson
 
 from raftdoc.document.document import id_json
 from raftdoc.document.json_writer import encode_json
-from raftdoc.document.pieces import decode_json
 from raftdoc.errors import DefaultCollation, InvalidRequest, PatchConflict, TooLarge
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
 from raftdoc.statemachine.changes.log import DELETE, INSERT, REPLACE, UPDATE
@@ -170,7 +169,7 @@ class Run:
     ) -> tuple[StepResult, bytes | None]:
         if old is None and not upsert:
             return NOT_FOUND, None
-        if old is not None and _body(old) == document:
+        if old is not None and len(old) == DOCUMENT_HEADER.size + len(document) and old.endswith(document):
             return StepResult(OK, 0, revision_of(old)), self._shown(answer, old, document)
         shown = self._shown(answer, old, document)
         return self._write(id_key, document, old, operation), shown
@@ -182,8 +181,8 @@ class Run:
         if old is None:
             return (NOT_FOUND, None) if base is None else self._insert(id_key, change, base, answer)
         self._target.staged.spend(effort_of_change(self._changes[number], old))
-        document = decode_json(_body(old))
-        if not change.matches(document):
+        document = change.matched(_body(old))
+        if document is None:
             # A document has this id, so an upsert could only create a second one.
             return (NOT_FOUND if base is None else TAKEN), None
         after = change.changed(document, is_insert=False)
@@ -204,7 +203,7 @@ class Run:
     ) -> tuple[StepResult, bytes | None]:
         if collection is None or old is None:
             return NOT_FOUND, None
-        if number != NO_CHANGE and not self._change(number).matches(decode_json(_body(old))):
+        if number != NO_CHANGE and not self._change(number).matches_text(_body(old)):
             return NOT_FOUND, None
         shown = self._shown(answer, old, b"null")
         revision = delete_document(self._target, collection, id_key, old)

@@ -36,13 +36,14 @@ class _Array(NamedTuple):
 def surely_fits(indexes: Sequence[CollectionIndex], document: dict[str, Any], text: bytes) -> bool:
     """Return whether a document is within the limits of all indexes together. In case of doubt, it is not."""
     work = DocumentWork(len(text))
-    key_bytes = len(text) + KEY_BYTES_PER_VALUE * (text.count(b",") + text.count(b"[") + text.count(b"{"))
+    key_bytes = 0
     try:
         for index in indexes:
             array, name = _only_array(index, document), index.definition.name
             if array is None:
                 index.maker.entries(document, work)
                 continue
+            key_bytes = key_bytes or len(text) + KEY_BYTES_PER_VALUE * sum(map(text.count, b",[{"))
             count = len(array.elements)
             work.begin()
             work.spend(len(index.definition.fields) * (count + 1), name)

@@ -11,13 +11,15 @@ looks at it again then.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from raftdoc.document import decode_key
 from raftdoc.document.json_writer import encode_json, is_same_json
+from raftdoc.document.member_search import decode_named
 from raftdoc.document.path import MISSING
-from raftdoc.document.pieces import decode_json
+from raftdoc.document.pieces import AT_ONCE_BYTES_MAX
 from raftdoc.errors import DuplicateKey, NotIndexable
 from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
 from raftdoc.limits import INDEX_KEY_BYTES_MAX, INDEX_SHARE_MAX
@@ -89,8 +91,9 @@ def maintain(
     # An array is seldom on the path of an index that had none so far. But this document may be the first.
     step_count_max = element_count and element_count * sum([len(index.definition.fields) for index in indexes])
     staged.afford(step_count_max // INDEX_STEPS_PER_US)
-    before = None if old is None else decode_json(body)
-    after = None if new is None else decode_json(new)
+    names = None if len(body) + len(new or b"") <= AT_ONCE_BYTES_MAX else _members_of(indexes)
+    before = None if old is None else decode_named(body, names)
+    after = None if new is None else decode_named(new, names)
     level, plans, failures = staged.progress.feature_level, [], []
     grown = NOT_GROWN
     if new is not None and before is not None and after is not None:
@@ -128,6 +131,12 @@ def maintain(
         target.fail_index(collection, *failures[0])
         # Others may have failed with it, as its cohort.
         failures = [each for each in failures if each[0].definition.state != "failed"]
+
+
+def _members_of(indexes: Sequence[CollectionIndex]) -> frozenset[str] | None:
+    """Return the top-level members from which the entries of indexes follow. None: any may matter."""
+    known = [members for index in indexes if (members := index.maker.members) is not None]
+    return frozenset().union(*known) if len(known) == len(indexes) else None
 
 
 def _is_small(indexes: list[CollectionIndex], text: bytes, element_count: int) -> bool:
@@ -175,7 +184,7 @@ def _check_has_entries(
     if old is not None and definition.partial is None:
         target.staged.spend((len(old) + len(new)) // PARSED_BYTES_PER_US)
         members = frozenset([path.partition(".")[0] for path, _ in definition.fields])
-        if not _differ(members, decode_json(old[DOCUMENT_BODY:]), decode_json(new)):
+        if not _differ(members, decode_named(old[DOCUMENT_BODY:], members), decode_named(new, members)):
             return
     detail = f"the unique index {definition.name} is suspended until `raftdoc cluster rebuild-collations` has built it"
     raise _refused(target, collection, NotIndexable(detail, index=definition.name, mongo_code=CANNOT_CREATE_INDEX))
@@ -275,7 +284,9 @@ def add_document(
     body = stored[DOCUMENT_BODY:]
     target.staged.spend(_effort_at_most(index, body))
     try:
-        document, work = decode_json(body), DocumentWork(len(body), target.staged.progress.feature_level)
+        names = None if len(body) <= AT_ONCE_BYTES_MAX else _members_of([index, *collection.indexes])
+        document = decode_named(body, names)
+        work = DocumentWork(len(body), target.staged.progress.feature_level)
         entries, multikey_paths = index.maker.entries(document, work)
         if work.is_beyond_old_limits():
             # Safety: the entries of all indexes are removed in one write, so their limits hold for all together.
@@ -300,7 +311,8 @@ def is_indexable(staged: Staged, index: CollectionIndex, document: bytes) -> boo
     """Return whether a build could make the entries of a document (normal JSON)."""
     staged.spend(_effort_at_most(index, document))
     try:
-        index.maker.entries(decode_json(document), DocumentWork(len(document), staged.progress.feature_level))
+        work = DocumentWork(len(document), staged.progress.feature_level)
+        index.maker.entries(decode_named(document, index.maker.members), work)
     except NotIndexable:
         return False
     return True

@@ -12,7 +12,6 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from raftdoc.document.later_types import as_read_at
-from raftdoc.document.pieces import decode_json
 from raftdoc.errors import InvalidRequest, TooLarge
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spec_size import SHORT
@@ -124,6 +123,4 @@ def _holds(target: DatabaseSlice, name: str, check: Sequence[Any]) -> bool:
     target.staged.work_bytes += len(stored)
     target.staged.spend(effort_of_parsing(argument) + effort_of_change((0, b"", None, argument), stored))
     condition = as_read_at(target.staged.progress.feature_level, argument)
-    return parse_filter(orjson.loads(condition), "/filter", limits=SHORT).matches(
-        decode_json(stored_document(stored).body)
-    )
+    return parse_filter(orjson.loads(condition), "/filter", limits=SHORT).matches_text(stored_document(stored).body)

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftdoc.document import pieces
 from raftdoc.limits import INDEX_ENTRIES_PER_DOCUMENT_MAX, MIB
 from raftdoc.query.indexes import ordered
 from raftdoc.query.indexes.keys import ascending_field_key
@@ -66,6 +67,21 @@ def test_the_limits_of_a_document_hold_for_all_its_indexes_together() -> None:
     assert [each.state for each in runner.machine.indexes("c")] == ["ready", "failed", "ready"]
     refusal = runner.one(put("y", {"t": "x" * MIB, "b": [0] * 200}))
     assert "bytes of keys" in refusal.data["detail"]
+
+
+def test_a_large_document_is_indexed_without_decoding_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    runner, rest = Runner(), {"in": [{"a": 0}], "s": "x" * MIB}
+    with monkeypatch.context() as patch:
+        patch.delattr(pieces, "decode_in_pieces")
+        runner.run(named("up", {"a": 1}, unique=True), put("x", {"a": 1, **rest}), named("late", {"b.c": 1, "a": -1}))
+        finish_builds(runner.machine)
+        writes = [
+            put("y", {**rest, "a": 1}),
+            put("x", {**rest, "a": [2, 3]}),
+            put("y", {**rest, "a": 1, "b": {"c": 1}}),
+        ]
+        assert [each.code for each in runner.run(*writes)] == ["duplicate_key", "ok", "ok"]
+    assert is_sound(runner)
 
 
 def test_a_push_makes_keys_only_for_the_new_elements(monkeypatch: pytest.MonkeyPatch) -> None:

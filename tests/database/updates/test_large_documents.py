@@ -1,0 +1,97 @@
+"""Apply does not decode a large document for an ordinary write, and a request gets more time for one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.updates.results import Changed
+from raftdoc.document import pieces
+from raftdoc.errors import QueryOverBudget
+from raftdoc.limits import FILTER_TESTS_MAX, MIB, NS_PER_S
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.spec_size import SHORT
+from raftdoc.routing.requests import Request
+from tests.database.world import World
+
+FILLER = "x" * (MIB + 1)
+DOCUMENT = {"_id": "a", "inner": {"k": 0}, "k": 1, "filler": FILLER, "n": 0}
+
+
+@pytest_asyncio.fixture
+async def world() -> AsyncIterator[World]:
+    async with World(1) as world:
+        await world.create("shop")
+        await world.database("n1").create_document(world.request(), "shop", "c", "a", orjson.dumps(DOCUMENT))
+        yield world
+
+
+@pytest.fixture
+def decoded(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The lengths of the large texts that are decoded as a whole."""
+    lengths, decode = [], pieces.decode_in_pieces
+
+    def noting(text: bytes) -> Any:
+        lengths.append(len(text))
+        return decode(text)
+
+    monkeypatch.setattr(pieces, "decode_in_pieces", noting)
+    return lengths
+
+
+async def change(world: World, request: Request | None = None, **wanted: Any) -> Changed:
+    request = request or world.request(timeout_ms=60_000)
+    return await world.database("n1").change_documents(request, "shop", "c", UpdateSpec(**wanted))
+
+
+async def stored(world: World) -> list[Any]:
+    page = await world.database("n1").list_documents(world.request(), "shop", "c", after=None, limit=9)
+    return [orjson.loads(document.body) for document in page.documents]
+
+
+async def test_concurrent_updates_decode_a_large_document_once_each(world: World, decoded: list[int]) -> None:
+    await asyncio.gather(*[change(world, filter={"_id": "a"}, update={"$inc": {"n": 1}}) for _ in range(5)])
+    assert (await stored(world), len(decoded)) == ([{**DOCUMENT, "n": 5}], 5)
+
+
+async def test_guards_replacements_and_deletions_decode_no_large_document(world: World, decoded: list[int]) -> None:
+    assert not (await change(world, filter={"_id": "a", "k": 0}, update={"$inc": {"n": 1}})).matched
+    assert not (await change(world, filter={"_id": "a", "k": 0}, is_delete=True)).matched
+    for modified in (1, 0):
+        changed = await change(world, filter={"_id": "a"}, update={"other": FILLER})
+        assert (changed.matched, changed.modified) == (1, modified)
+    assert (await change(world, filter={"_id": "b"}, update={"other": FILLER}, upsert=True)).upserted_id == "b"
+    assert (await change(world, filter={"_id": "b"}, is_delete=True)).matched
+    assert (await stored(world), decoded) == ([{"_id": "a", "other": FILLER}], [])
+
+
+def test_a_filter_may_make_the_tests_of_the_whole_document_although_it_reads_a_part() -> None:
+    count = 200
+    filter_ = parse_filter({"$or": [{"a": {"$lt": -number}} for number in range(count)]}, limits=SHORT)
+    part = {"a": [1] * (FILTER_TESTS_MAX // count + 100)}
+    with pytest.raises(QueryOverBudget):
+        filter_.matches(part)
+    assert not filter_.matches_text(orjson.dumps({**part, "filler": FILLER * 2}))
+
+
+async def test_only_a_default_timeout_grows_with_the_document(world: World) -> None:
+    for has_room in (False, True):
+        request = world.request(timeout_ms=60_000)
+        deadline_ns = request.deadline_ns
+        request.deadline_max_ns = deadline_ns + 100 * NS_PER_S * has_room
+        await change(world, request, filter={"_id": "a"}, update={"$inc": {"n": 1}})
+        assert request.deadline_ns == deadline_ns + NS_PER_S * has_room
+
+
+def test_only_the_largest_size_extends_a_timeout_and_not_beyond_its_limit() -> None:
+    request, deadlines = Request(0, deadline_max_ns=10 * NS_PER_S), []
+    for byte_count in (MIB - 1, 3 * MIB, 2 * MIB, 4 * MIB, 30 * MIB):
+        request.allow_time_for(byte_count)
+        deadlines.append(request.deadline_ns // NS_PER_S)
+    assert deadlines == [0, 3, 3, 4, 10]
