@@ -72,6 +72,7 @@ class Neighbours:
 
     def __init__(self, ports_by_pid: dict[int, int]) -> None:
         self.worst = dict.fromkeys(("cpu", "read", "write", "refused"), 0.0)
+        self.reasons: set[str] = set()
         self._is_over = threading.Event()
         tasks = [partial(self._repeat, port, "read", pid) for pid, port in ports_by_pid.items()]
         tasks.append(partial(self._repeat, min(ports_by_pid.values()), "write", None))
@@ -88,8 +89,10 @@ class Neighbours:
                 else:
                     connection.request("GET", DOCS.format("small", 1), headers={"Raftdoc-Consistency": "stale"})
                 with connection.getresponse() as response:
-                    response.read()
-                    self.worst["refused"] += response.status >= 300
+                    content = response.read()
+                if response.status >= 300:
+                    self.worst["refused"] += 1
+                    self.reasons.add(orjson.loads(content)["detail"][:100])
                 if pid is not None:
                     self.worst["cpu"] = max(self.worst["cpu"], cpu_ms(pid) - used)
                 self.worst[kind] = max(self.worst[kind], (time.monotonic() - began) * 1000)
@@ -134,6 +137,8 @@ def measure(shapes: list[str], steps: list[str] | None, port: int) -> bool:
             for shape in shapes:
                 for name, step in steps_of(shape, driver, http):
                     if steps is None or name in steps:
+                        # The node closes a connection that was idle for long.
+                        http.close()
                         began = time.monotonic()
                         with closing(Neighbours(ports)) as neighbours:
                             step()
@@ -143,6 +148,8 @@ def measure(shapes: list[str], steps: list[str] | None, port: int) -> bool:
                                     ask(connection, "GET", DOCS.format("small", 1))
                         worst = "  ".join(f"{kind} {ms:5.0f}" for kind, ms in neighbours.worst.items())
                         print(f"{shape:8} {name:12} {worst}  took {time.monotonic() - began:.1f} s", flush=True)
+                        for reason in sorted(neighbours.reasons):
+                            print(f"    refused: {reason}")
                         is_right &= neighbours.worst["cpu"] <= HELD_MS_MAX
             elections = cluster.stderr.count("role=CANDIDATE") + cluster.stdout.count("role=CANDIDATE") - elections
     print(f"{elections} elections")
