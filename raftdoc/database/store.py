@@ -369,6 +369,11 @@ class Store:
 
     async def set_order(self, request: Request, database: str, name: str, numbers: Sequence[tuple[bytes, int]]) -> None:
         """Give documents of a capped collection that is being restored the numbers of their inserts."""
+        await self._placements.bound_to_newest(self._set_order)(request, database, name, numbers)
+
+    async def _set_order(
+        self, request: Request, database: str, name: str, numbers: Sequence[tuple[bytes, int]]
+    ) -> None:
         record = await self._placements.record(database, deadline_ns=request.deadline_ns)
         step = request.in_shard(record.group) if record.parts else request
         await self.components.writes.write(step, database, commands.set_order(name, numbers), collection=name)

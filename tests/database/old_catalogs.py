@@ -41,7 +41,7 @@ BODIES: dict[str, Any] = {
     "note_restore": {"note": {"of": "shop"}},
     "set_collection": {"schema": {"type": "object"}},
     "cap_collection": {"cap_bytes": 1000, "to": "<collection>2"},
-    "set_order": {"order": []},
+    "set_order": {"order": [["a", 7]]},
     "rename_collection": {"to": "<collection>2"},
     "distinct_values": {"field": "of"},
     "aggregate_documents": {"pipeline": []},
@@ -64,6 +64,8 @@ BODIES: dict[str, Any] = {
     "rebalance": {"dry_run": True},
 }
 """By the id of the operation. The others get an empty object."""
+OF_A_RESTORE, ATTEMPT = "set_order", "a" * 16
+"""This operation needs a capped collection, in a database that an attempt at a restore has."""
 PLACES = {"db": "<db>", "collection": "<collection>", "id": "a", "index": "by_n", "node": "n9", "key": "orders"}
 FIELDS: dict[str, dict[str, Any]] = {
     "aggregate": {"pipeline": [], "cursor": {}},
@@ -135,7 +137,8 @@ class Trial:
         for each in OPERATIONS:
             if writes == (each.access in (Access.WRITE, Access.MEMBERSHIP)):
                 is_inside = each.path.startswith(COLLECTION)
-                database = each.id if writes and each.path.startswith(DATABASE) and not is_inside else "shop"
+                is_alone = each.id == OF_A_RESTORE or (each.path.startswith(DATABASE) and not is_inside)
+                database = each.id if writes and is_alone else "shop"
                 collection = each.id if writes and is_inside else "orders"
                 probes[each.id] = Probe(database, collection, partial(self._call, each))
         for position, name in enumerate(self.gateway._rows):
@@ -181,6 +184,8 @@ class Trial:
         ask = Ask(operation.method, path, None if operation.body is Body.NONE else BODIES.get(operation.id, {}))
         if EVENTS in operation.media:
             return await self._send(ask, probe, Accept="application/json")
+        if operation.id == OF_A_RESTORE:
+            return await self._send(ask, probe, Raftdoc_Restore=ATTEMPT)
         return await self._send(ask._replace(media=MERGE_PATCH) if operation.body is Body.PATCH else ask, probe)
 
     async def _send(self, ask: Ask, probe: Probe, **headers: str) -> str:
@@ -234,6 +239,9 @@ class Trial:
 
     async def _fill(self, database: str, collection: str, mark: str) -> None:
         path = f"{database}/collections/{collection}"
+        if collection == OF_A_RESTORE:
+            await self.require(Ask("PUT", f"{database}/restore", {"note": {"attempt": ATTEMPT}}))
+            await self.require(Ask("PUT", path, {"cap_bytes": 100_000}))
         await self.require(Ask("POST", f"{path}/indexes", {"name": "by_n", "fields": {"n": 1}}))
         await self.require(Ask("PUT", f"{path}/docs/a", {"of": mark, "n": 1}), Idempotency_Key=collection)
 
