@@ -58,6 +58,7 @@ nav:
       - reference/query.md
       - reference/aggregation.md
       - reference/indexes.md
+      - reference/collations.md
       - reference/schemas.md
       - reference/collections.md
   - HTTP API:

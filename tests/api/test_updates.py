@@ -151,7 +151,7 @@ async def test_bulk_line_that_is_refused_says_why(orders: Api) -> None:
     [
         ([], ""),
         ({"nope": {}}, ""),
-        ({"insert": {"$x": 1}}, "/insert/$x"),
+        ({"insert": {"$end": 1}}, "/insert/$end"),
         ({"delete": {}}, "/delete/_id"),
         ({"delete": {"_id": [1]}}, "/delete/_id"),
         ({"update": {"_id": 1, "update": {"$nope": {}}}}, "/update/update/$nope"),
