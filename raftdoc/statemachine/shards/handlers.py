@@ -201,7 +201,7 @@ def create_indexes_on_primary(target: DatabaseSlice, command: Command) -> Outcom
     if outcome.created and not is_whole:
         assert service is not None, name
         assert collection is not None, name
-        request, names = outcome.data
+        request, names = outcome.data["last_request"], outcome.data["names"]
         target.set_service(service._replace(requested=service.requested | {(name, each) for each in names}))
         for index in collection.indexes:
             if index.definition.name in names:
