@@ -593,13 +593,21 @@ async def test_an_option_that_changes_nothing_is_accepted(client: Any, orders: A
     await orders.insert_one({"_id": 1})
     command = next(iter(HARMLESS[name].commands), "count")
     arguments = {"explain": {"count": "orders"}, "listCollections": 1, "listDatabases": 1, "dbStats": 1}
+    arguments |= {"create": "items", "renameCollection": "shop.orders"}
     more = {
         "aggregate": {"pipeline": [], "cursor": {}},
         "createIndexes": {"indexes": [{"key": {"a": 1}, "name": "a"}]},
         "insert": {"documents": [{}]},
+        "renameCollection": {"to": "shop.items"},
     }
-    database = client.admin if command == "listDatabases" else client.shop
-    body = {command: arguments.get(command, "orders"), **more.get(command, {}), name: True}
+    values = {
+        "changeStreamPreAndPostImages": {"enabled": True},
+        "idIndex": {"key": {"_id": 1}, "name": "_id_"},
+        "indexOptionDefaults": {"storageEngine": {"wiredTiger": {}}},
+        "storageEngine": {"wiredTiger": {}},
+    }
+    database = client.admin if command in ("listDatabases", "renameCollection") else client.shop
+    body = {command: arguments.get(command, "orders"), **more.get(command, {}), name: values.get(name, True)}
     assert (await database.command(body))["ok"] == 1
 
 
@@ -615,16 +623,17 @@ async def test_an_option_that_changes_nothing_is_accepted(client: Any, orders: A
         ("createIndexes", {"indexes": [{"key": {"a": 1}, "name": "a", "collation": {"locale": "xx"}}]}, 2),
         ("find", {"limit": -1}, 2),
         ("find", {"limit": "1"}, 14),
-        ("find", {"tailable": True}, 72),
+        ("find", {"tailable": True, "readConcern": {"level": "snapshot"}}, 72),
         ("count", {"readConcern": {"level": "snapshot"}}, 72),
         ("find", {"bypassDocumentValidation": True, "fields": {}}, 40415),
         ("insert", {"documents": [{}], "writeConcern": {"w": "two-sites"}}, 79),
-        ("create", {"validationLevel": "moderate"}, 72),
-        ("create", {"validator": {"a": 1}}, 72),
+        ("create", {"capped": True}, 72),
+        ("create", {"size": 4096}, 72),
         ("collMod", {}, 26),
         ("insert", {}, 40414),
         ("bulkWrite", {"ops": [{"insert": 1, "document": {}}], "nsInfo": [{"ns": "shop.orders"}]}, 2),
-        ("bulkWrite", {"ops": [{"upsert": 0}], "nsInfo": [{"ns": "shop.orders"}]}, 2),
+        ("bulkWrite", {"ops": [{"upsert": 0}], "nsInfo": [{"ns": "shop.orders"}]}, 40415),
+        ("bulkWrite", {"ops": [{}], "nsInfo": [{"ns": "shop.orders"}]}, 2),
         ("bulkWrite", {"ops": [], "nsInfo": [{"ns": "shop"}]}, 73),
         ("aggregate", {"pipeline": 1, "cursor": {}}, 14),
         ("aggregate", {"pipeline": [{"$nonsense": 1}], "cursor": {}}, 40324),
