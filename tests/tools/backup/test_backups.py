@@ -84,7 +84,7 @@ def test_a_stored_index_comes_back_though_a_new_one_like_it_is_refused(
         )
         assert run("create", shop.name, str(tmp_path))[0] == 0
     assert run("restore", shop.name, str(tmp_path), "--as", name)[0] == 0
-    assert [index["partial"] for index in copies[name]["orders"].indexes()] == [partial]
+    assert [index["partial"] for index in copies[name]["orders"].with_options(exact=True).indexes()] == [partial]
 
 
 def test_each_moment_comes_back(run: Run, shop: Database, copies: Client, tmp_path: Path) -> None:
