@@ -8,6 +8,7 @@ import orjson
 
 from raftdoc.document.number_forms import with_plain_longs
 from raftdoc.errors import InvalidQuery
+from raftdoc.gateway.request.hints import refuse_natural_sort
 from raftdoc.limits import LIST_LIMIT_MAX
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.context import Context
@@ -43,6 +44,8 @@ def find(database: Database, command: Answer) -> Answer:
 
 def aggregate(database: Database, command: Answer) -> Answer:
     """Answer `{"aggregate": c, "pipeline": [...], "let": {...}}`; c is 1 where no collection is read."""
+    # The API has this stage in place of MongoDB's hint, so it is the gateway that refuses it.
+    refuse_natural_sort(command["pipeline"])
     values = _outer_values(command.get("let", {}))
     if values:
         pipeline = parse_pipeline(command["pipeline"], "/pipeline", variables=frozenset(values))

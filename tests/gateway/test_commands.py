@@ -637,6 +637,7 @@ async def test_an_option_that_changes_nothing_is_accepted(client: Any, orders: A
         ("bulkWrite", {"ops": [], "nsInfo": [{"ns": "shop"}]}, 73),
         ("aggregate", {"pipeline": 1, "cursor": {}}, 14),
         ("aggregate", {"pipeline": [{"$nonsense": 1}], "cursor": {}}, 40324),
+        ("aggregate", {"pipeline": [{"$sort": {"$natural": 1}}], "cursor": {}}, 16410),
         ("findAndModify", {}, 9),
         ("createIndexes", {"indexes": [{"key": {"a": "geoHaystack"}, "name": "a"}]}, 67),
         ("createIndexes", {"indexes": [{"key": {"$**": 1}, "name": "a", "unique": True}]}, 67),

@@ -40,7 +40,7 @@ from raftdoc.gateway.reads.cursors import BATCH_BYTES, FIRST_BATCH, FIRST_PAGE, 
 from raftdoc.gateway.reads.without_input import SOURCE, run_without_collections, run_without_input, taking_nothing
 from raftdoc.gateway.request.command import Command, CommandResult, Row, checked_namespace, shown_bson
 from raftdoc.gateway.request.databases import in_database
-from raftdoc.gateway.request.hints import Hints, in_order
+from raftdoc.gateway.request.hints import Hints, in_order, refuse_natural_sort
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions
 from raftdoc.gateway.transactions.pending import Pending, Search
@@ -72,7 +72,6 @@ SESSIONS: Final = "$listLocalSessions"
 TAILING: Final = frozenset({"tailable", "awaitData"})
 NEEDS_PLAN: Final = frozenset({"sort", "projection", "skip", "hint", "min", "max", "batchSize"}) | TAILING
 """Options of a find that are more than a filter, unless they are empty."""
-DOLLAR_IN_PATH: Final = 16410
 BOUNDS: Final = frozenset({"min", "max"})
 COUNT_GROUP: Final = {"_id": 1, "n": {"$sum": 1}}
 """The stage with which drivers count documents."""
@@ -345,8 +344,7 @@ class Reads:
         if pipeline and len(pipeline[0]) > 1:
             detail = f"the first stage must be an object with exactly one member, not {len(pipeline[0])}"
             raise CommandRefused(detail, WRONG_STAGE_FORM)
-        if pipeline and isinstance(sort := pipeline[0].get("$sort"), dict) and NATURAL in sort:
-            raise CommandRefused(f"$sort cannot have {NATURAL}: give it as the hint", DOLLAR_IN_PATH)
+        refuse_natural_sort(pipeline)
         if pipeline and command.is_in_transaction:
             # Safety: these stages see no held writes, and the commit could not check what they have read.
             for name in pipeline[0].keys() & {STAGE, COLLECTION_STATS, LIST_STAGE}:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from raftdoc.database.database import Database
 from raftdoc.document import JsonValue
@@ -22,6 +22,8 @@ from raftdoc.query.plans.planner import NO_PLAN
 from raftdoc.query.reads.requests import collation_in
 from raftdoc.query.sort import NATURAL
 
+DOLLAR_IN_PATH: Final = 16410
+
 
 class UnusableIndex(CommandRefused):
     """The hint does not fit the current indexes of the collection."""
@@ -33,6 +35,13 @@ def in_order(sort: JsonValue, hint: object = None) -> JsonValue:
         ((name, direction),) = hint.items()
         return {name: -1} if number_in(direction) == -1 else sort
     return sort
+
+
+def refuse_natural_sort(pipeline: object) -> None:
+    """Refuse a first stage that sorts by `$natural`. The engine takes it, but a driver must give it as the hint."""
+    match pipeline:
+        case [{"$sort": dict(sort)}, *_] if NATURAL in sort:
+            raise CommandRefused(f"$sort cannot have {NATURAL}: give it as the hint", DOLLAR_IN_PATH)
 
 
 def order_of(index: IndexDefinition | None) -> JsonValue:
