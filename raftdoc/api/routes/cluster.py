@@ -84,7 +84,9 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 },
                 "additionalProperties": False,
             },
-        }
+        },
+        # During an upgrade, a node of an earlier release may answer.
+        optional=("derived",),
     ),
     "FinishUpgradeRequest": object_of({}),
     "FinishedUpgrade": object_of(
