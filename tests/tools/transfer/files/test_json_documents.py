@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftdoc.cli.main import main
-from raftdoc.limits import DOCUMENT_BYTES_MAX
+from raftdoc.limits import DOCUMENT_BYTES_CEILING, DOCUMENT_BYTES_MAX
 from raftdoc.tools.transfer.files.bad_file import BadFile, Unclear
 from raftdoc.tools.transfer.files.json_documents import READ_BYTES, TEXT_BYTES_MAX
 from tests.tools.transfer.files.reading_files import noted, read, written
@@ -267,7 +267,7 @@ def test_a_fault_in_the_last_read_of_an_array_has_its_own_line(tmp_path: Path) -
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("mebibytes", [17, 55])
+@pytest.mark.parametrize("mebibytes", [DOCUMENT_BYTES_CEILING // 2**20 + 1, 55])
 def test_a_large_object_gets_the_advice_to_name_its_list(tmp_path: Path, mebibytes: int) -> None:
     path = written(tmp_path, "a.json", json.dumps({"features": [{"a": "x" * 2**20}] * mebibytes}, indent=1))
     with pytest.raises(BadFile, match=r"line 1: .* over the limit .* --member"):
