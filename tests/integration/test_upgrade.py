@@ -47,8 +47,10 @@ async def test_nothing_is_lost_or_done_twice_while_a_cluster_changes_its_release
         await run.load.more(50)
         assert (await run.status("n2"))["level"] == level
         assert await run.finish() == {"level": LEVEL_MAX, "raised": True}
+        assert (await run.status("n1"))["level"] == LEVEL_MAX
+        await run.until_all_know(LEVEL_MAX)
         for name, value in LATER.items():
-            await run.put(name, {"v": value}, on="n1")
+            assert "code" not in await run.put(name, {"v": value}, on="n1")
             await run.load.send(
                 "POST", f"{COLLECTION}/update", {"filter": {"_id": name}, "update": {"$set": {"w": value}}}
             )

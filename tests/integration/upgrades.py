@@ -198,6 +198,14 @@ class Run:
         shown: dict[str, Any] = await self._request("GET", "/v1/cluster", node=self.cluster.node(id))
         return shown
 
+    async def until_all_know(self, level: int) -> None:
+        """Wait until every node has a cluster version. A leader that is behind refuses what needs it."""
+
+        async def is_known() -> bool:
+            return all([(await self.status(node.id))["level"] == level for node in self.cluster.nodes])
+
+        await wait_until(f"all nodes know cluster version {level}", is_known)
+
     async def put(self, id: str, document: dict[str, Any], *, on: str) -> dict[str, Any]:
         """Send a document to one node, and return its answer as soon as that is not a passing failure."""
         url = f"{self.cluster.node(on).url}{COLLECTION}/docs/{id}"

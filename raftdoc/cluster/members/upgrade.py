@@ -19,7 +19,7 @@ from raftdoc.errors import NodeTooOld, NodeUnreachable
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.levels import LEVELS
 from raftdoc.routing.directory import Directory
-from raftdoc.routing.outcomes import result_of
+from raftdoc.routing.outcomes import applied, result_of
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 
@@ -37,7 +37,12 @@ class Upgrade:
             NodeTooOld: a node runs an older release.
             NodeUnreachable: one has not been heard from, or could not get ready.
         """
-        return await self._raise_to(self._releases.own.level_max, await self._nodes(deadline_ns), deadline_ns)
+        info = await self._raise_to(self._releases.own.level_max, await self._nodes(deadline_ns), deadline_ns)
+        if self._directory.level < info.level:
+            # The leader has answered first. This node must not refuse what the caller asks for next.
+            with applied():
+                await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
+        return info
 
     async def begin(self, deadline_ns: int) -> UpgradeInfo:
         """Raise the version of a new cluster to the highest that all of its nodes know.
