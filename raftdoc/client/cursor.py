@@ -70,7 +70,7 @@ class QueryOptions:
     sort: dict[str, Any] | None
     limit: int
     skip: int
-    collation: Collation | None
+    collation: Collation | None = None
     hint: str | None
     max_time_ms: int | None
     max_docs_examined: int | None

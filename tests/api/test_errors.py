@@ -58,6 +58,7 @@ EXPECTED = {
     "transaction_conflict": 409,
     "upgrade_unfinished": 409,
     "collation_tables_differ": 409,
+    "library_missing": 409,
     "default_collation": 409,
     "is_view": 409,
     "position_lost": 409,
