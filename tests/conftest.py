@@ -51,7 +51,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
     # The examples are the same in every run, so that a change fails for its author and not for somebody later. An
     # example may take as long as a loaded machine makes it take: speed is measured elsewhere.
-    example_count = 100 if config.getoption("--long") else 33 if config.getoption("--extended") else 15
+    example_count = 100 if config.getoption("--long") else 33 if config.getoption("--extended") else 7
     settings.register_profile("raftdoc", max_examples=example_count, deadline=None, print_blob=True, derandomize=True)
     # For who looks for new faults: pytest --hypothesis-profile=search
     settings.register_profile("search", deadline=None, print_blob=True)

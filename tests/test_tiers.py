@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import product
 
-from tests.tiers import QUICK, TESTS, covering, is_quick
+from tests.tiers import QUICK, TESTS, covering, is_quick, spread
 
 
 def test_each_value_of_each_parameter_occurs_in_the_sample_of_a_grid() -> None:
@@ -21,6 +21,11 @@ def test_a_list_of_cases_stays_whole() -> None:
 
 def test_a_test_whose_only_parameter_is_a_hidden_event_loop_stays() -> None:
     assert covering([[]]) == [0]
+
+
+def test_a_short_table_stays_whole_and_a_long_one_is_sampled_evenly() -> None:
+    assert spread(3, 5) == [0, 1, 2]
+    assert spread(100, 5) == [0, 20, 40, 60, 80]
 
 
 def test_the_quick_run_names_only_what_exists() -> None:

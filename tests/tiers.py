@@ -24,7 +24,8 @@ QUICK = (
     "wire",
 )
 """The folders and files of `--quick`: the lowest packages, and requests through the layers above them."""
-ASYNC_CASES_MAX = 3
+CASES_MAX = 5
+ASYNC_CASES_MAX = 2
 
 
 def is_quick(path: Path) -> bool:
@@ -33,7 +34,7 @@ def is_quick(path: Path) -> bool:
 
 
 def mark_repetitions(items: Iterable[pytest.Item]) -> None:
-    """Mark as extended the cases beyond `usual_cases`, and all but the most varied ones of an `async` test.
+    """Mark as extended the cases of each test beyond its `usual_cases`, or beyond the default.
 
     Most `async` tests start nodes, so each case of their parameters, event loops and cluster sizes is expensive.
     """
@@ -46,9 +47,16 @@ def mark_repetitions(items: Iterable[pytest.Item]) -> None:
         limit = cases[0].get_closest_marker("usual_cases")
         if limit or cases[0].get_closest_marker("asyncio"):
             usual = covering([case.callspec._idlist for case in cases])[: limit.args[0] if limit else ASYNC_CASES_MAX]
-            for number, case in enumerate(cases):
-                if number not in usual:
-                    case.add_marker(pytest.mark.extended)
+        else:
+            usual = spread(len(cases), CASES_MAX)
+        for number, case in enumerate(cases):
+            if number not in usual:
+                case.add_marker(pytest.mark.extended)
+
+
+def spread(count: int, count_max: int) -> list[int]:
+    """Return at most `count_max` of the numbers below `count`, evenly spaced."""
+    return sorted({number * count // count_max for number in range(count_max)})
 
 
 def covering(cases: list[list[str]]) -> list[int]:

@@ -17,6 +17,7 @@ from raftdoc.client.options import ClientOptions
 from raftdoc.statemachine.idempotency.records import shared_key
 from tests.client.scripted import answer
 from tests.client.virtual import Cluster, Health
+from tests.long import examples
 
 CALLS = 100
 
@@ -159,7 +160,7 @@ def test_a_call_that_is_refused_for_now_is_not_sent_again_when_its_time_is_over(
 HEALTHS = st.sampled_from(["well", "hangs", "cut off", "gone"])
 
 
-@settings(max_examples=50)
+@settings(max_examples=examples(150))
 @given(
     st.tuples(HEALTHS, HEALTHS),
     st.tuples(*[st.integers(0, 2)] * 3),

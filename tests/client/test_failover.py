@@ -17,6 +17,7 @@ from raftdoc.client.health_probe import PROBE_TIMEOUT_S
 from raftdoc.client.hedging import patience_s
 from raftdoc.client.options import CallOptions, ClientOptions
 from tests.client.virtual import Cluster, Health, Node, until
+from tests.long import examples
 
 TIMEOUTS_S = st.floats(1.0, 60.0)
 
@@ -36,7 +37,7 @@ async def check_at_rest(client: AsyncClient) -> None:
 
 @pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("health", ["well", "busy"])
-@settings(max_examples=30)
+@settings(max_examples=examples(90))
 @given(TIMEOUTS_S, st.floats(0.0, 0.95), st.sampled_from(["get", "put"]))
 def test_a_call_may_use_nearly_all_of_its_time_at_one_healthy_node(
     health: Health, timeout_s: float, share: float, kind: str
@@ -56,7 +57,7 @@ def test_a_call_may_use_nearly_all_of_its_time_at_one_healthy_node(
     assert sum(len(node.asked) for node in cluster.nodes) == 1
 
 
-@settings(max_examples=30)
+@settings(max_examples=examples(90))
 @given(TIMEOUTS_S, st.floats(0.0, 0.95))
 def test_a_line_that_delays_every_answer_costs_its_delay_and_no_call(timeout_s: float, share: float) -> None:
     cluster = Cluster()
@@ -77,7 +78,7 @@ def test_a_line_that_delays_every_answer_costs_its_delay_and_no_call(timeout_s: 
 
 @pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("health", ["hangs", "cut off", "unheard"])
-@settings(max_examples=30)
+@settings(max_examples=examples(90))
 @given(TIMEOUTS_S)
 def test_a_node_that_cannot_answer_is_passed_over_after_two_short_waits(health: Health, timeout_s: float) -> None:
     cluster = Cluster()
@@ -148,7 +149,7 @@ def test_a_change_that_is_sent_only_once_waits_at_a_node_if_none_reaches_the_cat
 HEALTHS = st.sampled_from(["well", "hangs", "cut off", "gone"])
 
 
-@settings(max_examples=30)
+@settings(max_examples=examples(90))
 @given(st.tuples(HEALTHS, HEALTHS, HEALTHS), st.lists(st.sampled_from(["get", "put"]), min_size=1, max_size=5))
 @example(("hangs", "hangs", "well"), ["put", "get"])
 @example(("cut off", "hangs", "well"), ["put", "get"])

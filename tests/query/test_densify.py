@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from raftdoc.errors import InvalidQuery, QueryOverBudget
 from raftdoc.query.context import Context
 from raftdoc.query.stages import densify
+from tests.long import examples
 
 from .test_spill import run
 
@@ -23,7 +24,7 @@ def densified(documents: list[Body], steps: Body, **more: Any) -> list[Body]:
     )
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(
     st.lists(st.tuples(st.integers(0, 2), st.integers(0, 9)), max_size=6),
     st.integers(1, 3),

@@ -13,6 +13,7 @@ from raftdoc.errors import InvalidQuery, QueryOverBudget
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.stages import graph_lookup, stage
 from tests.conformance.database import Database
+from tests.long import examples
 
 from .test_joins import BY_K, answer
 
@@ -31,7 +32,7 @@ def listed(document: Body, name: str) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(180), deadline=None)
 @given(
     st.lists(st.fixed_dictionaries({}, optional={"k": _values, "next": _values}), min_size=1, max_size=8),
     st.sampled_from([{}, {"maxDepth": 0}, {"maxDepth": 1}, {"restrictSearchWithMatch": {"_id": {"$gt": 1}}}]),

@@ -20,6 +20,7 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.reader import DatabaseReader
 from tests.conformance.database import NOW, Database
 from tests.conformance.parts import PartedDatabase
+from tests.long import examples
 
 from . import some
 
@@ -121,7 +122,7 @@ def test_a_filter_by_chance_is_asked_once_for_each_document(database: Database) 
         assert 450 < len(answer(database, pipeline)[0]) < 550
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(180), deadline=None)
 @given(
     documents=st.lists(some.documents, min_size=1, max_size=8),
     indexes=st.lists(st.sampled_from(some.INDEXES), min_size=1, max_size=3, unique_by=lambda each: each["name"]),

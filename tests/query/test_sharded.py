@@ -84,7 +84,7 @@ def pages(database: Database, body: Body) -> Iterator[list[bytes]]:
         query = go_on(query, page.after)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(180), deadline=None)
 @given(
     st.lists(some.documents, max_size=14),
     SOME_INDEXES,
@@ -97,7 +97,7 @@ def test_pages_are_those_of_one_shard(documents: list[Body], indexes: list[Body]
     Pair(documents, indexes).check("find", body)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(180), deadline=None)
 @given(st.lists(some.documents, max_size=14), SOME_INDEXES, some.filters, st.sampled_from(["a", "b", "a.b", "_id"]))
 def test_counts_and_different_values_are_those_of_one_shard(
     documents: list[Body], indexes: list[Body], filter: Any, field: str

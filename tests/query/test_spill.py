@@ -25,6 +25,7 @@ from raftdoc.query.sort import parse_sort
 from raftdoc.query.spill import MemorySpillStore, Spill
 from raftdoc.query.spool import BLOCK_BYTES, Spool
 from tests.conformance.database import last_of
+from tests.long import examples
 from tests.query.test_sharded import SOME_INDEXES, Pair, _accumulated, _keys, ask, told
 
 from . import some
@@ -60,7 +61,7 @@ def outcome(stages: Any, documents: list[Any], context: Context) -> bytes | None
         return None
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=examples(450), deadline=None)
 @given(st.lists(some.documents, max_size=20), _STAGES, st.sampled_from([0, 400, 1500]))
 def test_a_stage_gives_the_same_with_any_budget_of_memory(documents: list[Any], stages: Any, budget: int) -> None:
     documents = [{"_id": number, **document} for number, document in enumerate(documents)]
@@ -68,7 +69,7 @@ def test_a_stage_gives_the_same_with_any_budget_of_memory(documents: list[Any], 
     assert outcome(stages, documents, context) == outcome(stages, documents, Context())
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=examples(120), deadline=None)
 @given(st.lists(some.documents, max_size=20), st.lists(_STAGES, min_size=1, max_size=3), st.integers(1, 9))
 def test_the_pipelines_of_a_facet_give_what_they_give_alone(documents: list[Any], stages: Any, pace: int) -> None:
     stages = [each for each in stages if "$sample" not in each[0]] + [[{"$limit": 2}], [{"$skip": 1}] * 40]
@@ -80,7 +81,7 @@ def test_the_pipelines_of_a_facet_give_what_they_give_alone(documents: list[Any]
     )
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(180), deadline=None)
 @given(st.lists(some.documents, max_size=20), _STAGES, st.sampled_from([0, 700]))
 def test_shards_that_spill_give_what_one_shard_gives(documents: list[Any], stages: Any, budget: int) -> None:
     assume("$sample" not in stages[0])
@@ -92,7 +93,7 @@ def test_shards_that_spill_give_what_one_shard_gives(documents: list[Any], stage
     assert [*map(told, answer.documents)] == expected
 
 
-@settings(max_examples=80, deadline=None)
+@settings(max_examples=examples(240), deadline=None)
 @given(
     st.lists(some.documents, max_size=25),
     SOME_INDEXES,
@@ -129,7 +130,7 @@ def test_a_find_that_is_sorted_ahead_has_the_documents_of_one_long_page(
         assert found == ask(pair.one, "find", body | {"limit": 100}).documents
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(180), deadline=None)
 @given(st.lists(some.documents, max_size=8), st.sampled_from([{"a": 1}, {"b": -1}, {"a.b": -1, "b": 1}]), st.booleans())
 def test_a_sort_that_decodes_one_end_of_documents_has_the_order_of_whole_ones(
     documents: list[Any], sort: Any, is_at_head: bool

@@ -14,6 +14,7 @@ from raftdoc.query.context import Context
 from raftdoc.query.spill import MemorySpillStore
 from raftdoc.query.stages import stage
 from raftdoc.query.stages.windows import stage as window_stage
+from tests.long import examples
 
 from .test_spill import run, spilling
 from .test_stage_pauses import steps_of
@@ -56,7 +57,7 @@ def alike(name: str, value: Any) -> Any:
     return round(value, 9) if isinstance(value, float) else value
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(180), deadline=None)
 @given(st.lists(_documents, max_size=12), st.booleans(), _offsets, st.sampled_from([(), (), (0,), (1,), (0, 1)]))
 def test_a_window_gives_what_a_group_of_its_documents_gives(
     documents: list[Body], is_range: bool, offsets: list[int], unbounded: tuple[int, ...]

@@ -34,6 +34,7 @@ def replay(text: str) -> str:
     return "\n\n".join(blocks) + "\n"
 
 
+@pytest.mark.usual_cases(len(FILES))
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
 def test_scenario(file: Path, request: pytest.FixtureRequest) -> None:
     expected = file.read_text()

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from raftdoc.storage.engine import Changes, Engine
 from raftdoc.storage.memory import MemoryEngine
+from tests.long import examples
 
 from .engines import EnginePlace, MemoryPlace, RocksPlace, small_rocks
 
@@ -220,7 +221,7 @@ small_keys = st.binary(max_size=3)
 batches = st.lists(st.dictionaries(small_keys, st.none() | st.binary(max_size=4), max_size=6), max_size=8)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(180), deadline=None)
 @given(batches=batches, start=small_keys, stop=small_keys)
 def test_both_engines_hold_what_a_dict_holds(
     tmp_path_factory: pytest.TempPathFactory, batches: list[Changes], start: bytes, stop: bytes

@@ -15,6 +15,7 @@ from raftdoc.errors import NotFound, RaftdocError
 from raftdoc.routing.directory import database_machine
 from raftdoc.statemachine.documents.update_steps import ReturnDocument
 from tests.database.world import World
+from tests.long import examples
 
 PLAIN, INDEXED = "plain", "indexed"
 INDEXES = [{"a": 1}, {"b": -1, "a": 1}, {"c": 1}, {"c": -1, "b": 1}]
@@ -81,7 +82,7 @@ async def answer(world: World, collection: str, wanted: dict[str, Any]) -> tuple
     return told, left
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=examples(75), deadline=None)
 @given(st.lists(_documents, min_size=1, max_size=12), st.lists(_wanted, min_size=1, max_size=8))
 def test_indexes_change_nothing_of_what_a_write_does(documents: list[Any], writes: list[Any]) -> None:
     async def compare() -> None:

@@ -26,6 +26,7 @@ from raftdoc.statemachine.documents.update_steps import ChangeKind, Mode, decode
 from raftdoc.statemachine.effort import TakesLong
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.storage.memory import MemoryEngine
+from tests.long import examples
 from tests.statemachine.histories import KEYS, Runner, contents, entry
 
 QTY = {"properties": {"qty": {"type": "integer", "minimum": 0}}}
@@ -217,7 +218,7 @@ def violations(machine: DatabaseMachine, limit: int) -> list[str]:
         after = page.after
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(180), deadline=None)
 @given(documents, st.integers(1, 4))
 def test_what_is_listed_is_what_a_write_would_be_refused_for(contents: list[dict[str, Any]], limit: int) -> None:
     runner = Runner()

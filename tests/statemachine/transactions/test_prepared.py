@@ -32,6 +32,7 @@ from raftdoc.statemachine.transactions.checks import Check
 from raftdoc.statemachine.transactions.locks import FORGET_EACH_ENTRIES
 from raftdoc.storage.keyspace import GroupKeys, KeyKind
 from raftdoc.storage.memory import MemoryEngine
+from tests.long import examples
 from tests.statemachine.histories import KEYS, Runner, contents
 
 DEADLINE_MS = 31_000
@@ -467,7 +468,7 @@ def test_each_prepared_write_of_a_document_is_told(
     assert [change.operation for change in logged(runner)] == operations
 
 
-@settings(max_examples=30)
+@settings(max_examples=examples(90))
 @given(
     st.lists(st.tuples(st.sampled_from(["stock", "other"]), st.sampled_from("ab"), st.integers(0, 3)), max_size=10),
     st.booleans(),
