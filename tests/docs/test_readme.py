@@ -14,12 +14,12 @@ import pytest
 
 from .manual import REPOSITORY, manual
 
-SET_UP = re.compile(r"^python3 -m venv --upgrade-deps \.venv && .*$", re.MULTILINE)
-VENV = "python3 -m venv --upgrade-deps .venv"
-"""The pip of Debian 12 takes twice as long as a current one to read the lists of the packages' files."""
+SET_UP = re.compile(r"^python3 -m venv \.venv && .*$", re.MULTILINE)
+VENV = "python3 -m venv .venv"
 INSTALL = (
-    ".venv/bin/pip install -q --no-compile --require-hashes -r requirements.lock",
-    ".venv/bin/pip install -q --no-deps --no-build-isolation -e .",
+    ".venv/bin/pip install -q uv",
+    ".venv/bin/uv pip install -q -p .venv --require-hashes -r requirements.lock",
+    ".venv/bin/uv pip install -q -p .venv --no-deps --no-build-isolation -e .",
 )
 
 
