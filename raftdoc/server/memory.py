@@ -38,11 +38,15 @@ STATM: Final = Path("/proc/self/statm")
 
 
 def resident_bytes() -> int:
-    """Return how much memory the process takes; 0 where the system does not report it."""
+    """Return how much memory the process takes; 0 where the system does not report it.
+
+    Mapped files, such as those of search indexes, do not count: the system takes their pages back when it needs them.
+    """
     try:
-        return int(STATM.read_bytes().split()[1]) * PAGE_BYTES
+        _, resident, of_files, *_ = STATM.read_bytes().split()
     except OSError:
         return 0
+    return (int(resident) - int(of_files)) * PAGE_BYTES
 
 
 def default_bytes_max(root: Path = Path("/")) -> int:

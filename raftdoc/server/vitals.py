@@ -51,7 +51,7 @@ class Process:
         self._synced = log.fsync_count, log.fsync_ns_total
         self._started_ms = time.time_ns() // NS_PER_MS
         self._is_unoptimised = is_unoptimised()
-        registry.gauge("raftdoc_memory_bytes", "Resident memory of the process.", resident_bytes)
+        registry.gauge("raftdoc_memory_bytes", "Resident memory of the process, without mapped files.", resident_bytes)
         registry.counter("raftdoc_processor_seconds_total", "CPU time that the process has used.", time.process_time)
         registry.gauge(
             "raftdoc_disk_free_bytes", "Free space of the file system that the data is on.", lambda: self._disk()[0]
