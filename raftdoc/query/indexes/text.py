@@ -13,6 +13,7 @@ from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
 from raftdoc.document import JsonValue
+from raftdoc.document.json_writer import encode_json
 from raftdoc.document.path import Path, is_object, parse_path
 from raftdoc.errors import InvalidQuery, NotIndexable, escaped, shown
 from raftdoc.limits import INDEX_FIELDS_MAX
@@ -153,6 +154,11 @@ class TextFields:
         self._none = IndexEntries({}, (False,) * len(index.fields))
         names = frozenset([self._override, *[path.partition(".")[0] for path, _ in index.fields]])
         self.members = None if self._is_wildcard or self._membership is not None else names
+        self._override_json = encode_json(self._override)
+
+    def may_refuse(self, documents: bytes) -> bool:
+        """Return whether `entries` can refuse one of some documents (normal JSON). It decodes nothing."""
+        return bool(self._others) or self._membership is not None or self._override_json in documents
 
     def entries(self, document: dict[str, JsonValue], work: DocumentWork | None = None) -> IndexEntries:
         if self.has(document, work):
@@ -180,7 +186,10 @@ class TextFields:
         for name, value in members.items():
             path = prefix + name
             is_wild = self._is_wildcard and name != self._override
-            if is_wild or (not self._is_wildcard and (path in self._weights or path in self._parents)):
+            if type(value) is str and not self._is_wildcard:
+                if path in self._weights:
+                    yield IndexedText(value, self._weights[path], language)
+            elif is_wild or (not self._is_wildcard and (path in self._weights or path in self._parents)):
                 yield from self._of_values(value if type(value) is list else [value], path, language)
 
     def _of_values(self, values: list[Any], path: str, language: str) -> Iterator[IndexedText]:

@@ -95,10 +95,13 @@ def _add(staged: Staged, batch: _Batch) -> bool:
 def _batches(staged: Staged, collection: Collection, id_keys: list[bytes], bodies: list[bytes]) -> list[_Batch] | None:
     """Return the entries of documents in all indexes. None: an index is being built, or a limit may be reached."""
     indexes = [index for index in collection.indexes if index.definition.state != "failed"]
-    if not indexes:
-        return []
     if any(index.built_to is not None or index.definition.is_suspended for index in indexes):
         return None
+    if any(index.definition.is_derived for index in indexes):
+        joined = b"".join(bodies)
+        indexes = [index for index in indexes if not index.ignores(joined)]
+    if not indexes:
+        return []
     documents = _decoded(staged, indexes, id_keys, bodies)
     if documents is None:
         return None

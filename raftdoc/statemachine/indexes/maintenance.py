@@ -82,7 +82,7 @@ def maintain(
         Refused: another document has the key in a unique index, or an index cannot take the document.
     """
     staged = target.staged
-    indexes = _holding(target, collection, id_key, old, None if is_decided else new)
+    indexes = _holding(target, collection, id_key, old, new, is_decided=is_decided)
     if not indexes:
         return
     body = b"" if old is None else old[DOCUMENT_BODY:]
@@ -162,14 +162,21 @@ def _concerned_of_large(
 
 
 def _holding(
-    target: DatabaseSlice, collection: Collection, id_key: bytes, old: bytes | None, checked: bytes | None
+    target: DatabaseSlice,
+    collection: Collection,
+    id_key: bytes,
+    old: bytes | None,
+    new: bytes | None,
+    *,
+    is_decided: bool,
 ) -> list[CollectionIndex]:
-    """Return the indexes that have a document. Raises as `_check_has_entries` does for its new body `checked`."""
+    """Return the indexes that have a document, and do not ignore its write. Raises as `_check_has_entries` does."""
     indexes = []
     for index in collection.indexes:
-        if index.definition.collation is not None and checked is not None:
-            _check_has_entries(target, collection, index, old, checked)
-        if index.holds(id_key):
+        definition = index.definition
+        if definition.collation is not None and new is not None and not is_decided:
+            _check_has_entries(target, collection, index, old, new)
+        if index.holds(id_key) and (definition.kind.library is None or not index.ignores(new)):
             indexes.append(index)
     return indexes
 

@@ -27,6 +27,7 @@ from raftdoc.errors import StateCorrupt, WrongCollationTables
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.entries import KeyMaker
 from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.query.indexes.text import TextFields
 from raftdoc.query.reader import IndexEntry
 from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, Staged, digest_of, digest_of_all
 from raftdoc.storage.engine import Changes
@@ -117,6 +118,14 @@ class CollectionIndex:
         if self.built_to is not None:
             return id_key < self.built_to and id_key not in self.left_out
         return self.definition.state == "ready"
+
+    def ignores(self, written: bytes | None) -> bool:
+        """Return whether the index has no entries, and surely accepts some documents (normal JSON). None: deletions."""
+        if self.definition.kind.library is None:
+            return False
+        if written is None or self.definition.is_search:
+            return True
+        return isinstance(self.maker, TextFields) and not self.maker.may_refuse(written)
 
     def entry(self, value_key: bytes, id_key: bytes, exact: bytes) -> tuple[bytes, bytes]:
         """Return the key and the value of an entry."""
