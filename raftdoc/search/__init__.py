@@ -3,7 +3,8 @@
 Only `installed` is imported when a node starts. It loads a library when the node first has an index of that kind.
 
     installed     the table of the libraries, and which of them this node has
-    text_index    the segments of text indexes, and `$text` over them
+    text_index    `$text` over the segments of text indexes; `text_segments` writes and merges them
+    lexicon       the terms of many words at once
     text_match    `$text` and its score for one document
     ranked_index     `$search`: its operators, BM25 and highlights
     ranked_segments  the segments of its indexes; `ranked_fields` says what they have of a document

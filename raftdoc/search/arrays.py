@@ -5,7 +5,6 @@ A large file is mapped, so the system decides how much of it is in memory. It st
 
 from __future__ import annotations
 
-import mmap
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -13,13 +12,11 @@ from typing import Any, Final, TypeAlias
 import msgpack
 import numpy as np
 
-from raftdoc.limits import KIB
+from raftdoc.storage.segments import content_of
 
 Array: TypeAlias = np.ndarray[Any, Any]
 
 ALIGNMENT: Final = 8
-MAPPED_BYTES_MIN: Final = 256 * KIB
-"""A smaller file is read instead, because a map needs a file descriptor."""
 
 
 def write_arrays(path: Path, arrays: Mapping[str, Array]) -> None:
@@ -41,16 +38,10 @@ def encoded_arrays(arrays: Mapping[str, Array]) -> Iterator[bytes | memoryview]:
         yield bytes(_aligned(array.nbytes) - array.nbytes)
 
 
-def _content(path: Path) -> bytes | mmap.mmap:
-    with path.open("rb") as file:
-        is_large = path.stat().st_size >= MAPPED_BYTES_MIN
-        return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if is_large else file.read()
-
-
 class ArrayFile:
     def __init__(self, source: Path | bytes) -> None:
         """`source` is the file, or its content."""
-        self.data = source if isinstance(source, bytes) else _content(source)
+        self.data = source if isinstance(source, bytes) else content_of(source)
         length = int.from_bytes(self.data[:ALIGNMENT], "big")
         self._table = msgpack.unpackb(self.data[ALIGNMENT : ALIGNMENT + length])
         self._start = ALIGNMENT + _aligned(length)

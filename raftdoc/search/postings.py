@@ -7,8 +7,8 @@ document must get the same score in any segment and in the delta. So the posting
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
-from heapq import merge
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 from typing import Final
 
 import numpy as np
@@ -20,10 +20,12 @@ SEPARATOR: Final = "\n"
 FIRST_CHUNK: Final = 32
 CHUNK_MAX: Final = 1024
 RUN_TERMS: Final = 8192
+SAMPLE_STEP: Final = 128
 POSTING_BYTES: Final = 40
 WORD_BYTES: Final = 350
 COPIES: Final = 6
 """The memory of a writer at its end: for each posting, for each word, and for each letter of that."""
+LOW_HALF: Final = 0xFFFFFFFF
 GROWTH: Final = 8
 DENSE_SHARE: Final = 16
 """With postings for one in this many rows, a sum for every row is faster than a sort."""
@@ -88,16 +90,32 @@ class PostingsWriter:
 
     def finish(self) -> tuple[dict[str, Array], Array]:
         """Return the arrays of `Postings`, and the final number of each term."""
-        unsorted = [*self._numbers]
-        # One long sort would keep the other threads waiting.
-        ascending = [*merge(*[sorted(unsorted[at : at + RUN_TERMS]) for at in range(0, len(unsorted), RUN_TERMS)])]
+        ascending = _sorted(self._numbers)
         final = np.empty(len(ascending), np.uint32)
         final[[*map(self._numbers.__getitem__, ascending)]] = np.arange(len(ascending))
         terms = final[_joined(self._terms)]
         starts = np.concatenate([[0], np.cumsum(np.bincount(terms, minlength=len(ascending)))])
-        order = np.argsort(terms.astype(np.min_scalar_type(len(ascending))), kind="stable")
+        # With the position in the low half, a plain sort is a stable `argsort`, and several times as fast.
+        order = terms.astype(np.int64) << 32
+        order |= np.arange(len(terms), dtype=np.uint32)
+        order.sort()
+        order &= LOW_HALF
         arrays = {"starts": starts, "rows": _joined(self._rows)[order], "values": _joined(self._values)[order]}
         return arrays | terms_arrays("terms", ascending), final
+
+
+def _sorted(terms: Iterable[str]) -> list[str]:
+    """Sort in runs, and merge those one range of terms at a time: one long sort would keep other threads waiting."""
+    unsorted = [*terms]
+    runs = [sorted(unsorted[at : at + RUN_TERMS]) for at in range(0, len(unsorted), RUN_TERMS)]
+    samples = sorted([term for run in runs for term in run[::SAMPLE_STEP]])
+    bounds = samples[:: RUN_TERMS // SAMPLE_STEP]
+    cuts = [[*[bisect_left(run, bound) for bound in bounds], len(run)] for run in runs]
+    ascending: list[str] = []
+    for number in range(len(bounds)):
+        parts = [run[at[number] : at[number + 1]] for run, at in zip(runs, cuts, strict=True)]
+        ascending += sorted(chain(*parts))
+    return ascending
 
 
 def _joined(parts: list[Array]) -> Array:
@@ -120,10 +138,6 @@ class Postings:
         """Return the postings of some terms, one after the other. So only `summed` puts their rows in order."""
         start, stop = self._starts[first_term], self._starts[stop_term]
         return Scores(self._rows[start:stop], self._values[start:stop])
-
-    def of(self, terms: Sequence[str]) -> list[Scores]:
-        """Return the postings of those terms that some row has."""
-        return [self.at(number) for number in map(self.terms.number_of, terms) if number is not None]
 
 
 class Scores:

@@ -9,7 +9,6 @@ The matrix gives every score. A graph only chooses the rows that are scored firs
 
 from __future__ import annotations
 
-import mmap
 from collections.abc import Iterator, Sequence
 from math import ceil
 from pathlib import Path
@@ -24,10 +23,11 @@ from raftdoc.query.filters.ast import Node
 from raftdoc.query.filters.nearest import VectorSearch
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.vector import VectorField, filter_paths, vector_fields
-from raftdoc.search.arrays import MAPPED_BYTES_MIN, Array, ArrayFile, write_arrays
+from raftdoc.search.arrays import Array, ArrayFile, write_arrays
 from raftdoc.search.filter_columns import Column, ColumnWriter, chosen_rows
 from raftdoc.search.graphs import VERSION, Graph
 from raftdoc.search.similarity import prepared, scores, vectors_of
+from raftdoc.storage.segments import content_of
 
 COLUMNS: Final = "columns"
 GRAPH_ROWS_MIN: Final = 4096
@@ -142,10 +142,7 @@ class _Searcher(NamedTuple):
 
 
 def _matrix_in(path: Path, field: VectorField) -> Array:
-    with path.open("rb") as file:
-        is_large = path.stat().st_size >= MAPPED_BYTES_MIN
-        data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if is_large else file.read()
-    return np.frombuffer(data, np.float32).reshape(-1, field.dimensions)
+    return np.frombuffer(content_of(path), np.float32).reshape(-1, field.dimensions)
 
 
 class _Query:

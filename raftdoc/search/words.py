@@ -71,6 +71,9 @@ _LOWER: Final = Memo(_lower)
 _PLAIN: Final = Memo(_plain)
 _SPACED: Final = Memo[int, str](lambda code: " " if is_delimiter(chr(code)) else chr(code))
 _SPACED_ENGLISH: Final = Memo[int, str](lambda code: APOSTROPHE if chr(code) == APOSTROPHE else _SPACED[code])
+_ASCII: Final = bytes(range(128))
+REPLACED_MAX: Final = 16
+"""With more different delimiters beyond ASCII, a text is translated character by character."""
 
 
 def folded(text: str, *, keeps_case: bool = False, keeps_diacritics: bool = False) -> str:
@@ -95,16 +98,38 @@ class Words:
         self._keeps_diacritics = keeps_diacritics
         self._stemmer = Stemmer(language)
         self._spaced = _SPACED_ENGLISH if language == ENGLISH else _SPACED
-        self.term_of = Memo(self._term_of).__getitem__
+        self._spaced_bytes = bytes.maketrans(_ASCII, _ASCII.decode().translate(self._spaced).encode())
+        self.term_of = Memo(self.analysed).__getitem__
         """Returns the term of a word. Empty: it has none."""
 
     def pieces(self, text: str) -> Iterator[list[str]]:
         """Yield the words of a text, in lists."""
-        start = 0
+        return map(str.split, self.spaced_pieces(text))
+
+    def spaced_pieces(self, text: str) -> list[str]:
+        """Return a text with spaces for its delimiters, cut between words into one piece or more."""
+        if len(text) <= PIECE_LENGTH:
+            return [self._with_spaces(text)]
+        text = "".join([self._with_spaces(text[at : at + PIECE_LENGTH]) for at in range(0, len(text), PIECE_LENGTH)])
+        pieces, start = [], 0
         while start < len(text):
             stop = text.find(" ", start + PIECE_LENGTH) + 1 or len(text)
-            yield text[start:stop].translate(self._spaced).split()
+            pieces.append(text[start:stop])
             start = stop
+        return pieces
+
+    def _with_spaces(self, text: str) -> str:
+        """Return `text.translate(self._spaced)`, in a fraction of its time."""
+        encoded = text.encode(errors="surrogatepass")
+        result = encoded.translate(self._spaced_bytes).decode(errors="surrogatepass")
+        if len(encoded) > len(text):
+            others = set(encoded.translate(None, _ASCII).decode(errors="surrogatepass"))
+            delimiters = [letter for letter in others if _SPACED[ord(letter)] == " "]
+            if len(delimiters) > REPLACED_MAX:
+                return text.translate(self._spaced)
+            for letter in delimiters:
+                result = result.replace(letter, " ")
+        return result
 
     def terms(self, text: str) -> list[str]:
         """Return the terms of a text, in their order."""
@@ -113,7 +138,8 @@ class Words:
             terms += filter(None, map(self.term_of, words))
         return terms
 
-    def _term_of(self, word: str) -> str:
+    def analysed(self, word: str) -> str:
+        """Return what `term_of` does, and do not keep it."""
         lower = folded(
             word.translate(_TURKISH_CAPITALS) if self._language == "turkish" else word, keeps_diacritics=True
         )

@@ -40,6 +40,8 @@ from raftdoc.storage.keyspace import prefix_stop
 from raftdoc.storage.overlay import OverlaidSnapshot
 
 _BODY: Final = DOCUMENT_HEADER.size
+_SCAN_AGAIN_AFTER: Final = 64
+"""After this many look-ups, `versions` tries a scan again."""
 PAUSE_DOCUMENTS: Final = 64
 
 
@@ -238,10 +240,23 @@ class CollectionReader:
         notes = self._collection.derived
         return {} if notes is None else notes.infos(self.document_count)
 
-    def stored(self, id_key: bytes) -> StoredDocument | None:
-        """Return a document with its revision."""
-        value = self._snapshot.get(self._collection.prefix + id_key)
-        return None if value is None else stored_document(value)
+    def versions(self, id_keys: Iterable[bytes]) -> Iterator[tuple[bytes, int, bytes | None]]:
+        """Yield (id key, revision, body) for ascending ids. The body is None if there is no such document.
+
+        Where the documents follow each other, it scans: a step takes a third of the time of a look-up.
+        """
+        prefix, snapshot, stop = self._collection.prefix, self._snapshot, prefix_stop(self._collection.prefix)
+        following: Iterator[tuple[bytes, bytes]] = iter(())
+        for number, id_key in enumerate(id_keys):
+            key = prefix + id_key
+            found = next(following, None)
+            if found is None and not number % _SCAN_AGAIN_AFTER:
+                found = next(following := snapshot.scan(key, stop), None)
+            if found is not None and found[0] == key:
+                value: bytes | None = found[1]
+            else:
+                following, value = iter(()), snapshot.get(key)
+            yield id_key, revision_of(value), None if value is None else value[_BODY:]
 
     def revisions(self) -> Iterator[tuple[bytes, int]]:
         """Yield (id key, revision) of all documents, in order."""

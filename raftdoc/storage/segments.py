@@ -3,7 +3,7 @@
     derived/
       GROUP-COLLECTION-INDEX/
         NUMBER/          the files of a library
-          seal           checksum (16 B) | the rows of the segment
+          seal           the rows of the segment | checksum (16 B)
 
 The checksum covers the files, the rows, and a fingerprint of what the segment was made for. Nothing is synced, and
 there is no list of segments: what a crash has left unfinished or damaged fails its checksum, and is deleted.
@@ -13,6 +13,7 @@ One thread uses a store.
 from __future__ import annotations
 
 import errno
+import mmap
 import shutil
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -20,15 +21,18 @@ from typing import Final, NamedTuple
 
 import xxhash
 
-from raftdoc.limits import MIB
+from raftdoc.limits import KIB, MIB
 
 SEAL: Final = "seal"
 CHECKSUM_BYTES: Final = 16
+MAPPED_BYTES_MIN: Final = 256 * KIB
+"""A smaller file is read instead, because a map needs a file descriptor."""
 
 
 class Sealed(NamedTuple):
     folder: str
-    rows: bytes
+    rows: bytes | mmap.mmap
+    """It begins with the rows."""
     byte_count: int
 
 
@@ -67,8 +71,8 @@ class SegmentStore:
     def seal(self, folder: str, fingerprint: bytes, rows: bytes) -> Sealed:
         """Mark the files of a folder as complete."""
         checksum, byte_count = _checksum(Path(folder), fingerprint, rows)
-        Path(folder, SEAL).write_bytes(checksum + rows)
-        return Sealed(folder, rows, byte_count)
+        Path(folder, SEAL).write_bytes(rows + checksum)
+        return Sealed(folder, content_of(Path(folder, SEAL)), byte_count)
 
     def remove(self, folder: str) -> None:
         _remove(Path(folder))
@@ -78,6 +82,16 @@ class SegmentStore:
         for folder in _entries(self._root):
             if folder.name not in indexes:
                 _remove(folder)
+
+
+def content_of(path: Path) -> bytes | mmap.mmap:
+    """Return the content of a file, which stays readable when the file is deleted.
+
+    A large file is mapped, so the system decides how much of it is in memory.
+    """
+    with path.open("rb") as file:
+        is_large = path.stat().st_size >= MAPPED_BYTES_MIN
+        return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if is_large else file.read()
 
 
 def _entries(folder: Path) -> list[Path]:
@@ -94,12 +108,12 @@ def _remove(path: Path) -> None:
 def _intact(folder: Path, fingerprint: bytes) -> Sealed | None:
     try:
         seal = (folder / SEAL).read_bytes()
-        rows = seal[CHECKSUM_BYTES:]
-        checksum, byte_count = _checksum(folder, fingerprint, rows)
+        checksum, byte_count = _checksum(folder, fingerprint, seal[:-CHECKSUM_BYTES])
+        is_intact = checksum == seal[-CHECKSUM_BYTES:]
+        return Sealed(str(folder), content_of(folder / SEAL), byte_count) if is_intact else None
     except OSError:
         # A file that cannot be read is as useless as a damaged one.
         return None
-    return Sealed(str(folder), rows, byte_count) if checksum == seal[:CHECKSUM_BYTES] else None
 
 
 def _checksum(folder: Path, fingerprint: bytes, rows: bytes) -> tuple[bytes, int]:

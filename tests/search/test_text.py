@@ -11,9 +11,12 @@ from raftdoc.errors import InvalidQuery
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.text import SEARCH_LENGTH_MAX, parse_text_search
 from raftdoc.query.indexes.kinds import parse_index_definition
-from raftdoc.search import arrays, postings
+from raftdoc.search import postings
+from raftdoc.search.lexicon import hash_of
 from raftdoc.search.text_index import TextIndexes
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.outcome import OK
+from raftdoc.storage import segments
 from tests.search.lagging import Lagging
 
 SCORE = {"$meta": "textScore"}
@@ -50,7 +53,7 @@ def _search(random):
 def test_a_search_equals_the_plain_evaluation_while_the_index_lags(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(postings, "FIRST_CHUNK", 2)
     monkeypatch.setattr(postings, "DENSE_SHARE", seed % 3)
-    monkeypatch.setattr(arrays, "MAPPED_BYTES_MIN", 2000)
+    monkeypatch.setattr(segments, "MAPPED_BYTES_MIN", 2000)
     random, world, stored = Random(seed), Lagging(tmp_path, INDEXES[seed % 2]), {}
     for _ in range(25):
         for id_ in random.sample(range(60), 6):
@@ -181,5 +184,18 @@ def test_a_document_that_the_index_refuses_does_not_stop_the_builder(tmp_path):
     refused = [{"k": [1], "t": "cafe"}, {"k": 1, "t": "cafe", "language": "other"}]
     writer.add([*map(orjson.dumps, [*refused, {"k": 1, "t": "cafe"}])])
     writer.finish()
-    (found,) = library.open(index, str(tmp_path)).postings.of(["cafe"])
+    (found,) = library.open(index, str(tmp_path)).postings([hash_of("cafe")])
     assert found.rows.tolist() == [2]
+
+
+@pytest.mark.parametrize("count", [1, 8])
+def test_apply_refuses_an_unknown_language_at_any_depth_and_not_the_word_in_a_text(tmp_path, count):
+    world = Lagging(tmp_path, {"fields": {"o.t": "text"}})
+
+    def results(first_id, last):
+        documents = [*[{"t": "a"}] * (count - 1), last]
+        items = [(id_, orjson.dumps({"_id": id_, "o": each})) for id_, each in enumerate(documents, first_id)]
+        return [code for code, *_ in world.runner.one(commands.create_many("c", items, atomic=False)).data]
+
+    assert results(0, {"t": "language"}) == [OK] * count
+    assert results(10, {"t": "a", "language": "other"}) == [*[OK] * (count - 1), "not_indexable"]

@@ -15,12 +15,12 @@ from typing import Final, Literal, TypeAlias
 
 from raftdoc.document.json_writer import encode_json
 from raftdoc.limits import MIB, NS_PER_MS
-from raftdoc.query.derived.generation import Generation, Segment, repaired
-from raftdoc.query.derived.library import Library
+from raftdoc.query.derived.generation import Generation, LiveSegment, Segment, repaired
+from raftdoc.query.derived.library import CombiningLibrary, Library
 from raftdoc.query.derived.marks import Mark
-from raftdoc.query.derived.merging import SEGMENT_ROWS_MAX, to_merge
+from raftdoc.query.derived.merging import SEGMENT_ROWS_MAX, renumbered, to_merge
 from raftdoc.query.derived.rows import SegmentRows
-from raftdoc.query.derived.view import DerivedIndex
+from raftdoc.query.derived.view import DELTA_MAX, DerivedIndex
 from raftdoc.statemachine.indexes.records import CollectionIndex
 from raftdoc.statemachine.reader import CollectionReader
 from raftdoc.storage.segments import Sealed, SegmentStore
@@ -28,7 +28,10 @@ from raftdoc.storage.segments import Sealed, SegmentStore
 JobKind: TypeAlias = Literal["repair", "flush", "merge"]
 Steps: TypeAlias = Generator[None, None, None]
 
+FORMAT: Final = 2
+"""The version of `SegmentRows`."""
 FLUSH_ROWS: Final = 256
+"""While clients read the index. Otherwise a flush waits for DELTA_MAX: a row costs less in a larger segment."""
 FLUSH_AFTER_NS: Final = 500 * NS_PER_MS
 """A shorter delta becomes a segment after this time."""
 IDLE_AFTER_NS: Final = 2000 * NS_PER_MS
@@ -62,7 +65,7 @@ class Builder:
         self._job_bytes_max = job_bytes_max
         self._merged_rows_max = SEGMENT_ROWS_MAX
         """It falls when a segment has reached the bound of memory."""
-        made_for = [library.format, sys.byteorder, stored.created_ms, stored.definition.specification()]
+        made_for = [FORMAT, library.format, sys.byteorder, stored.created_ms, stored.definition.specification()]
         self._fingerprint = encode_json(made_for)
         self._lagging_since_ns: int | None = None
         self._flushed_ns = 0
@@ -77,7 +80,8 @@ class Builder:
         if lag and "flush" not in running:
             if self._lagging_since_ns is None:
                 self._lagging_since_ns = now_ns
-            if lag >= FLUSH_ROWS or now_ns - self._lagging_since_ns >= FLUSH_AFTER_NS:
+            rows_min = FLUSH_ROWS if self.index.is_read else DELTA_MAX
+            if lag >= rows_min or now_ns - self._lagging_since_ns >= FLUSH_AFTER_NS:
                 return "flush"
         if "merge" not in running and to_merge(
             generation.segments, is_idle=self._is_idle(now_ns), rows_max=self._merged_rows_max
@@ -97,6 +101,7 @@ class Builder:
             return self._repair(documents, mark)
         if kind == "flush":
             self._lagging_since_ns, self._flushed_ns = None, now_ns
+            self.index.is_read = False
             return self._flush(documents, mark)
         return self._merge(documents, mark, is_idle=self._is_idle(now_ns))
 
@@ -108,50 +113,67 @@ class Builder:
         self._publish((yield from repaired(mark, segments, documents.revisions())))
 
     def _flush(self, documents: CollectionReader, mark: Mark) -> Steps:
-        yield from self._build(documents, mark, self._advance(mark).pending[:SEGMENT_ROWS_MAX], replaced=())
+        yield from self._build(documents, mark, self._advance(mark).pending[:SEGMENT_ROWS_MAX], sources=())
 
     def _merge(self, documents: CollectionReader, mark: Mark, *, is_idle: bool) -> Steps:
         if sources := to_merge(self._advance(mark).segments, is_idle=is_idle, rows_max=self._merged_rows_max):
             id_keys = list(merge(*[each.live_ids() for each in sources]))
-            yield from self._build(documents, mark, id_keys, replaced=[each.segment.folder for each in sources])
+            yield from self._build(documents, mark, id_keys, sources)
 
     def _advance(self, mark: Mark) -> Generation:
         return self._publish(self._generation().advanced(mark))
 
     def _build(
-        self, documents: CollectionReader, mark: Mark, id_keys: Sequence[bytes], replaced: Sequence[str]
+        self, documents: CollectionReader, mark: Mark, id_keys: Sequence[bytes], sources: Sequence[LiveSegment]
     ) -> Steps:
         while self._abandoned:
             self._store.remove(self._abandoned.pop())
         folder, segment = self._store.create(self._name), None
+        replaced = [each.segment.folder for each in sources]
         try:
-            rows, done_count = yield from self._write(folder, documents, id_keys)
+            combined = yield from self._combine(folder, sources, id_keys)
+            rows, done_count = combined or (yield from self._write(folder, documents, id_keys))
             if done_count < len(id_keys):
                 self._merged_rows_max = int(done_count * MERGED_SHARE)
                 if replaced:
                     return
-            segment = self._open(self._store.seal(folder, self._fingerprint, rows.encode()))
+            segment = self._open(self._store.seal(folder, self._fingerprint, rows))
         finally:
             # A job is closed on the event loop, which must not wait for the disk.
             if segment is None:
                 self._abandoned.append(folder)
         self._publish(self._generation().with_segment(segment, mark, id_keys[:done_count], replaced))
 
+    def _combine(
+        self, folder: str, sources: Sequence[LiveSegment], id_keys: Sequence[bytes]
+    ) -> Generator[None, None, tuple[bytes, int] | None]:
+        """Write a segment of others, and return as `_write` does. None: it has to be made of the documents."""
+        library, searchers = self._library, [each.segment.searcher for each in sources]
+        if not sources or not isinstance(library, CombiningLibrary):
+            return None
+        row_count = sum([len(each.live) for each in sources])
+        if library.combining_bytes(searchers) + ROW_BYTES * row_count >= self._job_bytes_max:
+            return None
+        numbers, revisions = renumbered(sources, id_keys)
+        yield
+        yield from library.combine([*zip(searchers, numbers, strict=True)], folder)
+        return SegmentRows.encoded(id_keys, revisions), len(id_keys)
+
     def _write(
         self, folder: str, documents: CollectionReader, id_keys: Sequence[bytes]
-    ) -> Generator[None, None, tuple[SegmentRows, int]]:
+    ) -> Generator[None, None, tuple[bytes, int]]:
         """Write a segment of the first ids, as many as the memory allows. Return its rows, and how many they were."""
         writer = self._library.create(self._definition, folder)
         found: list[bytes] = []
         revisions: list[int] = []
         bodies: list[bytes] = []
         byte_count = number = 0
-        for number, id_key in enumerate(id_keys, 1):
-            if (stored := documents.stored(id_key)) is not None:
+        for number, (id_key, revision, body) in enumerate(documents.versions(id_keys), 1):
+            if body is not None:
                 found.append(id_key)
-                revisions.append(stored.revision)
-                bodies.append(stored.body)
-                byte_count += len(stored.body)
+                revisions.append(revision)
+                bodies.append(body)
+                byte_count += len(body)
             if not number % STEP_ROWS or byte_count >= STEP_BYTES or number == len(id_keys):
                 writer.add(bodies)
                 bodies, byte_count = [], 0
@@ -160,11 +182,11 @@ class Builder:
                     break
                 yield
         writer.finish()
-        return SegmentRows.of(found, revisions), number
+        return SegmentRows.encoded(found, revisions), number
 
     def _open(self, sealed: Sealed) -> Segment:
         searcher = self._library.open(self._definition, sealed.folder)
-        return Segment(sealed.folder, SegmentRows.decode(sealed.rows), searcher, sealed.byte_count)
+        return Segment(sealed.folder, SegmentRows(sealed.rows), searcher, sealed.byte_count)
 
     def _generation(self) -> Generation:
         assert self.index.generation is not None, self._name

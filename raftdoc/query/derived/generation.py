@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Collection, Generator, Iterator, Sequence
-from heapq import merge
-from itertools import compress, count, repeat
+from itertools import compress, islice
 from typing import Final, NamedTuple
 
 from raftdoc.query.derived.marks import Mark
@@ -66,7 +66,7 @@ class Generation(NamedTuple):
         if not written:
             return self
         segments = tuple([each.without(written) for each in self.segments])
-        return Generation(mark, segments, list(_distinct(merge(self.pending, written))), self.covered)
+        return Generation(mark, segments, _union(self.pending, written), self.covered)
 
     def with_segment(
         self, segment: Segment, built_at: Mark, id_keys: Collection[bytes], replaced: Collection[str]
@@ -91,11 +91,19 @@ class Generation(NamedTuple):
         return self._replace(segments=tuple([each for each in self.segments if 1 in each.live]))
 
 
-def _distinct(ascending: Iterator[bytes]) -> Iterator[bytes]:
-    last = None
-    for id_key in ascending:
-        if id_key != last:
-            yield (last := id_key)
+def _union(many: Sequence[bytes], few: list[bytes]) -> list[bytes]:
+    """Return the ids of two ascending lists, each once. It only copies most of `many`."""
+    union: list[bytes] = []
+    start = 0
+    for number, id_key in enumerate(few):
+        if start == len(many):
+            return union + few[number:]
+        stop = bisect_left(many, id_key, start)
+        union += many[start:stop]
+        union.append(id_key)
+        start = stop + (stop < len(many) and many[stop] == id_key)
+    union += many[start:]
+    return union
 
 
 def repaired(
@@ -106,23 +114,24 @@ def repaired(
     Nothing is assumed of the segments: they can be older or newer than the documents, and several can have one row.
     """
     lives = [bytearray(len(segment.rows)) for segment in segments]
-    stored = merge(
-        *[
-            zip(segment.rows.id_keys(), segment.rows.revisions, repeat(number), count())
-            for number, segment in enumerate(segments)
-        ]
-    )
+    starts = [0] * len(segments)
     pending: list[bytes] = []
-    row = next(stored, None)
-    for number, document in enumerate(documents, 1):
-        while row is not None and row < document:
-            row = next(stored, None)
-        if row is not None and row[:2] == document:
-            lives[row[2]][row[3]] = 1
-            row = next(stored, None)
-        else:
-            pending.append(document[0])
-        if not number % REPAIR_STEP_ROWS:
+    while missing := dict(islice(documents, REPAIR_STEP_ROWS)):
+        last, is_full = next(reversed(missing)), len(missing) == REPAIR_STEP_ROWS
+        for number, segment in enumerate(segments):
+            start, starts[number] = starts[number], segment.rows.row_after(last)
+            _take_rows(missing, segment.rows, start, starts[number], lives[number])
+        pending += missing
+        if is_full:
             yield None
     live = tuple([LiveSegment(segment, bytes(each)) for segment, each in zip(segments, lives, strict=True)])
     return Generation(mark, live, pending, -1 if pending else mark.position)
+
+
+def _take_rows(missing: dict[bytes, int], rows: SegmentRows, start: int, stop: int, live: bytearray) -> None:
+    """Make those rows of a range live whose revisions are in `missing`, and remove them there."""
+    revisions = rows.revisions
+    for row, id_key in enumerate(rows.id_keys(start, stop), start):
+        if missing.get(id_key) == revisions[row]:
+            live[row] = 1
+            del missing[id_key]

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Iterator, Sequence
+from typing import Protocol, runtime_checkable
 
 from raftdoc.query.indexes.definition import IndexDefinition
 
@@ -39,4 +39,18 @@ class Library(Protocol):
         """Return what searches a finished segment; the kind of the index knows its type.
 
         Several threads use it at once. It must keep its files open: the folder can be deleted while a read goes on.
+        """
+
+
+@runtime_checkable
+class CombiningLibrary(Library, Protocol):
+    """A library that can merge segments without their documents. Others derive the rows again."""
+
+    def combining_bytes(self, searchers: Sequence[object]) -> int:
+        """Return about the most memory that `combine` takes for the segments of these searchers."""
+
+    def combine(self, sources: Sequence[tuple[object, Sequence[int]]], folder: str) -> Iterator[None]:
+        """Write one segment of several into an empty folder. Yield pauses.
+
+        A source is a searcher, and the new number of each of its rows. These ascend; -1 leaves a row out.
         """

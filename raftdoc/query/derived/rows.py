@@ -1,6 +1,8 @@
 """The id and the revision of each row of a segment. Rows are in the order of their ids.
 
-Three flat arrays hold them: a million rows take 25 MB, and the garbage collector never looks at them.
+    number of rows (8 B) | revisions (8 B each) | where each id key begins, and the last one ends (8 B each) | id keys
+
+They are read in this form, so they can stay in a mapped file, and the garbage collector never looks at them.
 """
 
 from __future__ import annotations
@@ -9,42 +11,48 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
+from typing import TYPE_CHECKING, Final
 
-import msgpack
+if TYPE_CHECKING:
+    from mmap import mmap
+
+NUMBER_BYTES: Final = 8
+BLOCK_ROWS: Final = 64
+"""The first id of each block is kept as an object, because `bisect` is ten times as fast in a list."""
 
 
 class SegmentRows:
-    __slots__ = ("_id_keys", "_offsets", "revisions")
+    __slots__ = ("_data", "_firsts", "_offsets", "revisions")
 
-    def __init__(self, id_keys: bytes, offsets: array[int], revisions: array[int]) -> None:
-        self._id_keys = id_keys
-        self._offsets = offsets
-        self.revisions = revisions
+    def __init__(self, data: bytes | mmap) -> None:
+        """`data` begins with what `encoded` has returned on this machine."""
+        view = memoryview(data)
+        count = view[:NUMBER_BYTES].cast("Q")[0]
+        numbers = view[NUMBER_BYTES : _head_bytes(count)].cast("Q")
+        self._data = data
+        self.revisions, self._offsets = numbers[:count], numbers[count:]
+        self._firsts = [*map(self.id_key, range(0, count, BLOCK_ROWS))]
 
     @classmethod
     def of(cls, id_keys: Sequence[bytes], revisions: Sequence[int]) -> SegmentRows:
         """Return the rows of ascending id keys."""
-        return cls(b"".join(id_keys), array("Q", accumulate(map(len, id_keys), initial=0)), array("Q", revisions))
+        return cls(cls.encoded(id_keys, revisions))
 
-    @classmethod
-    def decode(cls, data: bytes) -> SegmentRows:
-        """Return the rows that `encode` has written on this machine."""
-        id_keys, offsets, revisions = msgpack.unpackb(data)
-        return cls(id_keys, array("Q", offsets), array("Q", revisions))
-
-    def encode(self) -> bytes:
-        data: bytes = msgpack.packb((self._id_keys, self._offsets.tobytes(), self.revisions.tobytes()))
-        return data
+    @staticmethod
+    def encoded(id_keys: Sequence[bytes], revisions: Sequence[int]) -> bytes:
+        offsets = accumulate(map(len, id_keys), initial=_head_bytes(len(id_keys)))
+        return array("Q", [len(id_keys), *revisions, *offsets]).tobytes() + b"".join(id_keys)
 
     def __len__(self) -> int:
         return len(self.revisions)
 
     def id_key(self, row: int) -> bytes:
-        return self._id_keys[self._offsets[row] : self._offsets[row + 1]]
+        return self._data[self._offsets[row] : self._offsets[row + 1]]
 
-    def id_keys(self) -> Iterator[bytes]:
-        joined = self._id_keys
-        return (joined[start:stop] for start, stop in pairwise(self._offsets))
+    def id_keys(self, start: int = 0, stop: int | None = None) -> Iterator[bytes]:
+        """Yield the ids of a range of rows."""
+        data, offsets = self._data, self._offsets[start : None if stop is None else stop + 1]
+        return (data[begin:end] for begin, end in pairwise(offsets))
 
     def row_after(self, id_key: bytes) -> int:
         """Return the first row whose id is above a key; the number of rows if there is none."""
@@ -52,13 +60,22 @@ class SegmentRows:
 
     def rows_of(self, id_keys: Sequence[bytes]) -> Iterator[int]:
         """Yield the rows of those ascending id keys that the segment has."""
-        count = len(self)
+        count, firsts, offsets, find = len(self), self._firsts, self._offsets, self._data.find
         if not count:
             return
         # New ids rise, so most of them lie behind the last row of an old segment.
-        start, stop = bisect_left(id_keys, self.id_key(0)), bisect_left(id_keys, self.id_key(count - 1) + b"\0")
-        row = 0
-        for id_key in id_keys[start:stop]:
-            row = bisect_left(range(count), id_key, row, key=self.id_key)
-            if self.id_key(row) == id_key:
-                yield row
+        for id_key in id_keys[bisect_left(id_keys, firsts[0]) : bisect_right(id_keys, self.id_key(count - 1))]:
+            stop = bisect_right(firsts, id_key) * BLOCK_ROWS
+            start, stop = stop - BLOCK_ROWS, stop if stop < count else count
+            at = find(id_key, offsets[start], offsets[stop])
+            while at >= 0:
+                # The bytes may also be part of another id, or of two.
+                row = bisect_left(offsets, at, start, stop)
+                if offsets[row] == at and offsets[row + 1] == at + len(id_key):
+                    yield row
+                    break
+                at = find(id_key, at + 1, offsets[stop])
+
+
+def _head_bytes(row_count: int) -> int:
+    return NUMBER_BYTES * (2 * row_count + 2)

@@ -48,6 +48,8 @@ class DerivedIndex:
     """Why the builder cannot go on, with the remedy. Empty: it can."""
     is_awaited: bool = False
     """A read that waits sets this, and the builder takes no rests until its job ends."""
+    is_read: bool = False
+    """Each read sets this, and the next flush clears it. Without reads, the delta may grow longer."""
 
     def lag(self, mark: Mark) -> int | None:
         """Return about how many documents are outside the segments at a mark. None: that is not known yet."""
@@ -83,6 +85,7 @@ class DerivedView(NamedTuple):
         Raises:
             Unavailable: this node cannot build the index.
         """
+        self.shared.is_read = True
         while (generation := self.shared.generation) is None or self._must_wait(generation):
             if self.shared.failure:
                 if generation is not None:

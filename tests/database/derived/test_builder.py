@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import product
 from pathlib import Path
 from random import Random
 
@@ -12,7 +13,7 @@ from raftdoc.database.derived.builder import Builder
 from raftdoc.document import id_key, with_id
 from raftdoc.errors import Unavailable
 from raftdoc.query.context import Budget
-from raftdoc.query.derived import view
+from raftdoc.query.derived import generation, rows, view
 from raftdoc.query.indexes import kinds
 from raftdoc.query.indexes.entries import IndexEntries
 from raftdoc.query.indexes.kinds import parse_index_definition
@@ -89,6 +90,7 @@ def _small_steps(monkeypatch):
     monkeypatch.setattr(kinds, "KINDS", (CopyKind(), *kinds.KINDS))
     monkeypatch.setattr(builder_module, "STEP_ROWS", 2)
     monkeypatch.setattr(builder_module, "SEGMENT_ROWS_MAX", 12)
+    monkeypatch.setattr(generation, "REPAIR_STEP_ROWS", 11)
 
 
 class World:
@@ -274,3 +276,24 @@ def test_a_read_waits_for_an_index_that_is_behind_unless_its_build_has_failed(tm
         world.put(number)
     world.settle()
     assert len(split_of(reader).delta) == 10
+
+
+def test_a_short_delta_becomes_a_segment_early_only_while_clients_read(tmp_path, monkeypatch):
+    monkeypatch.setattr(builder_module, "FLUSH_ROWS", 2)
+    world = World(tmp_path)
+    world.settle()
+    world.put(1)
+    world.put(2)
+    mark = world.runner.machine.derived_collections()[0].derived.mark
+    assert world.builder.next_job(mark, [], world.now_ns) is None
+    split_of(world.reader())
+    assert world.builder.next_job(mark, [], world.now_ns) == "flush"
+
+
+def test_a_row_is_found_by_its_whole_id_and_not_by_a_part_of_others(monkeypatch):
+    monkeypatch.setattr(rows, "BLOCK_ROWS", 4)
+    random = Random(1)
+    keys = sorted([bytes(key) for length in (1, 2, 3, 4) for key in product(b"ab", repeat=length)])
+    for count in range(len(keys)):
+        stored = sorted(random.sample(keys, count))
+        assert [*rows.SegmentRows.of(stored, [0] * count).rows_of(keys)] == [*range(count)]

@@ -1,0 +1,235 @@
+"""Writes, merges and opens the segments of text indexes.
+
+MongoDB's score of a term in a document depends on no other document. So a posting stores it, and a search only adds.
+A term is known by its hash, so numpy does all the work of a merge, without the documents and without the GIL.
+
+A phrase matches any part of a string, so its first and last words may be parts of longer ones. A segment therefore has
+the *forms* too: the words as they are written, folded, each with its term. A row can have a phrase only if, for each
+word of the phrase, it has the term of a form that fits.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import orjson
+from xxhash import xxh3_128_hexdigest
+
+from raftdoc.errors import NotIndexable
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.keys import ascending_field_key
+from raftdoc.query.indexes.text import TextFields, prefix_paths
+from raftdoc.search.arrays import Array, ArrayFile, write_arrays
+from raftdoc.search.lexicon import CALL_WORDS_MAX, NO_TERM, Forms, Lexicon, hash_of
+from raftdoc.search.postings import LOW_HALF, SEPARATOR, Scores, Terms
+from raftdoc.search.text_match import WordsOf, factor_of, term_score
+from raftdoc.search.words import PIECE_LENGTH
+
+FORMS_MAX: Final = 256
+"""A word of a phrase that fits more forms does not narrow the search."""
+CALL_BYTES: Final = 2 * CALL_WORDS_MAX - 2 * PIECE_LENGTH
+"""The lexicon gets this much text at once, and one piece more. A word takes at least two bytes of it."""
+POSTING_BYTES: Final = 40
+TERM_BYTES: Final = 40
+FORM_BYTES: Final = 100
+FORM_COPIES: Final = 5
+"""The memory of `write_joined`: for each posting, term and form of each part, and for each byte of the forms."""
+
+
+def prefix_term(values: Sequence[Any]) -> str:
+    """Return the term for the values of the fields before the text fields. No word has a space."""
+    return " " + xxh3_128_hexdigest(b"".join(map(ascending_field_key, values)))
+
+
+class Part(NamedTuple):
+    """The postings of some rows, by their terms and then by their rows."""
+
+    terms: Array
+    """In ascending order."""
+    counts: Array
+    """The number of postings of each term."""
+    rows: Array
+    values: Array
+
+
+def _joining_bytes(posting_count: int, term_count: int, forms: Sequence[Forms]) -> int:
+    of_forms = sum([FORM_BYTES * len(each.terms) + FORM_COPIES * len(each.text) for each in forms])
+    return POSTING_BYTES * posting_count + TERM_BYTES * term_count + of_forms
+
+
+def write_joined(path: Path, parts: list[Part], forms: Sequence[Forms]) -> Iterator[None]:
+    """Write the segment of parts that have different rows. It empties `parts` to free them, and yields pauses."""
+    terms, numbers = np.unique(_joined([each.terms for each in parts], np.uint64), return_inverse=True)
+    yield
+    pairs = np.repeat(numbers << 32, _joined([each.counts for each in parts], np.uint32))
+    pairs |= _joined([each.rows for each in parts], np.uint32)
+    values = _joined([each.values for each in parts], np.float64)
+    parts.clear()
+    # Each part is in order already, and a stable sort only merges them.
+    order = np.argsort(pairs, kind="stable")
+    yield
+    pairs = pairs[order]
+    arrays = {"terms": terms, "starts": pairs.searchsorted(np.arange(len(terms) + 1) << 32)}
+    pairs = pairs.astype(np.uint32)
+    write_arrays(path, arrays | {"rows": pairs, "values": values[order]} | _forms_arrays(forms, terms))
+
+
+def _joined(arrays: list[Array], dtype: type) -> Array:
+    return np.concatenate([np.empty(0, dtype), *arrays])
+
+
+def _forms_arrays(forms: Sequence[Forms], used_terms: Array) -> dict[str, Array]:
+    """Return the arrays of the different forms, without those whose term no row has any more."""
+    text = _joined([np.frombuffer(SEPARATOR.encode(), np.uint8), *[each.text for each in forms]], np.uint8)
+    terms = _joined([each.terms for each in forms], np.uint64)
+    hashes = _joined([each.hashes for each in forms], np.uint64)
+    firsts = np.unique(hashes, return_index=True)[1]
+    used = np.append(used_terms, np.uint64(NO_TERM))
+    is_kept = np.zeros(len(terms), np.bool_)
+    is_kept[firsts] = (used[used_terms.searchsorted(terms[firsts])] == terms[firsts]) | (terms[firsts] == NO_TERM)
+    lengths = np.diff(np.flatnonzero(text == ord(SEPARATOR)), prepend=-1)
+    text = text[np.repeat(np.append(True, is_kept), lengths)]
+    of_text = {"forms": text, "forms.separators": np.flatnonzero(text == ord(SEPARATOR))}
+    return of_text | {"form_terms": terms[is_kept], "form_hashes": hashes[is_kept]}
+
+
+class _Strings:
+    """The strings of some documents."""
+
+    def __init__(self) -> None:
+        self.facts: list[tuple[int, int, float]] = []
+        """The row, the weight and the factor of each string. The position is its number."""
+        self.pieces: dict[str, list[tuple[bytes, int]]] = defaultdict(list)
+        """For each language: texts for the lexicon, each with the number of its string."""
+        self.prefixes: list[tuple[int, int]] = []
+        """The hash of each `prefix_term`, and its number as a string."""
+
+
+class TextWriter:
+    """See `SegmentWriter`."""
+
+    def __init__(self, index: IndexDefinition, path: Path, words_of: WordsOf, lexicon: Lexicon, number: int) -> None:
+        """`number` identifies the writer to the lexicon."""
+        self._path = path
+        self._fields = TextFields(index)
+        self._prefix_length = len(prefix_paths(index))
+        self._words_of = words_of
+        self._lexicon, self._number = lexicon, number
+        self._parts: list[Part] = []
+        self._forms: list[Forms] = []
+        self._row_count = 0
+        self.held_bytes = 0
+
+    def add(self, bodies: Sequence[bytes]) -> None:
+        strings, form_count = _Strings(), len(self._forms)
+        for row, document in enumerate(map(orjson.loads, bodies), self._row_count):
+            self._note(row, document, strings)
+        self._row_count += len(bodies)
+        if strings.facts:
+            self._parts.append(part := _part_of(*self._terms_of(strings), strings.facts))
+            self.held_bytes += _joining_bytes(len(part.rows), len(part.terms), self._forms[form_count:])
+
+    def _note(self, row: int, document: dict[str, Any], strings: _Strings) -> None:
+        try:
+            if not self._fields.has(document):
+                return
+            values = self._fields.other_values(document)[: self._prefix_length] if self._prefix_length else []
+            texts = [*self._fields.strings(document)]
+        except NotIndexable:
+            return
+        facts = strings.facts
+        if values:
+            strings.prefixes.append((hash_of(prefix_term(values)), len(facts)))
+            facts.append((row, 1, 1.0))
+        for text, weight, language in texts:
+            words = self._words_of((language, False, False))
+            pieces = words.spaced_pieces(text)
+            for piece in pieces:
+                strings.pieces[language].append((piece.encode(), len(facts)))
+            facts.append((row, weight, 1.0 if " " in pieces[0] else factor_of(text, words.term_of(pieces[0]))))
+
+    def _terms_of(self, strings: _Strings) -> tuple[Array, Array]:
+        """Return the term of each word that has one, and the number of its string."""
+        terms: list[Array] = [np.array([term for term, _ in strings.prefixes], np.uint64)]
+        numbers: list[Array] = [np.array([number for _, number in strings.prefixes], np.uint32)]
+        for language, pieces in strings.pieces.items():
+            for some in _in_calls(pieces):
+                texts, owners = zip(*some, strict=True)
+                found = self._lexicon.analyse(self._words_of((language, False, False)), texts, self._number)
+                has_term = found.terms != NO_TERM
+                terms.append(found.terms[has_term])
+                numbers.append(np.repeat(np.array(owners, np.uint32), found.word_counts)[has_term])
+                self._forms.append(found.forms)
+        return np.concatenate(terms), np.concatenate(numbers)
+
+    def finish(self) -> None:
+        for _ in write_joined(self._path, self._parts, self._forms):
+            pass
+
+
+def _in_calls(pieces: list[tuple[bytes, int]]) -> Iterator[list[tuple[bytes, int]]]:
+    start = byte_count = 0
+    for stop, (piece, _) in enumerate(pieces, 1):
+        byte_count += len(piece) + 1
+        if byte_count >= CALL_BYTES or stop == len(pieces):
+            yield pieces[start:stop]
+            start, byte_count = stop, 0
+
+
+def _part_of(terms: Array, strings: Array, facts: list[tuple[int, int, float]]) -> Part:
+    """Return the postings of words, given as their terms and the numbers of their strings."""
+    rows, weights, factors = map(np.array, zip(*facts, strict=True))
+    distinct, numbers = np.unique(terms, return_inverse=True)
+    pairs, counts = np.unique(numbers << 32 | strings, return_counts=True)
+    at = pairs & LOW_HALF
+    scores = term_score(weights[at], counts, np.bincount(strings, minlength=len(facts))[at], factors[at])
+    # The scores of one term in several strings of a row are added, in the order of the strings.
+    pairs += rows[at] - at
+    is_first = np.diff(pairs, prepend=-1) > 0
+    pairs, values = pairs[is_first], np.bincount(np.cumsum(is_first) - 1, scores)
+    return Part(distinct, np.bincount(pairs >> 32).astype(np.uint32), pairs.astype(np.uint32), values)
+
+
+class TextSegment:
+    def __init__(self, file: ArrayFile) -> None:
+        self._terms, self._starts = file.array("terms"), file.array("starts")
+        self._sorted_terms, self._bounds = self._terms.data, self._starts.data
+        """The same as memory views, whose single elements are quicker to get."""
+        self._rows, self._values = file.array("rows"), file.array("values")
+        self._texts = Terms(file, "forms")
+        self.forms = Forms(file.array("forms")[1:], file.array("form_terms"), file.array("form_hashes"))
+
+    def postings(self, hashes: Iterable[int]) -> list[Scores]:
+        """Return the postings of those terms that some row has."""
+        found, terms = [], self._sorted_terms
+        for term in hashes:
+            number = bisect_left(terms, term)
+            if number < len(terms) and terms[number] == term:
+                start, stop = self._bounds[number], self._bounds[number + 1]
+                found.append(Scores(self._rows[start:stop], self._values[start:stop]))
+        return found
+
+    def fitting(self, piece: str) -> list[Scores] | None:
+        """Return the postings of the forms that have a piece. None: any row may have one."""
+        forms = [*islice(self._texts.containing(piece), FORMS_MAX + 1)]
+        terms = set(self.forms.terms[forms].tolist())
+        return None if len(forms) > FORMS_MAX or NO_TERM in terms else self.postings(terms)
+
+    @property
+    def joining_bytes(self) -> int:
+        """The memory that it adds to `write_joined`."""
+        return _joining_bytes(len(self._rows), len(self._terms), [self.forms])
+
+    def as_part(self, new_rows: Array) -> Part:
+        """Return its postings with a new number for each row. -1 leaves a row out."""
+        rows, counts = new_rows[self._rows], np.diff(self._starts).astype(np.uint32)
+        if (is_live := rows >= 0).all():
+            return Part(self._terms, counts, rows.view(np.uint32), self._values)
+        counts = np.add.reduceat(is_live, self._starts[:-1], dtype=np.uint32)
+        return Part(self._terms[counts > 0], counts[counts > 0], rows[is_live].view(np.uint32), self._values[is_live])
