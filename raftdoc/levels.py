@@ -165,6 +165,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "documents: names may begin with `$`, and filters and indexes may have those of a DBRef",
                 "documents: the `_id` may be null, empty, `.`, `..`, a DBRef, or have up to 2 KiB",
                 "documents: one fits the limit of 16 MiB also if only its BSON does, and commands are longer for that",
+                "log: the commands PIECE and ASSEMBLE, which bring a large command in several entries",
                 "idempotency: the command REMEMBER, by which the attempts of an insert agree on ids that rise",
             ),
         ),

@@ -239,6 +239,10 @@ COMMAND_BYTES_MAX: Final = 31 * MIB
 """A transaction may be longer: see `statemachine/transactions/transaction_limits.py`."""
 EARLY_COMMAND_BYTES_MAX: Final = 17 * MIB
 """The same below cluster version 3."""
+PIECE_BYTES: Final = 1 * MIB
+"""A large command enters the log in pieces of this size: see `node/large_commands.py`."""
+LARGE_WAITING_BYTES_MAX: Final = 128 * MIB
+"""The large commands that wait for that in one group."""
 UNCOMMITTED_BYTES_MAX_GROUP: Final = 48 * MIB
 UNCOMMITTED_BYTES_MAX_NODE: Final = 128 * MIB
 APPLY_LAG_ENTRIES_MAX: Final = 4096

@@ -19,6 +19,7 @@ from raftdoc.limits import (
     INFLIGHT_MESSAGES_MAX,
     LEASE_MARGIN_MS,
     NS_PER_MS,
+    PIECE_BYTES,
     READ_QUEUE_MAX,
     UNCOMMITTED_BYTES_MAX_GROUP,
 )
@@ -45,6 +46,8 @@ class RaftTuning:
     cache_bytes_max: int
     earlier_timeout_ms: int = 0
     """The election timeout with which this node ran before."""
+    piece_bytes: int = PIECE_BYTES
+    """The size of the pieces of a large command. Only simulations change it."""
 
 
 MakeMachine: TypeAlias = Callable[[Engine, GroupKeys], StateMachine]
@@ -148,7 +151,7 @@ class ReplicaFactory:
             Random(self._random.getrandbits(64)),
             self._clock.now_ns(),
         )
-        return Replica(group, incarnation, core, machine)
+        return Replica(group, incarnation, core, machine, self._tuning.piece_bytes)
 
     def _settings(self, group: GroupId, *, is_new: bool) -> RaftSettings:
         tuning = self._tuning

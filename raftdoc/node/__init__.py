@@ -5,7 +5,7 @@
 
 The other modules, by subject:
 
-- writes: `admission`, `proposals`, `document_holds`, `forwarding`, `log_writer`
+- writes: `admission`, `proposals`, `large_commands`, `document_holds`, `forwarding`, `log_writer`
 - reads: `reads`, `staleness`
 - peers: `outbox`, `heartbeats`, `early`, `campaigns`, `applying`, `loads`, `digests`
 - snapshots: `snapshots`, `snapshot_stream`, `snapshot_sender`, `snapshot_receiver`, `incarnations`

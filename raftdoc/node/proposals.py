@@ -9,6 +9,9 @@ Commands that take long to apply enter the log one after the other, a few at a t
 same group is then never behind many of them. The others pass them in the queue. Only the chunks of one bulk keep their
 order: programs expect that the first of two documents with one id or unique key is created.
 
+A large command stays queued until its pieces are in the log (`large_commands`), one such command at a time. The others
+pass it in the same way.
+
 While there is a hold, only what ends a transaction over several groups enters the log. While there is one for
 some documents, the other commands pass those that write them.
 """
@@ -18,16 +21,24 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from itertools import compress
+from functools import partial
+from itertools import accumulate, compress
 from operator import not_
 from typing import NamedTuple, Protocol
 
-from raftdoc.errors import DeadlineExceeded, NotLeader, OutcomeUnknown, RaftdocError
+from raftdoc.errors import DeadlineExceeded, NotLeader, OutcomeUnknown, OverBudget, RaftdocError
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index, NodeId, Term
-from raftdoc.limits import ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX, LONG_IN_FLIGHT_US_MAX
+from raftdoc.limits import (
+    ENTRY_BYTES_MAX,
+    ENTRY_COMMANDS_MAX,
+    LARGE_WAITING_BYTES_MAX,
+    LONG_IN_FLIGHT_US_MAX,
+    PIECE_BYTES,
+)
 from raftdoc.node.document_holds import DocumentHold
+from raftdoc.node.large_commands import WHOLE_PIECES_MAX, Sending
 from raftdoc.raft.messages import Entry
-from raftdoc.statemachine.commands import Op, op_of, unordered_bulk_of
+from raftdoc.statemachine.commands import Op, assemble, op_of, unordered_bulk_of
 from raftdoc.statemachine.commands.ops import TRANSACTION_ENDING_OPS
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.transactions.locks import BUSY
@@ -84,6 +95,7 @@ class Proposals:
     """The queued and the in-flight proposals of one group."""
 
     group: GroupId
+    piece_bytes: int = PIECE_BYTES
     queued: list[Proposal] = field(default_factory=list)
     is_due: bool = False
     """The next turn takes what is queued."""
@@ -96,6 +108,10 @@ class Proposals:
     """Counted since this replica was created."""
     hold: Hold | None = None
     document_holds: list[DocumentHold] = field(default_factory=list)
+    has_large: bool = False
+    """A large command may be queued."""
+    sending: Sending | None = None
+    """The queued command whose pieces enter the log."""
 
     def add(self, proposal: Proposal) -> None:
         self.add_patient(proposal)
@@ -106,6 +122,44 @@ class Proposals:
         self.queued.append(proposal)
         self.waiting_count += 1
         self.added_count += 1
+        if len(proposal.command) > WHOLE_PIECES_MAX * self.piece_bytes:
+            self.has_large = True
+
+    def choose_large(self, term: Term | None) -> Sending | None:
+        """Return the command whose pieces enter the log now. Refuse the large commands for which there is no room.
+
+        `term` is that in which this node leads. None: it cannot propose pieces, so all commands are taken whole.
+        """
+        large = [proposal for proposal in self.queued if self._is_large(proposal.command)]
+        for proposal, byte_count in zip(large, accumulate([len(each.command) for each in large]), strict=True):
+            if byte_count > LARGE_WAITING_BYTES_MAX:
+                self._refuse_queued(proposal, OverBudget(f"too many large writes wait in group {self.group}"))
+        self.has_large = bool(large)
+        self._forget_departed()
+        if term is None or not large:
+            self.sending = None
+        elif self.sending is None or self.sending.term != term:
+            self.sending = Sending(large[0].command, large[0].waiter, term, self.piece_bytes)
+        return self.sending if self.hold is None else None
+
+    def advance_large(self, applied_index: Index) -> None:
+        """Let the next turn propose what has waited for the entries up to an index."""
+        if self.sending is not None:
+            self.sending.applied(applied_index)
+        self.is_due = bool(self.queued)
+
+    def refuse_large(self, sending: Sending, error: RaftdocError) -> None:
+        """Fail the command of which the core has refused a piece."""
+        self._refuse_queued(next(each for each in self.queued if each.waiter is sending.waiter), error)
+
+    def commands_of(self, proposals: list[Proposal]) -> list[bytes]:
+        """Return the commands for the entry of proposals that were taken."""
+        sending = self.sending
+        if sending is not None and len(proposals) == 1 and proposals[0].waiter is sending.waiter:
+            self.sending = None
+            if sending.is_complete:
+                return [assemble(len(sending.command))]
+        return [proposal.command for proposal in proposals]
 
     def take(
         self, weigh: Callable[[bytes], int] = len, estimate: Callable[[bytes], int] | None = None
@@ -119,6 +173,9 @@ class Proposals:
         held: list[Proposal] = []
         if self.hold is not None:
             queued, held = self._without_held(queued)
+        elif self.sending is not None and estimate is not None:
+            queued, held = self._without_unsent(queued, self.sending, estimate)
+            weigh = partial(self._weight_beside_large, weigh)
         for hold in self.document_holds:
             waits = [hold.holds(proposal.command) for proposal in queued]
             held += compress(queued, waits)
@@ -156,6 +213,48 @@ class Proposals:
                 if not proposal.waiter.done():
                     proposal.waiter.set_result(Outcome(BUSY))
         return taken, held
+
+    def _without_unsent(
+        self, queued: list[Proposal], sending: Sending, estimate: Callable[[bytes], int]
+    ) -> tuple[list[Proposal], list[Proposal]]:
+        """Return the proposals that may enter the log, and those that wait: large commands whose pieces are not all
+        there, and the later chunks of their bulks."""
+        taken, held = [], []
+        waiting_bulks = set[tuple[str, str | None]]()
+        ready = sending.waiter if sending.is_complete else None
+        for proposal in queued:
+            command, waiter, deadline_ns, deferral = proposal
+            waits = self._is_large(command) and waiter is not ready
+            if waits or waiting_bulks:
+                bulk = unordered_bulk_of(command) if deferral is None else deferral.bulk
+                if waits or bulk in waiting_bulks:
+                    held.append(Proposal(command, waiter, deadline_ns, deferral or Deferral(estimate(command), bulk)))
+                    if bulk is not None:
+                        waiting_bulks.add(bulk)
+                    continue
+            taken.append(proposal)
+        return taken, held
+
+    def _weight_beside_large(self, weigh: Callable[[bytes], int], command: bytes) -> int:
+        """Return a weight by which a large command has an entry of its own, as an ASSEMBLE needs."""
+        return ENTRY_BYTES_MAX if self._is_large(command) else weigh(command)
+
+    def _is_large(self, command: bytes) -> bool:
+        if len(command) <= WHOLE_PIECES_MAX * self.piece_bytes:
+            return False
+        # Each hold answers the prepares that are queued, so one that stayed for long might never pass. To look into a
+        # fenced command would copy it.
+        return command[1] == Op.FENCED or op_of(command) != Op.PREPARE
+
+    def _refuse_queued(self, proposal: Proposal, error: RaftdocError) -> None:
+        self.queued = [each for each in self.queued if each is not proposal]
+        self._forget_departed()
+        self.refuse([proposal], error)
+
+    def _forget_departed(self) -> None:
+        """Stop sending a command that has left the queue."""
+        if self.sending is not None and not any(each.waiter is self.sending.waiter for each in self.queued):
+            self.sending = None
 
     def _without_too_long(self, queued: list[Proposal], estimate: Callable[[bytes], int]) -> list[Proposal]:
         """Return the proposals that may enter the log now; the others stay queued, in order, until something is
@@ -256,6 +355,7 @@ class Proposals:
         if expired:
             self.queued = [proposal for proposal in self.queued if proposal.deadline_ns > now_ns]
             self.is_due = self.is_due and bool(self.queued)
+            self._forget_departed()
             self.refuse(expired, DeadlineExceeded("the deadline passed before the write was proposed"))
 
     def _forget(self, batch: Batch) -> None:

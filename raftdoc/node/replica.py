@@ -9,13 +9,13 @@ from typing import Protocol
 
 from raftdoc.errors import DiskFull, NoLeader, NotHosted, NotLeader, OverBudget, RaftdocError, Unavailable
 from raftdoc.ids import CATALOG_GROUP, GroupId, Incarnation, Index
-from raftdoc.limits import APPLY_REST_MS, DIGEST_INTERVAL_ENTRIES, NS_PER_MS, NS_PER_US
+from raftdoc.limits import APPLY_REST_MS, DIGEST_INTERVAL_ENTRIES, NS_PER_MS, NS_PER_US, PIECE_BYTES
 from raftdoc.node.health import Verdict
 from raftdoc.node.proposals import Proposals
 from raftdoc.node.reads import Reads
 from raftdoc.raft import Raft, Ready, Rejection, RejectReason, Role, RoleChange
 from raftdoc.raft.messages import Entry
-from raftdoc.statemachine.commands import batch
+from raftdoc.statemachine.commands import Op, batch
 from raftdoc.statemachine.effort import TakesLong
 from raftdoc.statemachine.outcome import Outcome, RequestUsage
 from raftdoc.storage.engine import EngineBusy
@@ -111,14 +111,21 @@ class Replica:
         "to_apply",
     )
 
-    def __init__(self, group: GroupId, incarnation: Incarnation, core: Raft, machine: StateMachine) -> None:
+    def __init__(
+        self,
+        group: GroupId,
+        incarnation: Incarnation,
+        core: Raft,
+        machine: StateMachine,
+        piece_bytes: int = PIECE_BYTES,
+    ) -> None:
         self.group = group
         self.incarnation = incarnation
         self.core = core
         self.logged_role: RoleChange | None = None
         """The core reports its role again in each round of pre-votes; the log has it only once."""
         self.machine = machine
-        self.proposals = Proposals(group)
+        self.proposals = Proposals(group, piece_bytes)
         self.reads = Reads()
         self.to_apply: deque[Entry] = deque()
         self.rests_until_ns = 0
@@ -171,9 +178,11 @@ class Replica:
 
         `level` is the cluster version as this node knows it. The commands are applied at that version.
         """
+        if self.proposals.has_large:
+            self._propose_pieces(wall_ms, now_ns, level)
         estimate = self.machine.estimate if self.is_leader else None
         for proposals in self.proposals.take(self.machine.weight, estimate):
-            payload = batch([proposal.command for proposal in proposals], level)
+            payload = batch(self.proposals.commands_of(proposals), level)
             taken = self.core.propose(payload, wall_ms, now_ns)
             self.served_us += len(proposals) * LEAD_US
             if isinstance(taken, Rejection):
@@ -182,6 +191,17 @@ class Replica:
                 # A command that takes long has an entry of its own.
                 effort = self.machine.estimate(proposals[0].command) if len(proposals) == 1 else 0
                 self.proposals.sent(*taken, proposals, len(payload), effort)
+
+    def _propose_pieces(self, wall_ms: int, now_ns: int, level: int) -> None:
+        """Pass the next pieces of a large command to the core, each as an entry."""
+        has_pieces = self.is_leader and level >= Op.PIECE.level and self.group != CATALOG_GROUP
+        sending = self.proposals.choose_large(self.core.term if has_pieces else None)
+        while sending is not None and (piece := sending.next_piece()) is not None:
+            taken = self.core.propose(batch([piece], level), wall_ms, now_ns)
+            if isinstance(taken, Rejection):
+                self.proposals.refuse_large(sending, self._refusal(taken))
+                return
+            sending.sent(taken[1])
 
     def ask(self, context: int, now_ns: int) -> None:
         """Confirm all waiting reads with one context."""
@@ -317,6 +337,8 @@ class Replica:
             self.to_apply.popleft()
             if self.proposals.in_flight:
                 self.proposals.applied(entry, outcomes, core.leader)
+        if self.proposals.has_large:
+            self.proposals.advance_large(entries[-1].index)
         core.on_applied(entries[-1].index, now_ns)
         if self.reads.applying:
             self.reads.applied(entries[-1].index)

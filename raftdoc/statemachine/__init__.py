@@ -11,6 +11,7 @@ command goes to the *handler* of its op, which changes the slice and returns an 
     commands            the table of ops, their encoders, and the steps to add one
     handlers            which handler applies which op
     dispatch            the loop over the commands of an entry
+    pieces              keeps a large command that comes in several entries
     database_machine    the state of one group of a database: apply, and reads
     database_slice      what the handlers of a database change
     staging             the overlay and the counters of a slice

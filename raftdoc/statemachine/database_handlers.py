@@ -10,6 +10,7 @@ from raftdoc.errors import InvalidRequest
 from raftdoc.query.collections.options import expiry_index, merged_options
 from raftdoc.query.collections.views import check_graph, view_of
 from raftdoc.query.indexes.definition import EXPIRY_INDEX_NAME
+from raftdoc.statemachine import pieces
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands import ANEW_MAX
 from raftdoc.statemachine.commands.ops import Command
@@ -19,6 +20,7 @@ from raftdoc.statemachine.documents.validation import refusal_of_view
 from raftdoc.statemachine.effort import DOCUMENT, READ_BYTES_PER_US
 from raftdoc.statemachine.indexes.handlers import add_index, remove_index
 from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.refusal import LOCKED
 from raftdoc.statemachine.shards.handlers import (
     begin_alignment,
 )
@@ -117,7 +119,19 @@ def rename_collection(target: DatabaseSlice, command: Command) -> Outcome:
 def sweep(target: DatabaseSlice, command: Command) -> Outcome:
     _, _, _, keys_max = command
     target.sweep(keys_max)
+    pieces.sweep(target.staged)
     return Outcome(OK, data=bool(target.dropped), time_ms=target.staged.time_ms)
+
+
+def keep_piece(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, number, piece, command_bytes = command
+    pieces.add(target.staged, number, piece, command_bytes)
+    return Outcome(OK, time_ms=target.staged.time_ms)
+
+
+def refuse_incomplete(target: DatabaseSlice, command: Command) -> Outcome:
+    """Apply an ASSEMBLE whose pieces were removed as abandoned. The router sends the command again."""
+    return Outcome(LOCKED, time_ms=target.staged.time_ms)
 
 
 def begin_restore(target: DatabaseSlice, command: Command) -> Outcome:

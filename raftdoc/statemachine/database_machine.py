@@ -83,6 +83,7 @@ from raftdoc.statemachine.outcome import (
     RequestUsage,
     StoredDocument,
 )
+from raftdoc.statemachine.pieces import are_abandoned
 from raftdoc.statemachine.reader import DatabaseReader
 from raftdoc.statemachine.shards.handlers import describe, describe_log
 from raftdoc.statemachine.shards.service import (
@@ -95,16 +96,24 @@ from raftdoc.statemachine.shards.service import (
     distribution_of,
     load_service,
 )
-from raftdoc.statemachine.staging import Ahead, Locked, Staged, load_number, load_progress, state_format
+from raftdoc.statemachine.staging import (
+    NOTHING_GATHERED,
+    Ahead,
+    Locked,
+    Staged,
+    load_number,
+    load_progress,
+    state_format,
+)
 from raftdoc.statemachine.transactions.handlers import Transaction
 from raftdoc.statemachine.transactions.locks import forget_ended, load_prepared
 from raftdoc.statemachine.transactions.open_transactions import OpenTransactions
 from raftdoc.statemachine.transactions.transaction_limits import LARGE_LEVEL
-from raftdoc.storage.engine import Engine, EngineBusy, EngineReads, EngineSnapshot
+from raftdoc.storage.engine import Engine, EngineBusy, EngineReads, EngineSnapshot, is_large
 from raftdoc.storage.keyspace import GroupKeys, prefix_stop
 
 SEALED_KEYS_MIN: Final = 2000
-"""The thread that has worked out an entry with this many changes also makes the batch for the engine."""
+"""The thread that has worked out an entry with this many changes, or a large value, also makes the engine's batch."""
 SWEEP_PER_ENTRY_MAX: Final = 256
 """The number of keys of dropped collections and indexes that each entry of commands removes in addition."""
 
@@ -185,6 +194,7 @@ class DatabaseMachine:
         self._change_bounds = change_bounds
         # A search goes over all that have ended, and a node may start with hundreds of groups.
         self._prepared: Mapping[bytes, Locked] = load_prepared(engine, keys) if self._progress.prepared_count else {}
+        self._gathered = NOTHING_GATHERED
         self._ahead: Ahead[DatabaseSlice] = Ahead()
         self._on_fatal: Callable[[Fatal], None] | None = None
 
@@ -229,6 +239,8 @@ class DatabaseMachine:
     def has_to_forget(self, time_ms: int) -> bool:
         """Return whether there is something to remove at this time even if nobody writes. `sweep` does it."""
         if self._dropped or self._requests.is_overdue(self._progress, time_ms):
+            return True
+        if self._closed is None and are_abandoned(self._engine, self._keys, time_ms):
             return True
         return self._log is not None and is_overdue(self._log, self._progress, time_ms)
 
@@ -349,7 +361,7 @@ class DatabaseMachine:
         outcomes = self._apply_entry(target, entry)
         staged = target.staged
         staged.put_in_order()
-        if len(staged.changes) >= SEALED_KEYS_MIN:
+        if len(staged.changes) >= SEALED_KEYS_MIN or any(map(is_large, staged.changes.values())):
             target.finish()
             staged.changes, staged.is_sealed = self._engine.seal(staged.changes), True
         return outcomes
@@ -359,6 +371,7 @@ class DatabaseMachine:
             effort_max = self._effort_max
         staged = self._staged(self._engine, effort_max)
         staged.prepared = self._prepared
+        staged.gathered = self._gathered
         return DatabaseSlice(
             staged,
             handlers_of(self._service, closed=self._closed, has_locks=self._progress.prepared_count > 0),
@@ -416,6 +429,7 @@ class DatabaseMachine:
         self._revisions_begin = target.staged.revisions_begin
         self._revisions_above = target.staged.revisions_above
         self._prepared = target.staged.prepared
+        self._gathered = target.staged.gathered
 
     def get(self, collection: str, id_key: bytes) -> StoredDocument | None:
         """Return a document, or None if the collection has no document with this id.

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 import msgpack
 
 from raftdoc.errors import FormatTooNew, StateCorrupt
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.raft.messages import Entry, EntryKind
-from raftdoc.statemachine.commands.ops import Command
+from raftdoc.statemachine.commands.ops import Command, Op
 from raftdoc.statemachine.idempotency.records import Requests
 from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.pieces import assembled
 from raftdoc.statemachine.refusal import Refused, Undecided
 from raftdoc.statemachine.staging import Staged
+
+_ASSEMBLE: Final = Op.ASSEMBLE.number
 
 _T = TypeVar("_T", bound="Target")
 Handler: TypeAlias = Callable[[_T, Command], Outcome]
@@ -62,8 +65,10 @@ def apply_commands(target: Target, requests: Requests, entry: Entry) -> list[Out
     staged = target.staged
     outcomes = []
     commands = _decode(entry)
-    target.foresee(commands)
     staged.is_alone = len(commands) == 1
+    if staged.is_alone and commands[0][0] == _ASSEMBLE:
+        commands = (assembled(staged, commands[0]),)
+    target.foresee(commands)
     for number, command in enumerate(commands):
         staged.command = number
         op, level, request = command[:3]

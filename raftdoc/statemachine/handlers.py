@@ -138,6 +138,8 @@ DATABASE_HANDLERS: Final[Mapping[Op, Handlers]] = {
     # The group as a whole
     Op.SET_CHANGES: Handlers(changes.set_changes, on_primary=shards.set_changes_on_primary),
     Op.REMEMBER: Handlers(database.remember),
+    Op.PIECE: Handlers(database.keep_piece),
+    Op.ASSEMBLE: Handlers(database.refuse_incomplete),
     Op.BEGIN_RESTORE: Handlers(database.begin_restore),
     Op.BEGIN_EPOCH: Handlers(database.begin_epoch),
     Op.CLOSE_DATABASE: Handlers(_close_database),
@@ -220,4 +222,9 @@ _SHARD: Final[_Table] = {op: shards.only_served(op, _on_shard(op)) for op in DAT
 _SHARD_WITH_LOCKS: Final[_Table] = {
     op: shards.only_served(op, _beside_locks(op, _on_shard(op))) for op in DATABASE_HANDLERS
 }
-_CLOSED: Final[_Table] = {**dict.fromkeys(_UNSHARDED, _refuse), Op.CLOSE_DATABASE: _already_closed}
+_CLOSED: Final[_Table] = {
+    **dict.fromkeys(_UNSHARDED, _refuse),
+    Op.CLOSE_DATABASE: _already_closed,
+    # The retry of a large command still has to find its idempotency record.
+    Op.PIECE: database.keep_piece,
+}

@@ -7,12 +7,12 @@ be computed before it is committed: the result is invisible, and is dropped if t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import msgpack
-from xxhash import xxh3_64_digest, xxh3_128_intdigest
+from xxhash import xxh3_64_digest, xxh3_128, xxh3_128_intdigest
 
 from raftdoc.errors import FormatTooNew, StateCorrupt
 from raftdoc.ids import Index, revision
@@ -51,6 +51,8 @@ LONG_KEY_BYTES: Final = 16 * KIB
 LONG_KEYS_BYTES_MAX: Final = MIB
 
 _CHECK_BYTES: Final = 8
+_COPIED_BYTES_MAX: Final = 64 * KIB
+"""A longer value is not copied behind its key for the digest. The copy would take several times as long as the hash."""
 
 
 @dataclass(slots=True)
@@ -137,6 +139,18 @@ class Locked(NamedTuple):
     """The collections about which it has conditions."""
 
 
+class Gathered(NamedTuple):
+    """What is in memory of the large command whose pieces are kept: see `pieces`. It may differ between replicas."""
+
+    buffer: bytearray | None = None
+    """It has the size of the command, and begins with the pieces."""
+    command: Sequence[Any] | None = None
+    """It takes the place of the buffer when the pieces are complete."""
+
+
+NOTHING_GATHERED: Final = Gathered()
+
+
 class ChangedKeys(NamedTuple):
     """Some of the keys of a slice's changes, in order."""
 
@@ -195,6 +209,7 @@ class Staged:
         "fetched",
         "foreseen",
         "freed_bytes",
+        "gathered",
         "index",
         "index_bytes",
         "is_alone",
@@ -242,6 +257,7 @@ class Staged:
         """The cross-shard transaction whose writes are done now."""
         self.prepared: Mapping[bytes, Locked] = {}
         """The cross-shard transactions that wait here for their decision. It is replaced, and never changed."""
+        self.gathered = NOTHING_GATHERED
         self.revisions_above = 0
         """Added to the log index in revisions: see the command BEGIN_RESTORE."""
         self.revisions_begin = 0
@@ -417,6 +433,10 @@ def enough(keys: list[bytes]) -> bool:
 
 def digest_of(key: bytes, value: bytes) -> int:
     """Return the share of one stored pair in the digest, 128 bits."""
+    if len(value) > _COPIED_BYTES_MAX:
+        hasher = xxh3_128(key[KEY_SCOPE_BYTES:])
+        hasher.update(value)
+        return hasher.intdigest()
     share: int = xxh3_128_intdigest(key[KEY_SCOPE_BYTES:] + value)
     return share
 

@@ -14,10 +14,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from types import TracebackType
-from typing import Protocol, Self, TypeAlias
+from typing import Final, Protocol, Self, TypeAlias
+
+from raftdoc.limits import MIB
 
 Changes: TypeAlias = dict[bytes, bytes | None]
 """What one batch does: key to its new value, None deletes. Also serves as the overlay of what is being applied."""
+
+LARGE_VALUE_BYTES: Final = 2 * MIB
+
+
+def is_large(value: bytes | None) -> bool:
+    """Return whether a value is so long that each copy of it counts. `seal` saves one."""
+    return value is not None and len(value) >= LARGE_VALUE_BYTES
 
 
 class EngineBusy(Exception):

@@ -54,7 +54,7 @@ from rocksdict import (
 
 from raftdoc.errors import DiskFailed, DiskFull, Fatal, StateCorrupt
 from raftdoc.limits import BLOCK_CACHE_BYTES, KIB, MIB, STATE_OPEN_FILES_MAX
-from raftdoc.storage.engine import Changes, EngineBusy
+from raftdoc.storage.engine import Changes, EngineBusy, is_large
 from raftdoc.storage.estimate import COUNT_EXACT_MAX, PEEK_KEYS, estimated_count
 
 WRITE_BUFFER_BYTES: Final = 48 * MIB
@@ -310,7 +310,10 @@ class _Sealed(dict[bytes, bytes | None]):
 
     def __init__(self, changes: Changes) -> None:
         super().__init__(changes)
-        self._batch: WriteBatch | None = _batch_of(changes)
+        # A batch is one buffer, which is copied when it grows. So nothing small follows a large value.
+        large = {key: value for key, value in changes.items() if is_large(value)}
+        in_order = {key: value for key, value in changes.items() if key not in large} | large if large else changes
+        self._batch: WriteBatch | None = _batch_of(in_order)
 
     def take_batch(self) -> WriteBatch:
         """Return the batch. A write uses it up, also one that is refused."""

@@ -1,6 +1,6 @@
 """Measure how long a document of 16 MiB holds up the other clients of three nodes:
 
-    python -m tests.benchmarks.measure_large_documents [--shapes text,binary,...] [--steps insert,...] [--port 27117]
+    python -m tests.benchmarks.measure_large_documents [--shapes text,binary,...] [--steps insert,...] [--node 1]
 
 Each shape is written, read and changed through a driver and over HTTP. Meanwhile one client for each node keeps reading
 a small document from that node, and another one writes small documents. For each step this prints, in milliseconds:
@@ -36,7 +36,7 @@ from pymongo import MongoClient
 
 from raftdoc.gateway.codec.values import json_of
 from raftdoc.gateway.protocol.framing import AS_SENT
-from tests.cli.dev_process import DevProcess
+from tests.cli.dev_process import DevProcess, leader_of
 
 HELD_MS_MAX = 500
 SIZE = 16 * 1024 * 1024 - 1024
@@ -126,13 +126,14 @@ def steps_of(shape: str, driver: Any, http: HTTPConnection) -> Iterator[tuple[st
     yield "delete", partial(large.delete_one, {"_id": "a"})
 
 
-def measure(shapes: list[str], steps: list[str] | None, port: int) -> bool:
+def measure(shapes: list[str], steps: list[str] | None, port: int, node: int) -> bool:
     is_right = True
     with DevProcess("--ephemeral", "--mongo", str(port + 10), port=port).until_ready() as cluster:
         ports = {pid: port + number for number, pid in enumerate(cluster.pids().values())}
-        driver: Any = MongoClient("127.0.0.1", port + 10, document_class=RawBSONDocument, timeoutMS=120_000)
-        with driver, closing(HTTPConnection("127.0.0.1", port)) as http:
+        driver: Any = MongoClient("127.0.0.1", port + 10 + node, document_class=RawBSONDocument, timeoutMS=120_000)
+        with driver, closing(HTTPConnection("127.0.0.1", port + node)) as http:
             driver.shop.small.insert_one({"_id": "1"})
+            print(f"n{node + 1} takes the large writes, and {leader_of(cluster.urls[0], 'shop')} leads")
             elections = cluster.stderr.count("role=CANDIDATE") + cluster.stdout.count("role=CANDIDATE")
             for shape in shapes:
                 for name, step in steps_of(shape, driver, http):
@@ -161,9 +162,10 @@ def main() -> int:
     parser.add_argument("--shapes", default=",".join(SHAPES))
     parser.add_argument("--steps", help="default: all")
     parser.add_argument("--port", type=int, default=27117)
+    parser.add_argument("--node", type=int, choices=(1, 2, 3), default=1, help="it takes the large writes")
     arguments = parser.parse_args()
     steps = arguments.steps and arguments.steps.split(",")
-    return int(not measure(arguments.shapes.split(","), steps, arguments.port))
+    return int(not measure(arguments.shapes.split(","), steps, arguments.port, arguments.node - 1))
 
 
 if __name__ == "__main__":

@@ -41,6 +41,7 @@ LIMITS: dict[str, list[tuple[str, ...]]] = {
         HEAD,
         ("Document size, without `_id` (setting `document_bytes_max`)", size(limits.DOCUMENT_BYTES_MAX)),
         ("JSON of a document that fits 16 MiB only as BSON", size(limits.DOCUMENT_BYTES_CEILING)),
+        ("Writes above 4 MiB that wait in one database or shard", size(limits.LARGE_WAITING_BYTES_MAX)),
         ("Nesting depth of a document", n(limits.DOCUMENT_DEPTH_MAX)),
         ("Size of an `_id`", size(limits.DOCUMENT_ID_BYTES_MAX)),
         ("Bytes in the name of a database", n(limits.NAME_LENGTH_MAX)),

@@ -190,8 +190,8 @@ NODES = (
     Fault(
         "what is new proposed while an older node is there",
         "raftdoc.node.replica",
-        "batch([proposal.command for proposal in proposals], level)",
-        "batch([proposal.command for proposal in proposals])",
+        "batch(self.proposals.commands_of(proposals), level)",
+        "batch(self.proposals.commands_of(proposals))",
     ),
     Fault(
         "checks of a transaction that nobody judges",

@@ -154,6 +154,8 @@ EXAMPLES = [
     (commands.remember("v", KEY), [56, 3, ["k", b"f" * 16, 7], "v"]),
     (commands.fenced(commands.claim(3, KEY), "a"), [52, 2, ["k", b"f" * 16, 7], "a", commands.claim(3, KEY)]),
     (commands.drop_database("d", attempt="a"), [67, 2, None, "d", "a"]),
+    (commands.piece(2, b"abc", 9), [112, 3, None, 2, b"abc", 9]),
+    (commands.assemble(9), [113, 3, None, 9]),
     (commands.begin_epoch(9), [50, 2, None, 9]),
     (commands.serve(None), [42, 2, None, None, None]),
     (commands.serve(HashRange(1 << 63, 1 << 64)), [42, 2, None, 1 << 63, (1 << 64) - 1]),
@@ -218,7 +220,7 @@ def test_every_op_has_a_handler_in_the_one_machine_that_applies_it() -> None:
 
 def test_the_number_of_an_op_says_what_kind_it_is() -> None:
     for op in Op:
-        assert (Trait.WRITES in op.row.traits, Trait.CATALOG in op.row.traits) == (op < 32, op >= 64), op
+        assert (Trait.WRITES in op.row.traits, Trait.CATALOG in op.row.traits) == (op < 32, 64 <= op < 96), op
 
 
 def test_a_write_names_its_documents_unless_the_handlers_of_other_ops_do_its_work() -> None:

@@ -12,7 +12,7 @@ from random import Random
 from typing import Final
 
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
-from raftdoc.limits import APPEND_BYTES_MAX, KIB, LOG_SEGMENT_BYTES, MIB, NS_PER_MS
+from raftdoc.limits import APPEND_BYTES_MAX, KIB, LOG_SEGMENT_BYTES, MIB, NS_PER_MS, PIECE_BYTES
 from raftdoc.storage.log.reading import READ_AHEAD_BYTES
 from raftdoc.storage.log.recovery import CHUNK_BYTES
 
@@ -87,6 +87,8 @@ class Plan:
     flush_bytes: int = 32 * MIB
     """The bytes applied between two flushes. If few, the log is shortened early, and lagging nodes need a snapshot."""
     cache_bytes_max: int = 64 * KIB
+    piece_bytes: int = PIECE_BYTES
+    """With a few bytes, ordinary commands enter the log in pieces."""
     client_count: int = 4
     list_client_count: int = 0
     """The number of additional clients that append to lists and read them by transactions."""

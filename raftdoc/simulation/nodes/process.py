@@ -183,6 +183,7 @@ class Process:
                 election_timeout_ms=timeout_ms,
                 leases_enabled=plan.leases_enabled,
                 cache_bytes_max=plan.cache_bytes_max,
+                piece_bytes=plan.piece_bytes,
                 earlier_timeout_ms=earlier_ms,
             ),
             flush_bytes=plan.flush_bytes,

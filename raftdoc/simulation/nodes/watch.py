@@ -19,6 +19,7 @@ from raftdoc.simulation.nodes.event_loop import VirtualLoop
 from raftdoc.simulation.nodes.ledger import GROUP, Ledger
 from raftdoc.simulation.nodes.plan import Plan
 from raftdoc.simulation.nodes.process import Machine, Process
+from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import differing, recompute_digest
 from raftdoc.statemachine.outcome import OK, Outcome
@@ -65,6 +66,7 @@ class Watch:
         """The keys that nodes have made for requests without one."""
         self._leaders: dict[tuple[GroupId, Term], NodeId] = {}
         self._entries: dict[tuple[GroupId, Index], tuple[Term, bytes]] = {}
+        self._pieces: dict[GroupId, list[bytes]] = {}
         self._digests: dict[tuple[GroupId, Index], dict[str, str]] = {}
         self._applied: dict[GroupId, Index] = {}
         """The highest index that any node has applied."""
@@ -216,7 +218,7 @@ class Watch:
 
     def _note_effects(self, node: NodeId, group: GroupId, entry: Entry, results: list[Outcome]) -> None:
         assert entry.kind == EntryKind.COMMANDS
-        commands: list[list[Any]] = msgpack.unpackb(entry.payload)
+        commands = self._commands(group, entry)
         for ordinal, (command, outcome) in enumerate(zip(commands, results, strict=True)):
             if command[2] is None or outcome.replayed or outcome.code in UNDECIDED or is_claim(outcome.data):
                 continue
@@ -227,6 +229,18 @@ class Watch:
             self.decided.setdefault(key, position)
             if outcome.code == OK:
                 self.effects.setdefault(key, []).append(position)
+
+    def _commands(self, group: GroupId, entry: Entry) -> list[list[Any]]:
+        """Return the commands of the next entry of a group; for an ASSEMBLE, the one that its pieces spell."""
+        commands: list[list[Any]] = msgpack.unpackb(entry.payload)
+        op, _, _, *fields = commands[0]
+        if op == Op.PIECE:
+            number, piece, _ = fields
+            self._pieces.setdefault(group, [])[number:] = [piece]
+        elif op == Op.ASSEMBLE:
+            self._world.count("assembled")
+            return [msgpack.unpackb(b"".join(self._pieces.pop(group)))]
+        return commands
 
     def _is_catalog_settled(self) -> bool:
         """Return whether no node joins or leaves, and no group moves."""

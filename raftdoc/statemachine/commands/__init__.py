@@ -24,6 +24,7 @@ stops at an unknown one. So a node proposes nothing that needs a higher version 
     databases      a group's change log, restores, epochs and closing
     shards         what keeps the groups of a sharded database in step
     fencing        fences of restores, and leases of `$out`
+    pieces          a large command that enters the log in several entries
     catalog        the cluster, its nodes, databases and backups
     access         users, roles and tokens
 
@@ -115,6 +116,7 @@ from raftdoc.statemachine.commands.inspection import (
     writes_documents,
 )
 from raftdoc.statemachine.commands.ops import Op
+from raftdoc.statemachine.commands.pieces import assemble, piece
 from raftdoc.statemachine.commands.shards import Described, align, claim, serve, settle
 from raftdoc.statemachine.commands.transactions import (
     ParticipantShare,
@@ -140,6 +142,7 @@ __all__ = [
     "add_node",
     "add_token",
     "align",
+    "assemble",
     "at_least",
     "batch",
     "begin_epoch",
@@ -186,6 +189,7 @@ __all__ = [
     "note_restore",
     "op_of",
     "open_database",
+    "piece",
     "place_group",
     "prepare",
     "put",

@@ -8,7 +8,7 @@ import msgpack
 
 from raftdoc.errors import TooLarge, UpgradeUnfinished
 from raftdoc.levels import LEVEL_MAX
-from raftdoc.limits import COMMAND_BYTES_MAX, EARLY_COMMAND_BYTES_MAX
+from raftdoc.limits import COMMAND_BYTES_MAX, EARLY_COMMAND_BYTES_MAX, PIECE_BYTES
 from raftdoc.statemachine.commands.ops import (
     BULK_OPS,
     DEFINING_OPS,
@@ -133,10 +133,24 @@ def change_count(command: bytes) -> int:
     return _behind(command, 4).read_array_header() if command[1] == Op.WRITE_MANY else 0
 
 
+class _Stream:
+    """A large command as a file, so that it is copied only as far as it is read."""
+
+    def __init__(self, command: bytes) -> None:
+        self._rest = memoryview(command)
+
+    def read(self, size: int) -> bytes:
+        head, self._rest = self._rest[:size], self._rest[size:]
+        return bytes(head)
+
+
 def _behind(command: bytes, field_count: int) -> msgpack.Unpacker:
     """Return a reader of a command that has skipped its first fields."""
-    fields = msgpack.Unpacker(max_buffer_size=len(command))
-    fields.feed(command)
+    if len(command) > PIECE_BYTES:
+        fields = msgpack.Unpacker(_Stream(command), max_buffer_size=len(command))
+    else:
+        fields = msgpack.Unpacker(max_buffer_size=len(command))
+        fields.feed(command)
     fields.read_array_header()
     for _ in range(field_count):
         fields.skip()

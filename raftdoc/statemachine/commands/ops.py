@@ -1,8 +1,8 @@
 """The table of replicated operations: each op is declared here, once, and all sets of ops are derived from it.
 
 A row has the op's number, the lowest cluster version that knows it, and its traits. The text below a row lists the
-fields. A released number keeps its meaning. Numbers 1-63 are the commands of a database's
-groups, and 64-95 belong to the catalog.
+fields. A released number keeps its meaning. Numbers 1-63 and 96-127 are the commands of a database's
+groups, and 64-95 belong to the catalog. Only 1-31 write documents.
 
 With an expected revision of 0, the document must not exist. With NEVER, the condition always fails. Inside a
 transaction, a collection is given by its position in the list.
@@ -255,6 +255,11 @@ class Op(IntEnum):
     """group, node or nil"""
     CHANGE_ROLES = Row(86, level=3, traits=Trait.CATALOG)
     """name of a user, [granted roles], [revoked roles]"""
+
+    PIECE = Row(112, level=3)
+    """number, bytes of a large command, its size: see `statemachine.pieces`"""
+    ASSEMBLE = Row(113, level=3)
+    """size of the command whose pieces are complete"""
 
 
 def _ops_with(trait: Trait) -> frozenset[int]:

@@ -1,0 +1,141 @@
+"""Keeps the pieces of a large command until it is applied. `node.large_commands` sends them.
+
+    META "pieces"   -> msgpack [number of pieces, their bytes, their share of the digest, log time of the last]
+    META "piece N"  -> bytes of the command
+
+A group keeps the pieces of one command. They are replicated state, so they survive restarts and are in snapshots. They
+have no effect until an ASSEMBLE follows, which is applied as the command that they spell, under that one's idempotency
+key. If none follows, the next large command removes them, or a SWEEP does.
+
+A copy of the whole command takes tens of milliseconds, and a write waits for all entries before it. So the work is
+spread over the entries: the first piece allocates a buffer, the last one decodes it, and ASSEMBLE only stores. Buffer
+and command are in memory (`Gathered`). A replica that has lost them reads the pieces again.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import msgpack
+
+from raftdoc.errors import StateCorrupt
+from raftdoc.statemachine.commands.ops import Command
+from raftdoc.statemachine.effort import READ_BYTES_PER_US
+from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, NOTHING_GATHERED, Gathered, Staged, digest_of
+from raftdoc.storage.engine import EngineReads
+from raftdoc.storage.keyspace import GroupKeys
+
+SUMMARY_NAME: Final = "pieces"
+KEPT_MS: Final = 60_000
+"""Pieces count as abandoned if none has followed for this long."""
+
+
+class Summary(NamedTuple):
+    piece_count: int = 0
+    byte_count: int = 0
+    digest: bytes = b""
+    """With it, the pieces can be removed without being read."""
+    time_ms: int = 0
+
+
+def add(staged: Staged, number: int, piece: bytes, command_bytes: int) -> None:
+    """Keep a piece. The first one replaces all that are kept. One that does not continue them is dropped."""
+    kept = _summary(staged, staged.keys)
+    if number == 0:
+        _remove(staged, kept)
+        kept = Summary()
+    if number != kept.piece_count:
+        return
+    buffer = _buffer(staged, kept, command_bytes)
+    # Safety: this slice may be dropped. The kept pieces end before these bytes, so nothing relies on them yet.
+    buffer[kept.byte_count : kept.byte_count + len(piece)] = piece
+    key = _key(staged.keys, number)
+    share = digest_of(key, piece)
+    staged.changes[key] = piece
+    _add_to_digest(staged, share)
+    digest = ((int.from_bytes(kept.digest, "big") + share) & DIGEST_MASK).to_bytes(DIGEST_BYTES, "big")
+    kept = Summary(number + 1, kept.byte_count + len(piece), digest, staged.time_ms)
+    staged.put_meta(staged.keys.meta(SUMMARY_NAME), msgpack.packb(kept))
+    is_complete = kept.byte_count == command_bytes
+    staged.gathered = Gathered(command=_decode(staged, buffer)) if is_complete else Gathered(buffer)
+
+
+def assembled(staged: Staged, assemble: Command) -> Command:
+    """Remove the pieces, and return their command at the version of an ASSEMBLE. If some lack, return the ASSEMBLE."""
+    _, level, _, byte_count = assemble
+    kept = _summary(staged, staged.keys)
+    if kept.byte_count != byte_count:
+        return assemble
+    staged.afford(byte_count // READ_BYTES_PER_US)
+    op, needed, *rest = staged.gathered.command or _decode(staged, _buffer(staged, kept, byte_count))
+    _remove(staged, kept)
+    return op, max(needed, level), *rest
+
+
+def are_abandoned(state: EngineReads | Staged, keys: GroupKeys, time_ms: int) -> bool:
+    """Return whether there are pieces for `sweep` to remove at this time."""
+    kept = _summary(state, keys)
+    return kept.piece_count > 0 and time_ms - kept.time_ms >= KEPT_MS
+
+
+def sweep(staged: Staged) -> None:
+    """Remove the pieces if they are abandoned."""
+    if are_abandoned(staged, staged.keys, staged.time_ms):
+        _remove(staged, _summary(staged, staged.keys))
+
+
+def _buffer(staged: Staged, kept: Summary, command_bytes: int) -> bytearray:
+    """Return room for a whole command, which begins with the pieces that are kept.
+
+    Raises:
+        StateCorrupt: one is missing.
+    """
+    if staged.gathered.buffer is not None:
+        return staged.gathered.buffer
+    staged.spend(command_bytes // READ_BYTES_PER_US)
+    buffer, start = bytearray(command_bytes), 0
+    for key in _keys(staged.keys, kept):
+        piece = staged.get(key)
+        if piece is None:
+            raise StateCorrupt(f"group {staged.keys.group}: a piece of a large command is missing")
+        buffer[start : start + len(piece)] = piece
+        start += len(piece)
+    return buffer
+
+
+def _decode(staged: Staged, buffer: bytearray) -> Command:
+    """Return the command in a full buffer.
+
+    Raises:
+        StateCorrupt: it is not msgpack.
+    """
+    staged.spend(len(buffer) // READ_BYTES_PER_US)
+    try:
+        command: Command = msgpack.unpackb(buffer, use_list=False)
+    except ValueError as error:
+        raise StateCorrupt(f"the pieces at entry {staged.index} are not msgpack: {error}") from error
+    return command
+
+
+def _remove(staged: Staged, kept: Summary) -> None:
+    staged.changes.update(dict.fromkeys(_keys(staged.keys, kept)))
+    _add_to_digest(staged, -int.from_bytes(kept.digest, "big"))
+    staged.put_meta(staged.keys.meta(SUMMARY_NAME), None)
+    staged.gathered = NOTHING_GATHERED
+
+
+def _add_to_digest(staged: Staged, share: int) -> None:
+    staged.progress.meta_digest = (staged.progress.meta_digest + share) & DIGEST_MASK
+
+
+def _summary(state: EngineReads | Staged, keys: GroupKeys) -> Summary:
+    stored = state.get(keys.meta(SUMMARY_NAME))
+    return Summary() if stored is None else Summary(*msgpack.unpackb(stored))
+
+
+def _keys(keys: GroupKeys, kept: Summary) -> list[bytes]:
+    return [_key(keys, number) for number in range(kept.piece_count)]
+
+
+def _key(keys: GroupKeys, number: int) -> bytes:
+    return keys.meta(f"piece {number}")
