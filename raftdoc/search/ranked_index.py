@@ -50,7 +50,7 @@ class RankedIndexes:
     format = f"1, tantivy {stems.VERSION}, Unicode {unicodedata.unidata_version}"
 
     def __init__(self) -> None:
-        self._words_of = Memo[tuple[str, bool, bool], Words](lambda key: Words(key[0])).__getitem__
+        self._words_of = Memo[tuple[str, bool, bool], Words](lambda key: Words(key[0], is_ranked=True)).__getitem__
 
     def create(self, index: IndexDefinition, folder: str) -> RankedWriter:
         return RankedWriter(RankedFields(index, self._words_of), Path(folder, FILE))

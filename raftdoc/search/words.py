@@ -12,6 +12,7 @@ from typing import Final, TypeVar
 
 from raftdoc.query.values.languages import ENGLISH
 from raftdoc.search.stems import Stemmer
+from raftdoc.search.stop_words import corrections
 
 Key = TypeVar("Key")
 Value = TypeVar("Value")
@@ -92,7 +93,11 @@ def spaced(text: str) -> str:
 class Words:
     """Analyses the texts of one language. Several threads may use it."""
 
-    def __init__(self, language: str, *, keeps_case: bool = False, keeps_diacritics: bool = False) -> None:
+    def __init__(
+        self, language: str, *, keeps_case: bool = False, keeps_diacritics: bool = False, is_ranked: bool = False
+    ) -> None:
+        """`is_ranked`: the words are for `$search`, which does not follow the stop words of text indexes."""
+        self._corrections = {} if is_ranked else corrections(language)
         self._language = language
         self._keeps_case = keeps_case
         self._keeps_diacritics = keeps_diacritics
@@ -143,7 +148,7 @@ class Words:
         lower = folded(
             word.translate(_TURKISH_CAPITALS) if self._language == "turkish" else word, keeps_diacritics=True
         )
-        if self._stemmer.is_stop_word(lower):
+        if self._corrections.get(lower, self._stemmer.is_stop_word(lower)):
             return ""
         stem = self._stemmer.stem(word if self._keeps_case else lower)
         return folded(stem, keeps_case=True, keeps_diacritics=self._keeps_diacritics)

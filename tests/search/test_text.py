@@ -145,6 +145,21 @@ def test_the_score_passes_stages_and_is_no_member_of_a_document(tmp_path, stages
 
 
 @pytest.mark.parametrize(
+    ("language", "title", "scores"),
+    [
+        ("french", "très chat s", {"très": None, "chat": 0.75, "s": 0.75}),
+        ("russian", "и человек", {"и": None, "человек": 1.0}),
+        ("romanian", "despre ceai", {"despre": None, "ceai": 1.0}),
+    ],
+)
+def test_stop_words_are_those_of_mongodb(tmp_path, language, title, scores):
+    world = Lagging(tmp_path, TITLES | {"default_language": language}, [{"_id": 1, "t": title}])
+    for word, score in scores.items():
+        found = world.find({"filter": text(word), "projection": {"s": SCORE}})
+        assert [each["s"] for each in found] == ([score] if score else [])
+
+
+@pytest.mark.parametrize(
     ("stages", "code"),
     [
         ([{"$match": text("x" * (SEARCH_LENGTH_MAX + 1))}], 2),
