@@ -5,17 +5,23 @@ from __future__ import annotations
 import math
 from random import Random
 
+import orjson
 import pytest
 
 from raftdoc.errors import InvalidQuery, NotIndexable
+from raftdoc.limits import APPLY_EFFORT_US_MAX
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.indexes.work import DocumentWork
 from raftdoc.query.reads.prefixes import prefix_of
 from raftdoc.query.reads.requests import parse_aggregate, parse_find
 from raftdoc.search import point_arrays, shapes
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.effort import TakesLong
 from tests.query.test_shapes import line, point, polygon, square
 from tests.search.lagging import Lagging
+from tests.statemachine.histories import KEYS, Runner
 
 PLACES = [(180, -17), (40, 88), (0, 0), (-70, -88)]
 DISTANCE = {"$meta": "geoNearDistance"}
@@ -142,6 +148,20 @@ def test_apply_refuses_a_polygon_that_crosses_itself(tmp_path):
     world = Lagging(tmp_path, {"fields": {"at": "2dsphere"}}, [{"_id": 1, "at": [0, 0]}])
     assert not world.put({"_id": 1, "at": polygon([[0, 0], [2, 2], [2, 0], [0, 2]])}).is_ok
     assert world.aggregate(geo_near()) == [{"_id": 1, "at": [0, 0]}]
+
+
+def test_a_long_polygon_is_not_checked_on_the_loop_nor_again_when_another_field_changes(tmp_path):
+    ring = [[math.cos(n / 200), math.sin(n / 200)] for n in (*range(1000), 0)]
+    world = Lagging(tmp_path, {"fields": {"at": "2dsphere"}})
+
+    def put_on_the_loop(**members):
+        machine = DatabaseMachine(world.runner.engine, KEYS, effort_max=APPLY_EFFORT_US_MAX)
+        return Runner(machine).one(commands.put("c", 1, orjson.dumps({"_id": 1, "at": polygon(ring), **members})))
+
+    with pytest.raises(TakesLong):
+        put_on_the_loop()
+    assert world.put({"_id": 1, "at": polygon(ring)}).is_ok
+    assert put_on_the_loop(name="pond").is_ok
 
 
 def test_the_read_set_of_the_nearest_documents_does_not_end_at_an_id():

@@ -24,6 +24,7 @@ from raftdoc.query.indexes.membership import Membership
 from raftdoc.query.indexes.searches import Restrictions, Search
 from raftdoc.query.indexes.wildcard import is_wildcard
 from raftdoc.query.indexes.work import DocumentWork
+from raftdoc.query.shapes.edges import Spend
 from raftdoc.query.shapes.geojson import check_shape, shape_of
 from raftdoc.query.shapes.pairs import InvalidShape, float_of, is_written_as_pair, on_earth, pair_of, parts_of
 from raftdoc.query.shapes.validity import Steps
@@ -37,6 +38,9 @@ GEO_WORDS: Final = (SPHERE_WORD, PLANE_WORD)
 PLANE_BOUND: Final = 180.0
 POLYGON_VERTICES_MAX: Final = 20_000
 """The vertices of all polygons that one document has in one index. To check them takes about 0.5 s at apply."""
+STEP_US: Final = 1
+POINT_US: Final = 3
+"""The time of one step in the check of a polygon, and that to read a point of another shape."""
 
 INVALID_OPTIONS: Final = 72
 OUT_OF_BOUNDS: Final = 13027
@@ -148,29 +152,36 @@ class ShapeChecker:
             reached = [each for path in self._paths for each in values_at(document, path, expand_leaf=False)]
             values = [value for value in reached if value not in (MISSING, None, [], {})]
             if self._bounds is None:
-                self._check_on_sphere(values)
+                self._check_on_sphere(values, work.take_time)
             else:
-                self._check_in_plane(values, *self._bounds)
+                self._check_in_plane(values, *self._bounds, work.take_time)
         return self._none
 
-    def _check_on_sphere(self, values: list[Any]) -> None:
+    def _check_on_sphere(self, values: list[Any], take_time: Spend) -> None:
         steps, vertices_left = Steps(POLYGON_VERTICES_MAX), POLYGON_VERTICES_MAX
+
+        def spend(step_count: int) -> None:
+            take_time(STEP_US * step_count)
+            steps.spend(step_count)
+
         try:
             for value in values:
                 shape = shape_of(value)
+                take_time(POINT_US * (len(shape.points) + sum(map(len, shape.lines))))
                 if shape.pair is not None:
                     on_earth(shape.pair)
                 vertices_left -= sum([len(ring) for polygon in shape.polygons for ring in polygon.written])
                 if vertices_left < 0:
                     raise InvalidShape(f"the polygons of a document can have {POLYGON_VERTICES_MAX} points at most")
-                check_shape(shape, steps.spend)
+                check_shape(shape, spend)
         except InvalidShape as error:
             raise self._refusal(f"{NO_SHAPE_WORDS}: {error}", NO_SHAPE) from None
 
-    def _check_in_plane(self, values: list[Any], low: float, high: float) -> None:
+    def _check_in_plane(self, values: list[Any], low: float, high: float, take_time: Spend) -> None:
         # As in MongoDB, a scalar counts as no point.
         for value in filter(parts_of, values):
             is_list = isinstance(value, list) and not is_number(value[0])
+            take_time(POINT_US * len(value))
             for point in [each for each in value if each != []] if is_list else [value]:
                 if not is_written_as_pair(point):
                     raise self._refusal(f"a point must be two numbers, such as [4, 3], not {shown(point)}", NO_LOCATION)

@@ -7,6 +7,7 @@ There is no limit for a document that is already in the indexes, because its ent
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final
 
 from raftdoc.document.path import is_object
@@ -38,13 +39,21 @@ KEY_TOO_LONG: Final = 17280
 UNBOUNDED: Final = 1 << 62
 
 
+def _ignore(effort: int) -> None:
+    """Outside apply, nothing counts the time."""
+
+
 class DocumentWork:
     """The remaining steps for one document, and facts about its arrays. A large document has one step per byte."""
 
-    __slots__ = ("_bytes_left", "_floor", "_is_large", "_left", "_objects", "_share", "_values_left")
+    __slots__ = ("_bytes_left", "_floor", "_is_large", "_left", "_objects", "_share", "_values_left", "take_time")
 
-    def __init__(self, byte_count: int | None, level: int = LEVEL_MAX) -> None:
+    def __init__(
+        self, byte_count: int | None, level: int = LEVEL_MAX, take_time: Callable[[int], None] = _ignore
+    ) -> None:
         """Begin with a document of this size. None: there is no limit, except those of an old cluster version."""
+        self.take_time = take_time
+        """Gets the microseconds of work that the size of a document does not foretell. It may raise to end the work."""
         self._is_large = level >= LARGE_LEVEL
         if byte_count is None:
             self._left = self._share = self._values_left = self._bytes_left = UNBOUNDED

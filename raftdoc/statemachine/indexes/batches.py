@@ -154,7 +154,7 @@ def _one_by_one(staged: Staged, index: CollectionIndex, documents: _Documents) -
     field_count, bodies = len(index.definition.fields), documents.bodies
     staged.spend(INDEX_ENTRY * len(bodies) + field_count * elements_in(b"".join(bodies)) // INDEX_STEPS_PER_US)
     # Within the limits of the old cluster versions for each index, a document is within those for all together.
-    works = [DocumentWork(len(body), LARGE_LEVEL - 1) for body in bodies]
+    works = [DocumentWork(len(body), LARGE_LEVEL - 1, staged.spend) for body in bodies]
     try:
         made = [*map(index.maker.entries, documents.decoded, works)]
     except NotIndexable:

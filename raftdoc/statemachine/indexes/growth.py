@@ -33,12 +33,15 @@ class _Array(NamedTuple):
     """The number of fields that lead through it."""
 
 
-def surely_fits(indexes: Sequence[CollectionIndex], document: dict[str, Any], text: bytes) -> bool:
+def surely_fits(staged: Staged, indexes: Sequence[CollectionIndex], document: dict[str, Any], text: bytes) -> bool:
     """Return whether a document is within the limits of all indexes together. In case of doubt, it is not."""
-    work = DocumentWork(len(text))
+    work = DocumentWork(len(text), take_time=staged.spend)
     key_bytes = 0
     try:
         for index in indexes:
+            if index.definition.is_derived and index.definition.partial is None:
+                # It has no entries, and its check of a polygon takes long.
+                continue
             array, name = _only_array(index, document), index.definition.name
             if array is None:
                 index.maker.entries(document, work)

@@ -106,7 +106,7 @@ def maintain(
     staged.spend(_effort(indexes, element_count, document_count=(old is not None) + (new is not None)))
     # The old entries have to be removed, however much work that is.
     removing = NO_WORK if old is None else DocumentWork(None, level)
-    making = NO_WORK if new is None else DocumentWork(len(new), level)
+    making = NO_WORK if new is None else DocumentWork(len(new), level, staged.spend)
     for index in indexes:
         is_accepted = is_decided and index.definition.state == "ready"
         try:
@@ -154,7 +154,7 @@ def _concerned_of_large(
     new: bytes,
 ) -> tuple[list[CollectionIndex], dict[bytes, _Plan]]:
     """Return what `_concerned` does, and by their prefixes, the plans of those in which only an array has grown."""
-    if not surely_fits(indexes, documents[1], new):
+    if not surely_fits(staged, indexes, documents[1], new):
         return indexes, NOT_GROWN
     indexes = [each for each in indexes if each.maker.members is None or _differ(each.maker.members, *documents)]
     found = [(index, added_entries(staged, index, id_key, *documents)) for index in indexes]
@@ -293,7 +293,7 @@ def add_document(
     try:
         names = None if len(body) <= AT_ONCE_BYTES_MAX else _members_of([index, *collection.indexes])
         document = decode_named(body, names)
-        work = DocumentWork(len(body), target.staged.progress.feature_level)
+        work = DocumentWork(len(body), target.staged.progress.feature_level, target.staged.spend)
         entries, multikey_paths = index.maker.entries(document, work)
         if work.is_beyond_old_limits():
             # Safety: the entries of all indexes are removed in one write, so their limits hold for all together.
@@ -318,7 +318,7 @@ def is_indexable(staged: Staged, index: CollectionIndex, document: bytes) -> boo
     """Return whether a build could make the entries of a document (normal JSON)."""
     staged.spend(_effort_at_most(index, document))
     try:
-        work = DocumentWork(len(document), staged.progress.feature_level)
+        work = DocumentWork(len(document), staged.progress.feature_level, staged.spend)
         index.maker.entries(decode_named(document, index.maker.members), work)
     except NotIndexable:
         return False
