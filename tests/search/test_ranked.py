@@ -5,12 +5,16 @@ from __future__ import annotations
 import math
 from random import Random
 
+import orjson
 import pytest
 
 from raftdoc.errors import InvalidQuery
 from raftdoc.gateway.options.search_indexes import search_specification
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.statemachine import commands
 from tests.search.lagging import Lagging
+from tests.statemachine.index_histories import finish_builds
 
 SCORED = {"$project": {"s": {"$meta": "searchScore"}}}
 MAPPINGS = {
@@ -56,6 +60,18 @@ def test_scores_are_bm25_of_the_visible_documents_while_the_index_lags(tmp_path,
         assert found == sorted(found, key=lambda each: (-each["s"], each["_id"]))
         found = world.aggregate({"$search": {"phrase": {"query": " ".join(words), "path": "t"}}}, row_filter=row_filter)
         assert {each["_id"] for each in found} == {id_ for id_ in visible if "".join(words) in "".join(texts[id_])}
+
+
+def test_a_row_filter_with_an_index_spares_the_hidden_documents(tmp_path, monkeypatch):
+    world = Lagging(tmp_path, {"fields": {"t": "search"}}, [{"_id": n, "t": "a", "owner": n % 50} for n in range(100)])
+    world.runner.one(commands.create_index("c", parse_index_definition({"fields": {"owner": 1}})))
+    finish_builds(world.runner.machine)
+    world.put({"_id": 7, "t": "a", "owner": 8})
+    decoded, loads = [], orjson.loads
+    monkeypatch.setattr(orjson, "loads", lambda text: decoded.append(text) or loads(text))
+    found = world.aggregate({"$search": {"text": words("a")}}, row_filter=parse_filter({"owner": 8}))
+    assert [each["_id"] for each in found] == [7, 8, 58]
+    assert all(b'"owner":8}' in text for text in decoded if b'"_id"' in text)
 
 
 @pytest.fixture

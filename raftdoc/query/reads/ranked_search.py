@@ -1,14 +1,14 @@
 """Reads the documents that `$search` finds.
 
 A score of BM25 depends on all documents. So the delta becomes a segment in memory, and all are scored together.
-For the same reason, a row filter is applied to every row first: a hidden document must not change a score.
+For the same reason, the documents of a row filter are listed first: a hidden document must not change a score.
 """
 
 from __future__ import annotations
 
 from collections.abc import Generator
 from dataclasses import dataclass
-from itertools import compress
+from itertools import chain
 from typing import Any, Final, cast
 
 import orjson
@@ -26,8 +26,9 @@ from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.ranked import RANKED
 from raftdoc.query.metadata import METADATA, SCORE, without_metadata
 from raftdoc.query.plans.counters import Counters
-from raftdoc.query.plans.execute import PAUSE_ROWS, Rows
+from raftdoc.query.plans.execute import Rows, run_plan
 from raftdoc.query.plans.plan import Plan
+from raftdoc.query.plans.planner import best
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
@@ -48,7 +49,7 @@ class RankedRead:
     is_by_score: bool
 
     def rows(self, reader: DocumentReader, context: Context, counters: Counters, after: Position | None) -> Rows:
-        query, all_rows = yield from self._query(reader, counters)
+        query, all_rows = yield from self._query(reader, context, counters)
         segments = [*zip(all_rows, (yield from query.scores()), strict=True)]
         scored = by_score(segments, [], after) if self.is_by_score else by_id(segments, [], after)
         hits = (Hit(id_key, {SCORE: score, SEARCH_SCORE: score}) for id_key, score in scored)
@@ -61,11 +62,11 @@ class RankedRead:
     def count(self, reader: DocumentReader, context: Context, counters: Counters) -> Generator[None, None, int | None]:
         if not self.rest.is_everything:
             return None
-        query, _ = yield from self._query(reader, counters)
+        query, _ = yield from self._query(reader, context, counters)
         return sum(map(len, (yield from query.scores())))
 
     def _query(
-        self, reader: DocumentReader, counters: Counters
+        self, reader: DocumentReader, context: Context, counters: Counters
     ) -> Generator[None, None, tuple[RankedQuery, list[SegmentRows]]]:
         view, budget = reader.derived(self.index), counters.budget
         yield from budget.leave_loop()
@@ -86,20 +87,32 @@ class RankedRead:
         all_rows = [*[each.segment.rows for each in split.segments], SegmentRows.of(id_keys, [0] * len(id_keys))]
         lives = [*[each.live for each in split.segments], b"\1" * len(id_keys)]
         if reader.row_filter is not None:
-            for number, rows in enumerate(all_rows):
-                lives[number] = yield from _visible(rows, lives[number], reader, reader.row_filter)
+            lives = yield from _visible(all_rows, lives, _matching(reader.row_filter, reader, context))
         return library.query(self.index, self.search, [*zip(searchers, lives, strict=True)]), all_rows
 
 
-def _visible(rows: SegmentRows, live: bytes, reader: DocumentReader, filter: Filter) -> Generator[None, None, bytes]:
-    visible = bytearray(live)
-    for count, row in enumerate(compress(range(len(live)), live), 1):
-        body = reader.get(rows.id_key(row))
-        assert body is not None, row
-        visible[row] = filter.matches(orjson.loads(body))
-        if not count % PAUSE_ROWS:
-            yield None
-    return bytes(visible)
+def _visible(all_rows: list[SegmentRows], lives: list[bytes], found: Rows) -> Generator[None, None, list[bytes]]:
+    """Return the live rows of each segment whose documents are among the found ones."""
+    visible = [bytearray(len(live)) for live in lives]
+    id_keys: list[bytes] = []
+    for each in chain(found, [None]):
+        if each is not None:
+            id_keys.append(each.position.id_key)
+            continue
+        id_keys.sort()
+        for rows, live, marks in zip(all_rows, lives, visible, strict=True):
+            for row in rows.rows_of(id_keys):
+                marks[row] = live[row]
+        id_keys.clear()
+        yield None
+    return [*map(bytes, visible)]
+
+
+def _matching(filter: Filter, reader: DocumentReader, context: Context) -> Rows:
+    """Return the matches, by an index if one helps. Their costs are not those of the search."""
+    plan = best(PlanRequirements(filter, paths=(), is_ordered=False, context=context), reader)[0]
+    predicate = filter.bind(context) if plan.needs_predicate else None
+    return run_plan(plan, reader, predicate, Counters(budget=context.budget))
 
 
 def ranked_plan(search: RankedSearch, wanted: PlanRequirements, reader: DocumentReader) -> tuple[Plan, RankedRead]:
