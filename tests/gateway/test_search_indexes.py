@@ -9,6 +9,7 @@ from pymongo.errors import OperationFailure
 from pymongo.operations import SearchIndexModel
 
 from tests.database.world import World
+from tests.query.test_shapes import line, polygon
 
 
 @pytest_asyncio.fixture
@@ -111,3 +112,37 @@ async def test_each_kind_of_index_takes_the_default_collation_as_in_mongodb(orde
         with pytest.raises(OperationFailure, match="collation simple"):
             await places.create_index([key])
         await places.create_index([key], collation={"locale": "simple"})
+
+
+@pytest.mark.parametrize("kind", ["2dsphere", "2d"])
+async def test_a_write_that_hints_an_index_of_shapes_spares_the_documents_without_one(orders, kind):
+    shapes = [[180, -90], {"x": -180, "y": 0}]
+    if kind == "2dsphere":
+        shapes += [line([170, 0], [-170, 0]), polygon([[170, -5], [-170, -5], [180, 5]])]
+    await orders.insert_many([{"_id": n, "at": at} for n, at in enumerate([None, [], *shapes])] + [{"_id": 9}])
+    name = await orders.create_index([("at", kind)])
+    assert (await orders.update_many({}, {"$set": {"seen": 1}}, hint=name)).matched_count == len(shapes)
+    assert await orders.find_one_and_delete({"_id": 9}, hint=name) is None
+    near = {"at": {"$nearSphere": [180, -80]}}
+    assert (await orders.find_one_and_update(near, {"$set": {"seen": 2}}, hint=name))["_id"] == 2
+    await orders.delete_many({}, hint=name)
+    assert await orders.distinct("_id") == [0, 1, 9]
+
+
+async def test_a_write_cannot_hint_a_text_index(orders):
+    await orders.insert_one({"_id": 1})
+    with pytest.raises(OperationFailure, match="only a search can read"):
+        await orders.delete_many({}, hint=await orders.create_index([("t", "text")]))
+    assert await orders.count_documents({}) == 1
+
+
+async def test_a_view_can_begin_with_a_search_but_a_find_cannot_search_a_view(orders):
+    await orders.insert_many([{"_id": 1, "t": "cafe"}, {"_id": 2}])
+    await orders.create_index([("t", "text")])
+    cafes = {"$text": {"$search": "cafe"}}
+    view = await orders.database.create_collection("cafes", viewOn="orders", pipeline=[{"$match": cafes}])
+    assert await view.distinct("_id") == [1]
+    for read in (view.find_one(cafes), view.distinct("t", cafes)):
+        with pytest.raises(OperationFailure, match="a view has none") as refusal:
+            await read
+        assert refusal.value.code == 27

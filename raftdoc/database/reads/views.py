@@ -23,7 +23,7 @@ from raftdoc.query.reads.answers import FindAnswer, Stats, ValuesAnswer
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.paging import Paging
 from raftdoc.query.reads.prepared import PreparedRead
-from raftdoc.query.reads.viewed import as_pipeline, found_stages, values_in
+from raftdoc.query.reads.viewed import as_pipeline, found_stages, refuse_text, values_in
 from raftdoc.query.values.collation import specification_of
 from raftdoc.read_sets.collations import under_any_collation
 from raftdoc.routing.dispatcher import RpcDispatcher
@@ -79,6 +79,7 @@ class Views:
             raise InvalidQuery(
                 "a query of a view cannot have exact_filter", pointer="/exact_filter", mongo_code=NOT_FOR_VIEWS
             )
+        refuse_text(read.value)
         if kind == "find":
             # One more document than the page holds shows whether there is another page.
             stages = found_stages(body, _offset_of(read.query), read.query.limit + 1)

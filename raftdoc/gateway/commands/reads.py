@@ -56,7 +56,7 @@ from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.paging import Paging
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import ReadRequest
-from raftdoc.query.reads.viewed import as_pipeline, found_stages, values_in
+from raftdoc.query.reads.viewed import as_pipeline, found_stages, refuse_text, values_in
 from raftdoc.query.sort import NATURAL, by_id_if_natural
 from raftdoc.query.stages.stage import WRONG_STAGE_FORM
 from raftdoc.query.values.collation import has_text
@@ -193,6 +193,7 @@ class Reads:
                 command, namespace, found.fetch, size, held_bytes=found.held_bytes, close=found.close
             )
         except IsView:
+            refuse_text(request)
             # Its documents are computed once for all batches, as those of any pipeline are.
             count = first if is_single else limit
             stages = found_stages(request.body, request.query.skip, count)
@@ -464,6 +465,7 @@ class Reads:
         try:
             answer = await self.run(command, command.database, collection, request, work, search=Search(request, limit))
         except IsView:
+            refuse_text(request)
             first = await self._in_view(command, collection, as_pipeline(request.kind, request.body), request.body)
             documents: list[bytes] = []
             async with aclosing(self._database.results.pages(command.request, first)) as pages:

@@ -11,6 +11,7 @@ from raftdoc.errors import InvalidQuery
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import IndexDefinition, IndexFields
+from raftdoc.query.indexes.geo import PLANE, plane_bounds, shape_fields
 from raftdoc.query.plans.bounds import conjunction_of
 from raftdoc.query.plans.implication import Implication
 from raftdoc.query.values.collation import Collation, has_text, under
@@ -18,6 +19,7 @@ from raftdoc.query.values.collation import Collation, has_text, under
 BOUNDS_DO_NOT_FIT: Final = 51174
 BOUNDS_IN_WRONG_ORDER: Final = 51175
 BOUNDS_DIFFER: Final = 51176
+WHOLE_SPHERE: Final[JsonValue] = {"$centerSphere": [[0, 0], 4]}
 
 
 def membership(index: IndexDefinition, filter_: JsonValue) -> JsonValue:
@@ -31,6 +33,14 @@ def membership(index: IndexDefinition, filter_: JsonValue) -> JsonValue:
             return None
     present: list[JsonValue] = [{path: {"$exists": True}} for path, _ in index.fields]
     return index.partial or (present[0] if len(present) == 1 else {"$or": present})
+
+
+def with_shape(index: IndexDefinition) -> JsonValue:
+    """Return the condition of the documents that have a shape in an index. None: it is no index of shapes."""
+    low, high = plane_bounds(index.options)
+    everywhere: JsonValue = {"$box": [[low, low], [high, high]]} if index.kind is PLANE else WHOLE_SPHERE
+    within: list[JsonValue] = [{".".join(path): {"$geoWithin": everywhere}} for path in shape_fields(index)]
+    return {"$or": within} if within else None
 
 
 def with_condition(filter_: JsonValue, condition: JsonValue, operator: str = "$and") -> JsonValue:

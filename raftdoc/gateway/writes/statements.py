@@ -17,11 +17,11 @@ from raftdoc.database.database import Database
 from raftdoc.database.updates.plan import Plan, UpdateSpec
 from raftdoc.database.updates.results import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem
-from raftdoc.document import encode_json, id_text
+from raftdoc.document import JsonValue, encode_json, id_text
 from raftdoc.errors import AccessDenied, DuplicateKey, LoginRequired, NotFound, RaftdocError
-from raftdoc.errors.mongo_codes import TYPE_MISMATCH
+from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import json_of
-from raftdoc.gateway.options.index_bounds import membership, with_condition
+from raftdoc.gateway.options.index_bounds import membership, with_condition, with_shape
 from raftdoc.gateway.protocol.failures import CommandRefused, describe_write, is_for_all
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import Command, shown_bson
@@ -222,19 +222,22 @@ class Statements:
     async def _hinted(self, command: Command, collection: str, wanted: UpdateSpec, hint: object) -> UpdateSpec:
         """Return a write that takes its first match in the order of a hint. It chooses its index itself.
 
-        It spares the documents that a sparse or partial index lacks.
+        It spares the documents that a sparse or partial index lacks, or one of shapes.
 
         Raises:
-            UnusableIndex: the hint names no index.
+            UnusableIndex: the hint names no index, or one that only a search can read.
         """
         index = await self._hints.index(command, collection, hint)
+        if index is not None and index.is_derived:
+            if (shaped := with_shape(index)) is None:
+                raise UnusableIndex(f"only a search can read the index {index.name}: leave out the hint", BAD_VALUE)
+            wanted = _narrowed(wanted, shaped)
         if index is not None and (index.sparse or index.partial is not None):
             check = partial(membership, index, wanted.filter)
             at_once = QUERY_PARSED_AT_ONCE_BYTES_MAX
             condition = await self._parser.run(check, command.size, command.request.deadline_ns, at_once_bytes=at_once)
             if condition is not None:
-                # Negated twice, it gives nothing to an upserted document.
-                wanted = replace(wanted, filter=with_condition(wanted.filter, {"$nor": [condition]}, "$nor"))
+                wanted = _narrowed(wanted, condition)
         return wanted if wanted.multi or wanted.sort else replace(wanted, sort=order_of(index))
 
     async def change(
@@ -365,3 +368,8 @@ def as_error_of_each(command: Command, error: RaftdocError, count: int, *, has_o
     if not has_others or ends_command(command, error, count):
         raise error
     return [error] * (1 if command.is_ordered else count)
+
+
+def _narrowed(wanted: UpdateSpec, condition: JsonValue) -> UpdateSpec:
+    # Negated twice, it gives nothing to an upserted document.
+    return replace(wanted, filter=with_condition(wanted.filter, {"$nor": [condition]}, "$nor"))
