@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
+from types import SimpleNamespace
 
 import orjson
 import pytest
 
 from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.errors import LibraryMissing
+from raftdoc.database.updates.task import CHUNK
+from raftdoc.errors import LibraryMissing, Unavailable
 from raftdoc.ids import NodeId
 from raftdoc.query.reads.prepared import KINDS, PreparedRead
+from raftdoc.statemachine.outcome import Idempotency
 from tests.database.world import World
 
 SCORE = {"$meta": "textScore"}
@@ -79,6 +83,31 @@ async def test_a_search_on_any_node_sees_the_write_before_it(tmp_path, options):
             assert await ask(world, "n2", "aggregate", {"pipeline": pipeline}) == [{"_id": 7, "t": "best"}]
 
 
+@pytest.mark.parametrize("options", [{}, pytest.param({"parts": 3}, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("change", [{"$inc": {"n": 1}}, {"$inc": {"n": 1}, "$set": {"t": "tea"}}])
+async def test_a_retried_update_of_many_matches_changes_each_once(tmp_path, monkeypatch, options, change):
+    monkeypatch.setattr("raftdoc.database.updates.task.CHUNK", CHUNK._replace(documents=3))
+    spec = UpdateSpec(filter=text("cafe -w5"), update=change, multi=True)
+    async with World(3, segments=tmp_path) as world:
+
+        def attempt(node):
+            request = world.request()
+            request.idempotency = Idempotency("k", bytes(16))
+            return world.database(node).change_documents(request, "shop", "places", spec)
+
+        async def changed(n):
+            return len(await ask(world, "n2", "find", {"filter": {"n": n}, "limit": 100}))
+
+        await create(world, options)
+        first = asyncio.ensure_future(attempt("n1"))
+        while not (changed_count := await changed(1)):
+            pass
+        first.cancel()
+        assert changed_count < 39
+        assert [(await attempt(node)).modified for node in ("n3", "n2")] == [39, 39]
+        assert (await changed(1), await changed(2)) == (39, 0)
+
+
 async def test_a_node_that_starts_again_keeps_its_segments(tmp_path):
     async with World(3, segments=tmp_path) as world:
         await create(world, {})
@@ -119,3 +148,32 @@ async def test_an_index_is_refused_while_a_node_lacks_its_library(tmp_path):
     async with world:
         with pytest.raises(LibraryMissing, match="missing on n2: in a clone of raftdoc there, run pip install"):
             await create(world, {})
+
+
+async def test_a_full_disk_during_a_build_is_reported_and_hides_no_document(tmp_path, monkeypatch):
+    monkeypatch.setattr("raftdoc.database.derived.worker.RETRY_AFTER_NS", 0)
+    async with World(1, segments=tmp_path) as world:
+        await create(world, {})
+        await caught_up(world, "n1")
+        index, _ = derived_on(world, "n1")
+        with monkeypatch.context() as full:
+            full.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=-1))
+            await update(world, "n1", text("w5"), {"$set": {"t": "station"}})
+            await world.until("the build fails", lambda: index.failure)
+            (status,) = await world.database("n1").list_indexes(world.request(), "shop", "places")
+            assert "the disk has only its reserve left" in status.derived.failure
+            assert await found(world, "n1", "station w5 w6") == [5, 6]
+        await world.until("the build succeeds", lambda: not index.failure)
+        assert await found(world, "n1", "station w5 w6") == [5, 6]
+
+
+@pytest.mark.extended
+async def test_a_node_that_has_lost_the_library_takes_writes_and_names_the_remedy(tmp_path):
+    async with World(1, segments=tmp_path) as world:
+        await create(world, {})
+        await world.stop(NodeId("n1"))
+        world.members[NodeId("n1")].segments = None
+        await world.start(NodeId("n1"))
+        assert (await update(world, "n1", {"_id": 5}, {"$set": {"t": "station"}})).modified == 1
+        with pytest.raises(Unavailable, match="install the extra `search`"):
+            await found(world, "n1", "station")
