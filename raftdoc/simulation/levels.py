@@ -78,6 +78,7 @@ LEVELS: Final[dict[str, Level]] = {
             "reads_min_index",
             "staleness_checked",
             "index_compared",
+            "segments_compared",
             "ok_txn",
             "ok_duty",
             "ok_out",

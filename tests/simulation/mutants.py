@@ -18,6 +18,7 @@ from tests.raft.mutants import MUTANTS as CORE_MUTANTS
 
 from .edge_faults import EDGES
 from .planting import Fault, first_caught
+from .search_faults import SEARCH_FAULTS
 
 CORE = (
     "a lease without the clock check",
@@ -328,7 +329,7 @@ def faults() -> tuple[Fault, ...]:
     core = [*(known[name] for name in CORE), *EDGE_MUTANTS]
     of_core = [Fault(one.name, f"raftdoc.raft.{one.module}", one.old, one.new) for one in core]
     nodes = [one._replace(level="nodes") for one in NODES]
-    return (*of_core, *ELSEWHERE, *nodes, *EDGES)
+    return (*of_core, *ELSEWHERE, *nodes, *EDGES, *SEARCH_FAULTS)
 
 
 def main(arguments: Sequence[str]) -> None:

@@ -20,6 +20,7 @@ from raftdoc.simulation.nodes.clients import COUNTER, session_of_process
 from raftdoc.simulation.nodes.duty import DUTY
 from raftdoc.simulation.nodes.lists import LISTS
 from raftdoc.simulation.nodes.outputs import REPORT, OutClient
+from raftdoc.simulation.nodes.searches import SearchClient
 from raftdoc.simulation.nodes.shards import OWN
 from raftdoc.simulation.nodes.swaps import LIVE, SwapClient, Swapper
 from raftdoc.simulation.nodes.world import World
@@ -68,7 +69,9 @@ def _effects_to_resolve(world: World) -> dict[str, list[RaftPosition]]:
     Raises:
         InvariantBroken: one of those took effect twice.
     """
-    senders = [client for client in world.clients if isinstance(client, OutClient | SwapClient | Swapper)]
+    senders = [
+        client for client in world.clients if isinstance(client, OutClient | SwapClient | Swapper | SearchClient)
+    ]
     sent = {key for client in senders for key in client.idempotency_keys}
     # No other client sends a write without a key.
     made = world.watch.node_keys if senders else set()

@@ -108,6 +108,8 @@ class Plan:
     """Whether these clients add to the documents by `$merge` instead."""
     swapped_shard_counts: tuple[int, ...] = ()
     """The shard counts of each of the databases that take turns with one name. Additional clients use that name."""
+    search_client_count: int = 0
+    """The number of additional clients of a collection with a derived index."""
     key_count: int = 4
     padding_bytes: int = 0
     """The size of the padding in every document."""
@@ -178,6 +180,7 @@ OUTS_FIRST: Final = 19
 MERGES_FIRST: Final = 21
 SWAPS_FIRST: Final = 18
 REPLACEMENTS_FIRST: Final = 14
+SEARCHES_FIRST: Final = 15
 
 
 def plan_of(seed: int, random: Random) -> Plan:
@@ -192,6 +195,8 @@ def plan_of(seed: int, random: Random) -> Plan:
         return draw_swaps(random)
     if seed % OUTS_EVERY == REPLACEMENTS_FIRST:
         return draw_replacements(random)
+    if seed % OUTS_EVERY == SEARCHES_FIRST:
+        return draw_searches(random)
     if seed % LASTING_EVERY == 0:
         return replace(draw(random), lasting_faults=LASTING_FAULTS)
     number, rest = divmod(seed, SITUATION_EVERY)
@@ -258,6 +263,22 @@ def draw_replacements(random: Random) -> Plan:
         client_count=2,
         fault_interval_ns=random.choice((200, 500)) * MS,
         faults=("leave_and_join", "leave_and_join", "leave", "crash", *random.sample(FAULTS, 2)),
+        has_index=False,
+        has_collections=False,
+    )
+
+
+def draw_searches(random: Random) -> Plan:
+    """Return a plan with a derived index. The log is short, so that a node that was away gets a snapshot."""
+    return Plan(
+        heartbeat_interval_ms=100,
+        segment_bytes=16 * KIB,
+        log_bytes_max=32 * KIB,
+        flush_bytes=random.choice((4, 16)) * KIB,
+        client_count=1,
+        search_client_count=4,
+        fault_interval_ns=random.choice((500, 1_200)) * MS,
+        faults=("isolate_leader", "crash", *random.sample(SNAPSHOT_FAULTS, 3)),
         has_index=False,
         has_collections=False,
     )

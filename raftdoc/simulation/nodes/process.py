@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from contextvars import Context
 from functools import partial
+from pathlib import Path
 from random import Random
 from typing import Any, Final, Protocol
 
@@ -22,6 +23,7 @@ from raftdoc.node.snapshot_receiver import Stage
 from raftdoc.raft.invariants import require
 from raftdoc.raft.messages import Entry
 from raftdoc.simulation.nodes.clock import MachineClock
+from raftdoc.simulation.nodes.copies import CopyLibrary
 from raftdoc.simulation.nodes.disk import Disk, SimulatedWriter
 from raftdoc.simulation.nodes.event_loop import VirtualLoop
 from raftdoc.simulation.nodes.machines import watched_machines
@@ -30,6 +32,7 @@ from raftdoc.simulation.nodes.plan import Plan
 from raftdoc.statemachine.catalog.machine import NodeRecord
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.storage.data_directory import FORMAT_MIN
+from raftdoc.storage.segments import SegmentStore
 from raftdoc.transport.handshake import REMOVED, removal_of
 from raftdoc.transport.transport import Refusal
 
@@ -49,6 +52,8 @@ class Machine:
         self.random = random
         self.is_removed = False
         """The cluster has removed the node. Its process ends, and is not started again."""
+        self.segments: Path | None = None
+        """The folder of its derived indexes. None: the plan has none."""
         self.format = FORMAT_MIN
         self.level_max = LEVEL_MAX
         """The highest level that the next release on this machine knows."""
@@ -165,6 +170,8 @@ class Process:
             on_bug=self._fatal,
             reaches=_reachable,
             release=Release(LEVELS[self.level_max].release, self.level_max),
+            segments=None if machine.segments is None else SegmentStore(machine.segments),
+            libraries={"text": CopyLibrary},
             make_node=partial(WatchedNode, watcher, self),
             make_machine=watched_machines(lambda *applied: watcher.applied(self, *applied), level_max=self.level_max),
         )

@@ -13,7 +13,9 @@ from collections.abc import Callable, Coroutine
 from contextvars import copy_context
 from functools import partial
 from itertools import product
+from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
 from typing import Any, Final, TypeVar
 
 from raftdoc.errors import DiskFailed, NodeRemoved, RaftdocError
@@ -26,6 +28,7 @@ from raftdoc.simulation.history import Recorder
 from raftdoc.simulation.nodes.acknowledged import Acknowledged
 from raftdoc.simulation.nodes.clients import COLLECTION, COUNTER, DATABASE, INDEX, Client, compare_index
 from raftdoc.simulation.nodes.clock import MachineClock
+from raftdoc.simulation.nodes.copies import tear
 from raftdoc.simulation.nodes.disk import Disk
 from raftdoc.simulation.nodes.duty import DutyClient
 from raftdoc.simulation.nodes.event_loop import OWNER, VirtualLoop
@@ -42,6 +45,7 @@ from raftdoc.simulation.nodes.plan import MS, Plan, plan_of
 from raftdoc.simulation.nodes.probes import Probe
 from raftdoc.simulation.nodes.process import REPLICAS, Machine, Process, first_error
 from raftdoc.simulation.nodes.readers import FeedReader, RetentionOperator
+from raftdoc.simulation.nodes.searches import SearchClient
 from raftdoc.simulation.nodes.shard_readers import LASTING, ShardedFeedReader
 from raftdoc.simulation.nodes.shards import WIDE, ShardClient, ShardedListClient
 from raftdoc.simulation.nodes.swaps import SwapClient, Swapper
@@ -97,6 +101,7 @@ class World:
         self._epochs: list[Process] = []
         """All processes that ever lived."""
         self._stopping: set[NodeId] = set()
+        self._segments = TemporaryDirectory(prefix="raftdoc-simulation-") if plan.search_client_count else None
         for _ in range(plan.node_count):
             machine = self.add_machine()
             self.machines[machine.id] = machine
@@ -114,6 +119,7 @@ class World:
         self._add_clients(MergeClient if plan.has_merges else OutClient, plan.out_client_count, random)
         self._swappers = self._add_clients(Swapper, 1 if plan.swapped_shard_counts else 0, random)
         self._add_clients(SwapClient, SWAP_CLIENTS if plan.swapped_shard_counts else 0, random)
+        self._add_clients(SearchClient, plan.search_client_count, random)
         self.shard_readers = [
             ShardedFeedReader(self, number, Random(random.getrandbits(62))) for number in range(plan.shard_reader_count)
         ]
@@ -140,6 +146,8 @@ class World:
             self.loop.run_until_complete(self._run())
         finally:
             self._bury()
+            if self._segments is not None:
+                self._segments.cleanup()
 
     async def _run(self) -> None:
         await self._found()
@@ -356,7 +364,9 @@ class World:
         offset_ns = random.randrange(1, 10_000) * MS
         clock = MachineClock(self.loop, offset_ns=offset_ns, rate=rate, read_ns=plan.clock_read_ns)
         disk = Disk(self.loop, plan, Random(random.getrandbits(62)))
-        return Machine(number, NodeId(f"n{number}"), disk, clock, Random(random.getrandbits(62)))
+        machine = Machine(number, NodeId(f"n{number}"), disk, clock, Random(random.getrandbits(62)))
+        machine.segments = None if self._segments is None else Path(self._segments.name, machine.id)
+        return machine
 
     def admit(self, machine: Machine) -> None:
         self.machines[machine.id] = machine
@@ -382,6 +392,8 @@ class World:
         self.note("crash", process.id, "", "")
         self._end(process)
         process.machine.disk.crash(loses_power=loses_power)
+        if loses_power and process.machine.segments is not None:
+            tear(process.machine.segments, self._random)
         if is_noticed:
             self.network.hub.leave(process.id)
             self.gateway.hang_up(process)

@@ -1,0 +1,54 @@
+"""Planted faults of derived indexes. The seeds with searches find them."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from .planting import Fault
+
+_fault = partial(Fault, level="nodes")
+
+SEARCH_FAULTS = (
+    _fault(
+        "a delta cleared before its segment is visible",
+        "raftdoc.database.derived.builder",
+        "        self._publish(self._generation().with_segment(",
+        "        left = sorted({*self._generation().pending} - {*id_keys})\n"
+        "        self._publish(self._generation()._replace(pending=left))\n"
+        "        yield\n"
+        "        self._publish(self._generation().with_segment(",
+    ),
+    _fault(
+        "a second write during a build cleared with the first",
+        "raftdoc.query.derived.generation",
+        "outdated = built_at.ids_between(self.mark)",
+        "outdated = set()",
+    ),
+    _fault(
+        "a deletion that is not noted",
+        "raftdoc.statemachine.database_machine",
+        "self._note_derived(collection, target.staged.changes)",
+        "self._note_derived(collection, [key for key, value in target.staged.changes.items() if value is not None])",
+    ),
+    _fault(
+        "segments newer than the snapshot",
+        "raftdoc.query.derived.view",
+        "generation.mark.ids_between(self.mark)",
+        "generation.mark.ids_between(max(self.mark, generation.mark, key=lambda mark: mark.position))",
+    ),
+    _fault(
+        "no repair after an installed snapshot",
+        "raftdoc.database.derived.worker",
+        "            self._forget(index)\n",
+        "            for new, found in self._known.items():\n"
+        "                if index.generation and found.folder_name == before[index].folder_name:\n"
+        "                    new.generation = index.generation._replace(mark=found.mark, covered=-1)\n"
+        "            self._forget(index)\n",
+    ),
+    _fault(
+        "a document deleted and created again taken for its old row",
+        "raftdoc.query.derived.generation",
+        "row < document:\n            row = next(stored, None)\n        if row is not None and row[:2] == document:",
+        "row < document[:1]:\n            row = next(stored, None)\n        if row and row[0] == document[0]:",
+    ),
+)
