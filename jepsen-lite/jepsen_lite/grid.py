@@ -58,6 +58,7 @@ PAIRS: Final = (
     ("large-writes", "snapshot-storm"),
     ("out", "kill"),
     ("out", "pause,partition-leader"),
+    ("searches", "kill,snapshot-storm"),
 )
 """Combinations that are known to find errors. Every fault occurs at least twice, here or alone."""
 SHARDED: Final = (
@@ -71,6 +72,7 @@ SHARDED: Final = (
     ("availability", "pause"),
     ("large-writes", "moves,kill"),
     ("out", "partition-leader"),
+    ("searches", "moves,kill"),
 )
 """The same in a sharded database. Mostly its groups move. Where they stay, some node lacks a replica of each."""
 SHARDS: Final = 4
@@ -95,8 +97,9 @@ class Cell(NamedTuple):
 
 def cells() -> list[Cell]:
     """Return all cells: first every fault alone, with the workloads in turn, then the pairs."""
-    # A workload with settings of its own meets only the faults that were chosen for it. So does `out`, which is slow.
-    workloads = [name for name in WORKLOADS if name not in {*WORKLOAD_SETTINGS, "out"}]
+    # A workload with settings of its own meets only the faults that were chosen for it. So does `out`, which is slow,
+    # and `searches`, which older releases refuse.
+    workloads = [name for name in WORKLOADS if name not in {*WORKLOAD_SETTINGS, "out", "searches"}]
     alone = [Cell(workloads[at % len(workloads)], (name,)) for at, name in enumerate(FAULTS)]
     pairs = [Cell(workload, tuple(names.split(","))) for workload, names in PAIRS]
     return alone + pairs + [Cell(workload, tuple(names.split(",")), SHARDS) for workload, names in SHARDED]

@@ -17,6 +17,7 @@ from jepsen_lite.workloads.outputs import OutWorkload
 from jepsen_lite.workloads.queries import QueriesWorkload
 from jepsen_lite.workloads.queue import QueueWorkload
 from jepsen_lite.workloads.register import RegisterWorkload
+from jepsen_lite.workloads.searches import SearchesWorkload
 from jepsen_lite.workloads.service import AvailabilityWorkload, MembershipWorkload
 from jepsen_lite.workloads.sessions import SessionsWorkload
 from jepsen_lite.workloads.tickets import TicketsWorkload
@@ -45,6 +46,7 @@ WORKLOADS: Final[dict[str, Callable[[], Workload]]] = {
     "expiry": ExpiryWorkload,
     "large-writes": LargeWritesWorkload,
     "out": OutWorkload,
+    "searches": SearchesWorkload,
 }
 WORKLOAD_SETTINGS: Final = {"large-writes": LARGE_LOG}
 """What a workload needs of the nodes. The settings of a fault replace these."""

@@ -1,0 +1,101 @@
+"""Searches of every kind against a model: each process has documents of its own, and knows the right answer."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, ClassVar
+
+from jepsen_lite.clients import Client
+from jepsen_lite.exchange import Reply, Request
+from jepsen_lite.workloads.workload import Evidence, NotSettled, command, insist, keyed, path_of
+from raftdoc.simulation.checkers.verdict import Report, report
+
+COLLECTION = "searches"
+DOCUMENTS = 12
+PLACES = 5 * DOCUMENTS
+NEAREST = 3
+COLOURS = ("red", "green", "blue")
+OF_WORDS = ("text", "ranked")
+OF_PLACES = ("near", "vector")
+INDEXES = (
+    {"fields": {"words": "text"}},
+    {"fields": {"words": "search"}},
+    {"fields": {"owner": 1, "at": "2dsphere"}},
+    {"fields": {"at": "vector", "owner": "filter"}, "vectors": {"at": {"dimensions": 2, "similarity": "euclidean"}}},
+)
+
+
+class SearchesWorkload:
+    """A search on any node finds exactly what its process has written before, whatever that node has indexed so far."""
+
+    ok_min: ClassVar[Mapping[str, int]] = {"put": 5} | dict.fromkeys((*OF_WORDS, *OF_PLACES), 2)
+    is_resolved: ClassVar[bool] = True
+
+    async def prepare(self, client: Client) -> None:
+        for index in INDEXES:
+            answer = await insist(client, Request("POST", command(COLLECTION, "indexes"), index))
+            if answer.outcome != "ok":
+                raise NotSettled(f"the index {index} is refused: {answer}")
+
+    async def step(self, client: Client) -> None:
+        random, owner = client.random, f"p{client.process}"
+        number, word, drawn = random.randrange(DOCUMENTS), owner + random.choice(COLOURS), random.random()
+        id_ = f"{owner}-{number:02}"
+        path = path_of(COLLECTION, id_)
+        if drawn < 0.4:
+            # No two documents of a process are at one place.
+            body = {"owner": owner, "words": word, "at": [random.randrange(number, PLACES, DOCUMENTS), 0]}
+            await client.perform("put", owner, [id_, body], Request("PUT", path, body, keyed(client)))
+        elif drawn < 0.5:
+            await client.perform("delete", owner, id_, Request("DELETE", path, None, keyed(client)))
+        else:
+            kind = random.choice((*OF_WORDS, *OF_PLACES))
+            # No two places are equally far from this one.
+            wanted = word if kind in OF_WORDS else random.randrange(PLACES) + 0.25
+            request = Request("POST", command(COLLECTION, "aggregate"), {"pipeline": _pipeline(kind, owner, wanted)})
+            await client.perform(kind, owner, wanted, request, read=_ids, revise=_as_read)
+
+    async def finish(self, client: Client) -> Any:
+        return None
+
+    @staticmethod
+    def check(evidence: Evidence) -> list[Report]:
+        """Replay each process: it does one operation at a time, and ends with the first whose outcome is unknown."""
+        held: dict[str | None, dict[str, dict[str, Any]]] = {}
+        illegal = []
+        for one in sorted([one for one in evidence.operations if one.type == "ok"], key=lambda one: one.start):
+            documents = held.setdefault(one.key, {})
+            if one.f == "put":
+                documents[one.value[0]] = one.value[1]
+            elif one.f == "delete":
+                documents.pop(one.value, None)
+            elif one.result != (expected := _expected(documents, one.f, one.value)):
+                illegal.append(f"a search must find {expected}: {one}")
+        return [report("searches", illegal)]
+
+
+def _pipeline(kind: str, owner: str, wanted: Any) -> list[Any]:
+    by_id, own = {"$sort": {"_id": 1}}, {"owner": owner}
+    if kind == "text":
+        return [{"$match": {"$text": {"$search": wanted}}}, by_id]
+    if kind == "ranked":
+        return [{"$search": {"text": {"query": wanted, "path": "words"}}}, by_id]
+    if kind == "near":
+        return [{"$geoNear": {"near": [wanted, 0], "spherical": True, "query": own}}, {"$limit": NEAREST}]
+    search = {"path": "at", "queryVector": [wanted, 0], "filter": own, "limit": NEAREST, "exact": True}
+    return [{"$vectorSearch": search}]
+
+
+def _ids(answer: Reply) -> list[str]:
+    return [document["_id"] for document in answer.body["documents"]]
+
+
+def _as_read(answer: Reply) -> Reply:
+    """These pipelines write nothing, so their process can go on without an answer."""
+    return answer._replace(outcome="fail") if answer.outcome == "info" else answer
+
+
+def _expected(documents: Mapping[str, Mapping[str, Any]], kind: str, wanted: Any) -> list[str]:
+    if kind in OF_WORDS:
+        return sorted(id_ for id_, body in documents.items() if body["words"] == wanted)
+    return sorted(documents, key=lambda id_: abs(documents[id_]["at"][0] - wanted))[:NEAREST]
