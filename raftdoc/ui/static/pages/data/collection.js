@@ -1,4 +1,4 @@
-/** One collection: its documents, its schema, its indexes. */
+/** One collection: its documents, its schema, its indexes, and searches. */
 
 import * as api from "../../core/api.js";
 import { h, show } from "../../core/dom.js";
@@ -9,12 +9,14 @@ import { askForNewName } from "./databases.js";
 import { openDocuments } from "./documents.js";
 import { openIndexes } from "./indexes.js";
 import { openSchema } from "./schema.js";
+import { openSearch } from "./search.js";
 import { followRename } from "./undo.js";
 
 const TABS = /** @type {const} */ ([
   ["", "Documents", openDocuments],
   ["rules", "Schema", openSchema],
   ["indexes", "Indexes", openIndexes],
+  ["search", "Search", openSearch],
 ]);
 
 /**

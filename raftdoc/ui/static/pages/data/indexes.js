@@ -10,6 +10,16 @@ import { checkStillThere } from "./presence.js";
 
 const LOOK_MS = 2_000;
 
+/** @type {Record<string, [string, string]>} the title of each kind of index, and the help for its fields */
+const KINDS = {
+  "": ["Values, for filters and sorts", "With commas between them; - before a field that descends. First the fields that you compare with one value, then those that you sort by."],
+  text: ["Words, for $text", 'With commas between them. For all strings, write {"$**": 1}.'],
+  search: ["Words and typing errors, for $search", 'With commas between them. For all fields, write {"$**": 1}.'],
+  vector: ["Vectors", "The field with the array of numbers."],
+  "2dsphere": ["Shapes on the Earth", "The field with GeoJSON, or with longitude and latitude."],
+  "2d": ["Points in a plane", "The field with two numbers, each from -180 to 180."],
+};
+
 /**
  * @param {HTMLElement} view
  * @param {AbortSignal} signal
@@ -50,6 +60,7 @@ function indexContent(indexes, uses, namespace, changed) {
     return h("div", { class: "empty" }, h("p", null, "No index yet: documents are found fast by their _id only. An index makes filters and sorts by other fields fast, and costs every write a little."), create);
   }
   const hasUses = uses.size > 0;
+  const hasSizes = hasUses || indexes.some((index) => index.derived);
   return [
     h("div", { class: "buttons tools" }, create),
     h(
@@ -58,8 +69,8 @@ function indexContent(indexes, uses, namespace, changed) {
       h(
         "table",
         { class: "plain" },
-        h("thead", null, h("tr", null, ["Index", "Fields", "State"].map((title) => h("th", { scope: "col" }, title)), h("th", { scope: "col", class: "number" }, "Entries"), hasUses && [h("th", { scope: "col", class: "number" }, "Size"), h("th", { scope: "col" }, "Last used")], h("td"))),
-        h("tbody", null, indexes.map((index) => indexRow(index, hasUses ? uses.get(index.name) : null, hasUses, namespace, changed))),
+        h("thead", null, h("tr", null, ["Index", "Fields", "State"].map((title) => h("th", { scope: "col" }, title)), h("th", { scope: "col", class: "number" }, "Entries"), hasSizes && h("th", { scope: "col", class: "number" }, "Size"), hasUses && h("th", { scope: "col" }, "Last used"), h("td"))),
+        h("tbody", null, indexes.map((index) => indexRow(index, hasUses ? uses.get(index.name) : null, { hasSizes, hasUses }, namespace, changed))),
       ),
     ),
   ];
@@ -68,11 +79,11 @@ function indexContent(indexes, uses, namespace, changed) {
 /**
  * @param {any} index
  * @param {any} use
- * @param {boolean} hasUses
+ * @param {{hasSizes: boolean, hasUses: boolean}} columns
  * @param {import("./collection.js").Namespace} namespace
  * @param {() => void} changed
  */
-function indexRow(index, use, hasUses, namespace, changed) {
+function indexRow(index, use, { hasSizes, hasUses }, namespace, changed) {
   const traits = [index.unique && "unique", index.prepare_unique && "no new duplicates", index.sparse && "sparse", index.hidden && "hidden", index.expire_after_s !== undefined && index.expire_after_s !== null && `expires after ${count(index.expire_after_s)} s`].filter(Boolean);
   return h(
     "tr",
@@ -81,10 +92,8 @@ function indexRow(index, use, hasUses, namespace, changed) {
     h("td", null, [...index.fields].map(([field, direction]) => `${field}${direction === -1 ? " ↓" : typeof direction === "string" ? ` (${direction})` : ""}`).join(", ")),
     h("td", null, index.state === "failed" ? h("span", { class: "bad" }, `failed: ${index.failure ?? ""}`) : stateOf(index)),
     h("td", { class: "number" }, count(index.derived ? null : index.entry_count)),
-    hasUses && [
-      h("td", { class: "number" }, bytes(use?.bytes)),
-      h("td", null, use?.last_used_ms ? `${ago(use.last_used_ms)}, ${count(use.use_count)} times` : h("span", { class: "muted" }, use?.since_ms ? `never in ${ago(use.since_ms).replace(" ago", "")}` : "–")),
-    ],
+    hasSizes && h("td", { class: "number" }, bytes(index.derived?.bytes ?? use?.bytes)),
+    hasUses && h("td", null, use?.last_used_ms ? `${ago(use.last_used_ms)}, ${count(use.use_count)} times` : h("span", { class: "muted" }, use?.since_ms ? `never in ${ago(use.since_ms).replace(" ago", "")}` : "–")),
     h("td", null, h("button", { type: "button", class: "quiet", "aria-label": `Delete ${index.name}`, onclick: () => dropIndex(index, namespace, changed) }, "Delete")),
   );
 }
@@ -119,23 +128,38 @@ export function whatEndsWith({ unique, expire_after_s: seconds }) {
  * @param {() => void} done
  */
 function askForIndex(namespace, done) {
-  const fields = h("input", { id: freshId("fields"), required: true, autofocus: true, placeholder: "customer, -created", autocapitalize: "none", spellcheck: "false" });
+  const fields = h("input", { id: freshId("fields"), required: true, autofocus: true, autocapitalize: "none", spellcheck: "false" });
   const unique = h("input", { type: "checkbox", id: freshId("unique") });
   const expire = h("input", { id: freshId("expire"), type: "number", min: 0 });
+  const dimensions = h("input", { id: freshId("dimensions"), type: "number", min: 1, placeholder: "384" });
+  const similarity = h("select", { id: freshId("similarity") }, ["cosine", "dotProduct", "euclidean"].map((name) => h("option", null, name)));
+  const kind = h("select", { id: freshId("kind"), onchange: () => draw() }, Object.entries(KINDS).map(([value, [title]]) => h("option", { value }, title)));
+  const help = h("small");
+  const ofValues = h(
+    "div",
+    null,
+    h("label", { class: "check", for: unique.id }, unique, "No two documents may have the same values"),
+    h("label", { class: "field", for: expire.id }, "Delete documents after so many seconds", expire, h("small", null, "Only for an index on one date; leave it empty to keep all documents.")),
+  );
+  const ofVectors = h("div", null, h("label", { class: "field", for: dimensions.id }, "Numbers in a vector", dimensions), h("label", { class: "field", for: similarity.id }, "Similarity", similarity));
+  const draw = () => {
+    help.textContent = KINDS[kind.value][1];
+    fields.placeholder = kind.value ? "" : "customer, -created";
+    ofValues.hidden = kind.value !== "";
+    dimensions.required = kind.value === "vector";
+    ofVectors.hidden = !dimensions.required;
+  };
+  draw();
   openForm({
     title: `New index for ${namespace.name}`,
     action: "Create",
-    content: [
-      h("label", { class: "field", for: fields.id }, "Fields", fields, h("small", null, "With commas between them; - before a field that descends. First the fields that you compare with one value, then those that you sort by.")),
-      h("label", { class: "check", for: unique.id }, unique, "No two documents may have the same values"),
-      h("label", { class: "field", for: expire.id }, "Delete documents after so many seconds", expire, h("small", null, "Only for an index on one date; leave it empty to keep all documents.")),
-    ],
+    content: [h("label", { class: "field", for: kind.id }, "Kind", kind), h("label", { class: "field", for: fields.id }, "Fields", fields, help), ofValues, ofVectors],
     submit: async () => {
-      const body = {
-        fields: readNames(fields.value, -1),
-        unique: unique.checked || undefined,
-        expire_after_s: expire.value ? Number(expire.value) : undefined,
-      };
+      const names = readNames(fields.value, -1);
+      const each = (/** @type {any} */ value) => new Map([...names.keys()].map((path) => [path, value]));
+      const body = kind.value
+        ? { fields: each(kind.value), vectors: kind.value === "vector" ? each({ dimensions: Number(dimensions.value), similarity: similarity.value }) : undefined }
+        : { fields: names, unique: unique.checked || undefined, expire_after_s: expire.value ? Number(expire.value) : undefined };
       await checkStillThere(namespace);
       await api.change("POST", api.collectionPath(namespace.database, namespace.name, "indexes"), body);
       done();
