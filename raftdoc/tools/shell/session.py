@@ -188,6 +188,13 @@ def search(session: ShellSession, collection: str, text: object, limit: object =
     return _first(session.collection(collection).search(str(text), limit=count + 1).to_list(), count)
 
 
+def nearest(session: ShellSession, collection: str, field: str, vector: object, limit: object = None) -> str:
+    if not isinstance(vector, list):
+        raise BadLine("a vector must be an array of numbers, such as [0.9, 0.1]")
+    count = SHOWN_MAX if limit is None else _number(limit)
+    return lines(session.collection(collection).nearest(field, vector, limit=count)) or "nothing"
+
+
 def _first(documents: list[Any], count: int) -> str:
     more = f"\n(there are more: add a limit above {count})" if len(documents) > count else ""
     return lines(documents[:count]) + more if documents else "nothing matches"
@@ -220,6 +227,11 @@ def indexes(session: ShellSession, collection: str) -> str:
 
 def index(session: ShellSession, collection: str, fields: object) -> str:
     name = session.collection(collection).create_index(_object(fields, "the fields of an index"), wait=False)
+    return f"building {name}; `indexes {collection}` shows when it is ready"
+
+
+def vector_index(session: ShellSession, collection: str, field: str, dimensions: object) -> str:
+    name = session.collection(collection).create_vector_index(field, _number(dimensions))
     return f"building {name}; `indexes {collection}` shows when it is ready"
 
 
@@ -325,6 +337,12 @@ COMMANDS: Final[dict[str, Command]] = {
     "drop-database": Command("drop-database NAME", "delete a database with everything in it", drop_database),
     "find": Command("find COLLECTION [FILTER] [SORT] [LIMIT]", "show the documents that match", find),
     "search": Command("search COLLECTION TEXT [LIMIT]", 'show the best matches: search places "cafe station"', search),
+    "nearest": Command(
+        "nearest COLLECTION FIELD VECTOR [LIMIT]", "show the documents with the nearest vectors", nearest
+    ),
+    "vector-index": Command(
+        "vector-index COLLECTION FIELD DIMENSIONS", "build the index that `nearest` needs, by cosine", vector_index
+    ),
     "count": Command("count COLLECTION [FILTER]", "count the documents that match", count),
     "distinct": Command("distinct COLLECTION FIELD [FILTER]", "show the different values of a field", distinct),
     "aggregate": Command("aggregate COLLECTION PIPELINE", "show the result of a pipeline", aggregate),

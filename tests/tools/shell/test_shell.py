@@ -315,6 +315,10 @@ def test_commands_run_against_a_cluster(raftdoc_cluster: LocalCluster) -> None:
         'index notes {"about": "text"}',
         'put notes 1 {"about": "two cafes"}',
         'search notes "cafe near station" 5',
+        "vector-index notes v 2",
+        'put notes 2 {"about": "east", "v": [1, 0]}',
+        'put notes 3 {"about": "north", "v": [0, 1]}',
+        "nearest notes v [0.1, 0.9] 1",
         "rename orders sold",
         "rename sold orders",
         "delete orders 43",
@@ -331,6 +335,7 @@ def test_commands_run_against_a_cluster(raftdoc_cluster: LocalCluster) -> None:
     assert (done.returncode, done.stderr) == (0, "")
     assert "created shelled" in done.stdout
     assert '"two cafes"' in done.stdout
+    assert ('"north"' in done.stdout, '"east"' in done.stdout) == (True, False)
     assert "search indexes on" in done.stdout
     assert '"item": "ink"' in done.stdout
     assert '"_id": 7' in done.stdout
