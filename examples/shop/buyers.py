@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -48,12 +49,19 @@ async def stock_up(shop: Shop, users: int) -> None:
             merchant, name = ("ada", ink) if number % 2 else ("bob", paper)
             price = 100 + 10 * number
             picture = draw(number, is_ink=merchant == "ada")
+            look = look_of(number, is_ink=merchant == "ada")
             offer = shop.offer(
-                f"p{number}", merchant=merchant, name=name, price_cents=price, stock=STOCK, picture=picture
+                f"p{number}", merchant=merchant, name=name, price_cents=price, stock=STOCK, picture=picture, look=look
             )
             tasks.create_task(offer)
         for number in range(users):
             tasks.create_task(shop.register(f"u{number}", f"u{number}@example.org"))
+
+
+def look_of(number: int, *, is_ink: bool) -> list[float]:
+    """Return what the picture of a product shows, as a vector: its place on the circle of colours, and its shape."""
+    hue = math.radians(number * 18)
+    return [math.cos(hue), math.sin(hue), float(is_ink)]
 
 
 def draw(number: int, *, is_ink: bool) -> bytes:

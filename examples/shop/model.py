@@ -27,6 +27,9 @@ DATABASE = "shop"
 CART_LIFETIME = timedelta(minutes=30)
 VISITOR = "visitor"
 """The user who orders on the page."""
+LOOK_DIMENSIONS = 3
+"""A product's look is a vector: similar products have similar ones. A real shop would get it from a model."""
+SIMILAR_COUNT = 4
 
 
 @dataclass(frozen=True)
@@ -57,6 +60,8 @@ class Shop:
         await self._client.create_database(DATABASE)
         await self.users.create_index("email", unique=True)
         await self.products.create_index([("merchant", 1), ("name", 1)])
+        await self.products.create_index({"name": "text"})
+        await self.products.create_vector_index("look", LOOK_DIMENSIONS, similarity="euclidean")
         await self.orders.create_index([("user", 1), ("placed", -1)])
         await self.carts.create_index("expires", expire_after_s=0)
 
@@ -74,22 +79,49 @@ class Shop:
         await self.merchants.put(merchant, {"name": name})
 
     async def offer(
-        self, product: str, *, merchant: str, name: str, price_cents: int, stock: int, picture: bytes | None = None
+        self,
+        product: str,
+        *,
+        merchant: str,
+        name: str,
+        price_cents: int,
+        stock: int,
+        picture: bytes | None = None,
+        look: Sequence[float] = (),
     ) -> None:
         """Put a product on the shelf. Its picture, an SVG, is a file of the same database."""
         if picture is not None:
             await self.database.upload(picture_of(product), picture)
-        document = {"merchant": merchant, "name": name, "price_cents": price_cents, "stock": stock}
+        document = {"merchant": merchant, "name": name, "price_cents": price_cents, "stock": stock, "look": [*look]}
         await self.products.put(product, document)
 
     async def browse(self, *, limit: int = 100) -> list[dict[str, Any]]:
-        """Return products by merchant and name, each with its merchant's name."""
+        """Return products by merchant and name."""
+        return await self._shown(await self.products.find().sort([("merchant", 1), ("name", 1)]).limit(limit).to_list())
+
+    async def search(self, words: str, *, limit: int = 100) -> list[dict[str, Any]]:
+        """Return the products with any of some words, the best first. One that was just offered is among them."""
+        return await self._shown(await self.products.search(words, limit=limit).to_list())
+
+    async def similar(self, product: str) -> list[dict[str, Any]]:
+        """Return the other products in stock that look most like one."""
+        found = await self.products.get(product)
+        if not found or not found["look"]:
+            return []
+        others = {"_id": {"$ne": product}, "stock": {"$gt": 0}}
+        return await self._shown(await self.products.nearest("look", found["look"], others, limit=SIMILAR_COUNT))
+
+    async def _shown(self, products: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Return products, each with its merchant's name."""
         names = {merchant["_id"]: merchant["name"] async for merchant in self.merchants.find()}
-        products = await self.products.find().sort([("merchant", 1), ("name", 1)]).limit(limit).to_list()
         return [{**product, "merchant": names.get(product["merchant"], product["merchant"])} for product in products]
 
     async def order_count(self) -> int:
         return await self.orders.estimated_document_count()
+
+    async def sold_count(self) -> int:
+        totals = await self.products.aggregate([{"$group": {"_id": None, "sold": {"$sum": "$sold"}}}])
+        return sum(total["sold"] for total in totals)
 
     async def nodes(self) -> list[dict[str, Any]]:
         """Return the nodes that store the shop, with the live ones and the leader."""

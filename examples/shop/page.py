@@ -1,4 +1,4 @@
-"""A web page over the shop: browse, order, and watch the stock."""
+"""A web page over the shop: browse, search, order, and watch the stock."""
 
 from __future__ import annotations
 
@@ -22,15 +22,18 @@ PAGE = """<!doctype html>
  #said { min-height: 1.5em; margin: .7rem 0; color: #06543c } #said.bad { color: #a3261b }
  table { border-collapse: collapse; width: 100%; background: white; border: 1px solid #ddd }
  th, td { text-align: left; padding: .25rem .8rem; border-bottom: 1px solid #eee } th { color: #556; font-weight: 600 }
- .number { text-align: right; font-variant-numeric: tabular-nums } tr.out td { color: #999 } td.level { width: 30% }
+ .number { text-align: right; font-variant-numeric: tabular-nums } tr.out td { color: #999 } td.level { width: 20% }
  td.picture { width: 1.6rem; padding-right: 0 } .picture img { display: block; width: 1.6rem; height: 1.6rem }
  .level div { background: #3d7ea6; height: .55rem; border-radius: .3rem; transition: width .5s }
  .level .low { background: #d08a2e }
  button { font: inherit; padding: .1rem .8rem; border: 1px solid #bbb; border-radius: .3rem; background: #fff }
- button { cursor: pointer }
+ button { cursor: pointer } td button + button { margin-left: .4rem }
+ input { font: inherit; padding: .2rem .6rem; width: 16rem; margin: .8rem .6rem 0 0 }
  button:hover:enabled { background: #eef4f8 } button:disabled { color: #999; cursor: default }
 </style>
 <header><h1>Ink and paper</h1><span id="nodes"></span><span id="figures"></span></header>
+<input id="search" type="search" placeholder="Search: cobalt ink" aria-label="Search">
+<button id="all" hidden></button>
 <p id="said" role="status"></p>
 <table><thead><tr><th><th>Goods<th>Merchant<th class="number">Price<th class="number">Stock<th><th></tr></thead>
 <tbody id="goods"></tbody></table>
@@ -55,6 +58,16 @@ PAGE = """<!doctype html>
    } catch (error) { say(`Not confirmed, please order again: ${error.message}`, "bad"); }
    button.disabled = false;
  }
+ // What the list shows: all goods, those with some words, or those like one product.
+ const search = document.getElementById("search"), all = document.getElementById("all");
+ let wanted = {};
+ function choose(asked, product) {
+   wanted = asked; search.value = asked.search || "";
+   all.hidden = !product; all.textContent = product ? `Similar to ${product.name}: show all` : "";
+   show().catch(error => say(error.message, "bad"));
+ }
+ search.oninput = () => choose({search: search.value});
+ all.onclick = () => choose({});
  function cell(content, kind) {
    const made = document.createElement("td"); made.className = kind; made.append(content); return made;
  }
@@ -66,10 +79,13 @@ PAGE = """<!doctype html>
    level.style.width = `${100 * share}%`; level.className = share < 0.25 ? "low" : "";
    button.textContent = product.stock ? "Order one" : "Sold out"; button.disabled = !product.stock;
    button.onclick = () => order(product, button);
+   const similar = document.createElement("button"), buttons = new DocumentFragment();
+   similar.textContent = "Similar"; similar.onclick = () => choose({like: product._id}, product);
+   buttons.append(button, similar);
    const picture = document.createElement("img"); picture.src = `/picture/${product._id}`; picture.alt = "";
    line.append(cell(picture, "picture"), cell(product.name, ""), cell(product.merchant, ""),
                cell((product.price_cents / 100).toFixed(2), "number"), cell(product.stock, "number"),
-               cell(level, "level"), cell(button, ""));
+               cell(level, "level"), cell(buttons, ""));
    return line;
  }
  function node(member) {
@@ -80,11 +96,12 @@ PAGE = """<!doctype html>
    return pill;
  }
  async function show() {
-   const state = await ask("/state");
+   const asked = wanted, state = await ask(`/state?${new URLSearchParams(asked)}`);
+   if (asked !== wanted) return;
    goods.replaceChildren(...state.products.map(row));
    document.getElementById("nodes").replaceChildren(...state.members.map(node));
-   const sold = state.products.reduce((sum, product) => sum + (product.sold || 0), 0);
-   document.getElementById("figures").textContent = `${state.orders} orders, ${sold} goods sold`;
+   if (state.products.length == 0) goods.insertRow().append(cell("", ""), cell("Nothing found", ""));
+   document.getElementById("figures").textContent = `${state.orders} orders, ${state.sold} goods sold`;
  }
  async function watch() {
    try { await show(); if (said.dataset.lost) { delete said.dataset.lost; say(""); } }
@@ -112,8 +129,12 @@ def make_app(shop: Shop) -> web.Application:
         return web.Response(text=PAGE, content_type="text/html")
 
     async def state(request: web.Request) -> web.Response:
-        products, members, orders = await asyncio.gather(shop.browse(), shop.nodes(), shop.order_count())
-        return web.json_response({"products": products, "members": members, "orders": orders})
+        like, words = request.query.get("like"), request.query.get("search", "").strip()
+        wanted = shop.similar(like) if like else shop.search(words) if words else shop.browse()
+        products, members, orders, sold = await asyncio.gather(
+            wanted, shop.nodes(), shop.order_count(), shop.sold_count()
+        )
+        return web.json_response({"products": products, "members": members, "orders": orders, "sold": sold})
 
     async def order(request: web.Request) -> web.Response:
         body = await request.json()

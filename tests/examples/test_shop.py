@@ -71,6 +71,7 @@ def test_the_page_shows_goods_stock_and_nodes_in_a_browser(tmp_path: Path) -> No
         shot = tmp_path / "page.png"
         browse(f"--screenshot={shot}", "--window-size=1000,900", url=url)
     assert page.count("Order one</button>") == 20
+    assert page.count("Similar</button>") == 20
     assert page.count('<img src="/picture/p') == 20
     assert "Amber ink<" in page
     assert "Ada's inks<" in page
@@ -137,6 +138,20 @@ async def test_an_order_that_the_page_sends_again_is_placed_once(shop: Any) -> N
             answer = await browser.post("/order", json={"product": "p", "order": "7"})
             assert (await answer.json())["state"] == "confirmed"
     assert (await shop.products.get("p"))["stock"] == 4
+
+
+async def test_the_page_finds_a_new_product_by_its_words_and_similar_ones_in_stock(shop: Any) -> None:
+    await shop.open_stall("m", "M")
+    for name, hue, stock in (("Red ink", 0, 1), ("Rose ink", 1, 0), ("Blue paper", 9, 1), ("Amber paper", 2, 1)):
+        await shop.offer(name.split()[0], merchant="m", name=name, price_cents=1, stock=stock, look=[hue, 0, 0])
+    async with test_utils.TestClient(test_utils.TestServer(importlib.import_module("page").make_app(shop))) as browser:
+
+        async def shown(**query: str) -> list[str]:
+            return [each["_id"] for each in (await (await browser.get("/state", params=query)).json())["products"]]
+
+        assert await shown(search="rose inks") == ["Rose", "Red"]
+        assert await shown(like="Red") == ["Amber", "Blue"]
+        assert await shown(like="p") == await shown(like="missing") == []
 
 
 @pytest.mark.extended
