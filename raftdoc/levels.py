@@ -167,6 +167,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "documents: one fits the limit of 16 MiB also if only its BSON does, and commands are longer for that",
                 "log: the commands PIECE and ASSEMBLE, which bring a large command in several entries",
                 "idempotency: the command REMEMBER, by which the attempts of an insert agree on ids that rise",
+                "indexes: unique ones over shards; the commands PERMITTED, TAKE_CLAIMS, REVOKE and FAIL_INDEX",
             ),
         ),
     }

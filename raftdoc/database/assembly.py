@@ -20,6 +20,7 @@ from raftdoc.database.database import Database
 from raftdoc.database.dependencies import NodeSettings, Platform
 from raftdoc.database.derived.worker import DerivedWorker
 from raftdoc.database.files.garbage_collector import ChunkCollector
+from raftdoc.database.indexes.claims import ClaimKeeper
 from raftdoc.database.indexes.driver import IndexDriver
 from raftdoc.database.indexes.readiness import Readiness
 from raftdoc.database.rpc_handlers import rpc_handlers
@@ -114,7 +115,10 @@ class Assembly:
         self.diagnostics = the.diagnostics
         self.background_tasks = tasks = the.background_tasks
         readiness = Readiness(directory, node.clock.now_ns, the.dispatcher.own_request, self.database.stored_indexes)
-        self._index_driver = IndexDriver(node, directory, tasks, readiness)
+        keeper = ClaimKeeper(
+            node, directory, the.router, the.primary, the.dispatcher.own_request, self.database.stored_indexes
+        )
+        self._index_driver = IndexDriver(node, directory, tasks, readiness, keeper)
         self._derived = DerivedWorker(node, platform.libraries, platform.segments, tasks, settings.search_build_bytes)
         self.workers = (
             Janitor(

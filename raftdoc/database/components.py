@@ -139,7 +139,7 @@ class Components:
         self.default_collations = DefaultCollations(directory, dispatcher)
         collations = IndexCollations(directory, dispatcher, self.diagnostics.nodes, self.default_collations)
         self.indexes = Indexes(directory, reads, writes, collations)
-        self.index_changes = IndexChanges(placements, dispatcher, writes, collations)
+        self.index_changes = IndexChanges(placements, dispatcher, writes, collations, node.clock.now_ns)
         self.statuses = RequestStatuses(directory, reads, router, node.passed_time_ms)
         self.document_holds = Holds(node)
         hold_rpcs = HoldRpcs(node, directory, dispatcher, janitor.begin)
@@ -153,7 +153,9 @@ class Components:
         node, directory, router, now_ns = self.node, self.directory, self.router, self.node.clock.now_ns
         placements, dispatcher, primary = self.placements, self.dispatcher, self.primary
         reads, queries, writes, janitor = self.reads, self.queries, self.writes, self.transaction_janitor
-        cross_shard = CrossShardTransactions(node, router, placements, primary, janitor, queries, self.random)
+        cross_shard = CrossShardTransactions(
+            node, directory, router, placements, primary, janitor, queries, self.random
+        )
         self.transactions = Transactions(dispatcher, reads, queries, writes, placements, cross_shard)
         sizes = DocumentSizes(placements, dispatcher, now_ns)
         joined = JoinedBulks(cross_shard, router, reads.replay_here, sizes.mean_bytes)

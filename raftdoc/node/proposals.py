@@ -12,8 +12,8 @@ order: programs expect that the first of two documents with one id or unique key
 A large command stays queued until its pieces are in the log (`large_commands`), one such command at a time. The others
 pass it in the same way.
 
-While there is a hold, only what ends a transaction over several groups enters the log. While there is one for
-some documents, the other commands pass those that write them.
+While there is a hold, only what ends a transaction over several groups, or claims keys, enters the log. While there is
+one for some documents, the other commands pass those that write them.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from raftdoc.node.document_holds import DocumentHold
 from raftdoc.node.large_commands import WHOLE_PIECES_MAX, Sending
 from raftdoc.raft.messages import Entry
 from raftdoc.statemachine.commands import Op, assemble, op_of, unordered_bulk_of
-from raftdoc.statemachine.commands.ops import TRANSACTION_ENDING_OPS
+from raftdoc.statemachine.commands.ops import CLAIMING_OPS, TRANSACTION_ENDING_OPS
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.transactions.locks import BUSY
 
@@ -204,7 +204,7 @@ class Proposals:
         for proposal in queued:
             op = op_of(proposal.command)
             # The holder of the group waits for open transactions to end.
-            if op in TRANSACTION_ENDING_OPS:
+            if op in TRANSACTION_ENDING_OPS or op in CLAIMING_OPS:
                 taken.append(proposal)
             elif op != Op.PREPARE:
                 held.append(proposal)

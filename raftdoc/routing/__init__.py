@@ -5,6 +5,7 @@
     leaders        finds the leader of a group
     placement      decides which shard has a document
     router         sends a command to the leader of its group; read barriers
+    claims         gets the permits of a write for unique indexes over shards
     dispatcher     runs an operation on a node that has the group: this one, or a peer
     rpc            the RPCs between nodes: encoding, client and server
     callers        the rights of an authenticated caller, as they change

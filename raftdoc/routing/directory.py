@@ -16,6 +16,7 @@ from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.statemachine.catalog.machine import CatalogMachine, DatabaseRecord, GroupRecord, NodeRecord
 from raftdoc.statemachine.catalog.records import RESTORING
+from raftdoc.statemachine.claims.view import ClaimsView
 from raftdoc.statemachine.database_machine import DatabaseMachine
 
 NAMES_MAX: Final = 4096
@@ -70,6 +71,11 @@ class Directory:
         """Return this node's replica of a group; None when it is not here (yet), or does not serve."""
         replica = self._node.replicas.get(group)
         return replica if replica is None or self.serves(replica) else None
+
+    def claims(self, group: GroupId) -> ClaimsView | None:
+        """Return the claims in this node's replica of a group. None: it has none, or there is no replica here."""
+        replica = self._node.replicas.get(group)
+        return replica.machine.claims if replica is not None and isinstance(replica.machine, DatabaseMachine) else None
 
     def serves(self, replica: Replica) -> bool:
         """Return whether a replica here answers requests; where it does not, other nodes are asked.

@@ -2,7 +2,7 @@
 
 This is the retry loop of commands; `dispatcher` has the loop of RPCs, and there is no third. It repeats what
 certainly did not happen (no leader, not the leader, draining, locked), and what is unknown only where an idempotency
-key makes that safe.
+key makes that safe. A command that lacks permits for a unique index over shards gets them here (`claims`).
 """
 
 from __future__ import annotations
@@ -13,8 +13,11 @@ from functools import partial
 from random import Random
 from typing import TypeAlias
 
+import msgpack
+
 from raftdoc.document.later_types import TYPES_LEVEL, has_later_values
 from raftdoc.document.names import NAMES_SINCE
+from raftdoc.document.shard_hash import shard_of
 from raftdoc.errors import (
     DeadlineExceeded,
     Draining,
@@ -29,18 +32,21 @@ from raftdoc.errors import (
     UpgradeUnfinished,
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
-from raftdoc.limits import NS_PER_S
+from raftdoc.limits import KIB, NS_PER_S, TRANSACTION_MS
 from raftdoc.node.node import Node
 from raftdoc.node.proposals import Proposal, Waiter
 from raftdoc.node.replica import Replica
 from raftdoc.pauses import doubled
 from raftdoc.routing.callers import Callers
+from raftdoc.routing.claims import Claimer, NotNow, Shards, Want, wants_of
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.fingerprints import node_key
 from raftdoc.routing.leaders import Leaders
-from raftdoc.routing.outcomes import DETAILS
+from raftdoc.routing.outcomes import DETAILS, not_applied
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine.commands import at_least, fenced, leased
+from raftdoc.statemachine.claims.keys import whole_documents
+from raftdoc.statemachine.claims.ledger import UNCLAIMED
+from raftdoc.statemachine.commands import at_least, fenced, leased, transaction_id, writes_documents
 from raftdoc.statemachine.commands.names import has_later_names
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
@@ -49,15 +55,29 @@ BACKOFF_S_MAX = 0.2
 RETRIED = (NotLeader, NoLeader, Draining, Locked)
 READS_PER_TURN = 16
 """A task that reads again waits for the next turn of the loop, if this turn has had this number of reads."""
+FORESEEN_BYTES_MAX = 128 * KIB
+"""The loop looks for the keys of new documents in a command up to this size. Apply names those of a longer one."""
+TICKET_MS = 2 * TRANSACTION_MS
+"""How long permits last: as long as the largest transaction may take."""
 
 Gone: TypeAlias = Callable[[GroupId, NotFound], Awaitable[Outcome]]
 """Finishes a write to a group whose database does not exist any more."""
+Beginning: TypeAlias = RaftdocError | Outcome | list[Want]
+"""How a write has begun: with an error, with a refusal for lack of permits, or with the keys to claim ahead."""
 
 
 def is_repeatable(error: RaftdocError, *, has_key: bool) -> bool:
     """Return whether a write is sent again after this error: it was certainly not done, or its key makes a
     repetition safe."""
     return isinstance(error, RETRIED) or (has_key and isinstance(error, OutcomeUnknown))
+
+
+async def _claim(claimer: Claimer, group: GroupId, lack: Outcome | list[Want]) -> None:
+    """Get the permits that a refusal names, or take keys ahead. Raises Locked if the command has to wait."""
+    try:
+        await (claimer.take_ahead(lack) if isinstance(lack, list) else claimer.satisfy(wants_of(group, lack), [lack]))
+    except NotNow:
+        raise Locked("another write is about to take the key of a unique index, or the index is changing") from None
 
 
 class FirstAttempt:
@@ -107,6 +127,9 @@ class FirstAttempt:
         return self.future.done()
 
     def set_result(self, result: Outcome, /) -> None:
+        if result.code == UNCLAIMED:
+            self.go_on(result)
+            return
         if self._request is not None and self._request.written is not None:
             self._request.written.note(self._group, result)
         try:
@@ -123,18 +146,21 @@ class FirstAttempt:
 
     def set_exception(self, exception: BaseException, /) -> None:
         if isinstance(exception, RaftdocError) and is_repeatable(exception, has_key=self._has_key):
-            retry = self._router.again(
-                self._group,
-                self._command,
-                self._deadline_ns,
-                has_key=self._has_key,
-                after=exception,
-                request=self._request,
-                database=self._database,
-            )
-            self._leave_to(retry, self.set_result)
+            self.go_on(exception)
         else:
             self._fail(exception)
+
+    def go_on(self, after: Beginning) -> None:
+        retry = self._router.again(
+            self._group,
+            self._command,
+            self._deadline_ns,
+            has_key=self._has_key,
+            after=after,
+            request=self._request,
+            database=self._database,
+        )
+        self._leave_to(retry, self.set_result)
 
     def _fail(self, error: BaseException) -> None:
         gone, self._gone = self._gone, None
@@ -199,7 +225,10 @@ class Router:
         try:
             if database is not None:
                 self._directory.check_name(group, database)
-            self._attempt(group, command, deadline_ns, first, request)
+            if self._directory.claims(group) is not None and (wants := self._wants_ahead(group, command)):
+                first.go_on(wants)
+            else:
+                self._attempt(group, command, deadline_ns, first, request)
         except RaftdocError as error:
             first.set_exception(error)
         return first.future
@@ -211,11 +240,11 @@ class Router:
         deadline_ns: int,
         *,
         has_key: bool,
-        after: RaftdocError,
+        after: Beginning,
         request: Request | None,
         database: str | None,
     ) -> asyncio.Task[Outcome]:
-        """Continue a write whose first attempt ended in `after`, in a task of the node's own loop."""
+        """Continue a write that has begun with `after`, in a task of the node's own loop."""
         return self._loop.create_task(
             self.write(group, command, deadline_ns, has_key=has_key, request=request, database=database, after=after)
         )
@@ -229,7 +258,7 @@ class Router:
         has_key: bool,
         request: Request | None = None,
         database: str | None = None,
-        after: RaftdocError | None = None,
+        after: Beginning | None = None,
         waits: bool = True,
     ) -> Outcome:
         """Return the outcome of a command, wherever the group's leader is.
@@ -237,15 +266,18 @@ class Router:
         Args:
             request: its sender must still be allowed to do this at each attempt. None: the node itself writes.
             database: the name that has led the request to the group, if it may differ from the present one.
-            after: the error of a first attempt.
-            waits: until no transaction has locked its documents. Otherwise, `locked` is an outcome like any other.
+            waits: until no transaction has locked its documents, and for its permits. Otherwise, `locked` and
+                `unclaimed` are outcomes like any other.
 
         Raises:
             DeadlineExceeded: its `outcome` says whether the command may still take effect.
             OutcomeUnknown: the command was sent, its outcome is lost, and it has no idempotency key.
             Unavailable: no leader took it, and this node cannot follow the catalog because its disk is full.
         """
-        attempt, is_unknown, last = 0, isinstance(after, OutcomeUnknown), after
+        attempt, is_unknown = 0, isinstance(after, OutcomeUnknown)
+        after = self._wants_ahead(group, command) if after is None and waits else after
+        last, lack = (after, None) if isinstance(after, RaftdocError) else (None, after)
+        claimer: Claimer | None = None
         if database is None and request is not None:
             database = self._directory.database_of(group)
         while True:
@@ -254,19 +286,25 @@ class Router:
                 await self.back_off(attempt, deadline_ns, last, is_unknown=is_unknown)
                 attempt += 1
             try:
-                if request is not None and isinstance(last, NoLeader):
-                    self.check_room_for_catalog()
-                if database is not None:
-                    self._directory.check_name(group, database)
+                self._check_way(group, database, has_no_leader=request is not None and isinstance(last, NoLeader))
+                if lack:
+                    claimer, wanted, lack = claimer or self.claimer(group, deadline_ns), lack, None
+                    await _claim(claimer, group, wanted)
                 waiter: asyncio.Future[Outcome] = self._loop.create_future()
-                self._attempt(group, command, deadline_ns, waiter, request)
+                sent = command if claimer is None else claimer.permitted(group, command)
+                self._attempt(group, sent, deadline_ns, waiter, request)
                 outcome = await waiter
+                if outcome.code == UNCLAIMED and waits:
+                    last, lack = None, outcome
+                    continue
                 if request is not None and request.written is not None:
                     request.written.note(group, outcome)
                 if outcome.code != Locked.code or not waits:
                     return outcome
-                last = Locked(DETAILS[Locked.code])
+                raise Locked(DETAILS[Locked.code])
             except RaftdocError as error:
+                if claimer is not None:
+                    claimer.forget_duplicates()
                 if not is_repeatable(error, has_key=has_key):
                     if is_unknown and error.outcome != "unknown":
                         # This attempt was certainly not done, but that says nothing about earlier ones.
@@ -276,6 +314,43 @@ class Router:
                         ) from error
                     raise
                 last, is_unknown = error, is_unknown or isinstance(error, OutcomeUnknown)
+
+    def _check_way(self, group: GroupId, database: str | None, *, has_no_leader: bool) -> None:
+        """Refuse another attempt if the database has another name now, or if this node could not know that."""
+        if has_no_leader:
+            self.check_room_for_catalog()
+        if database is not None:
+            self._directory.check_name(group, database)
+
+    def _wants_ahead(self, group: GroupId, command: bytes) -> list[Want]:
+        """Return the keys of unique indexes that the new documents of a command have, as far as this node sees it."""
+        view = self._directory.claims(group)
+        if view is None or len(command) > FORESEEN_BYTES_MAX or not writes_documents(command):
+            return []
+        claims = view.of_new(whole_documents(msgpack.unpackb(command, use_list=False)))
+        return [Want(group, table, key, owner) for table, holdings in claims.items() for key, owner in holdings]
+
+    def claimer(self, group: GroupId, deadline_ns: int) -> Claimer:
+        """Return a claimer for one write to the database of a group."""
+        return Claimer(self.shards_of(group, deadline_ns), self._new_ticket)
+
+    def shards_of(self, group: GroupId, deadline_ns: int) -> Shards:
+        """Return the way to the claims in the database of a group."""
+
+        def locate(id_hash: int) -> GroupId:
+            record = self._directory.owner_of(group)
+            if record is None:
+                raise self._directory.missing(group)
+            return record.parts[shard_of(id_hash, len(record.parts))]
+
+        async def ask(shard: GroupId, command: bytes) -> Outcome:
+            with not_applied():
+                return await self.write(shard, command, deadline_ns, has_key=True)
+
+        return Shards(locate, ask)
+
+    def _new_ticket(self, log_ms: int) -> bytes:
+        return transaction_id(max(self._node.time_ms(), log_ms) + TICKET_MS, self._random.randbytes(7))
 
     def note_violations(self, request: Request, outcome: Outcome) -> None:
         """Note in a request the documents that a command has written against their schema, and count them."""

@@ -26,8 +26,8 @@ command goes to the *handler* of its op, which changes the slice and returns an 
     operation_time      the time of an entry, as MongoDB's clients see it
     checksum            what copies of a collection compare
 
-Each feature has a folder: `documents`, `indexes`, `capped`, `transactions`, `shards`, `changes`, `idempotency` and
-`fencing`. `catalog` is the state machine of group 0.
+Each feature has a folder: `documents`, `indexes`, `capped`, `transactions`, `shards`, `claims`, `changes`,
+`idempotency` and `fencing`. `catalog` is the state machine of group 0.
 
 The caller's duties:
 1. Apply every committed entry once and in order, whatever its kind, from applied_index + 1 on.

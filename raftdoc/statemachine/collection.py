@@ -66,6 +66,11 @@ class Collection:
         """Whether a document is stored without anything else: there are no indexes, no schema and no order."""
         return not self.indexes and self.rules is None and self.order is None and not self.is_view
 
+    @property
+    def has_claims(self) -> bool:
+        """Whether this is a shard's share of a collection with a unique index: see `statemachine.claims`."""
+        return any(index.claims for index in self.indexes)
+
     def copy(self) -> Collection:
         return Collection(
             self.name,

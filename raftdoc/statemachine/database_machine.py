@@ -24,6 +24,7 @@ from raftdoc.statemachine.capped.order import ENTRIES_PER_DOCUMENT, ORDER_NAME
 from raftdoc.statemachine.changes.log import ChangeView, last_change_ms
 from raftdoc.statemachine.changes.retention import DEFAULT_BOUNDS as DEFAULT_CHANGE_BOUNDS
 from raftdoc.statemachine.changes.retention import ChangeBounds, ChangeLog, end_of, is_overdue, load_log, log_digest
+from raftdoc.statemachine.claims.view import ClaimsView
 from raftdoc.statemachine.collection import Collection, load_collections, stored_document
 from raftdoc.statemachine.commands import Described, Op, bulk_size, change_count, unfenced, unguarded
 from raftdoc.statemachine.commands.ops import (
@@ -32,6 +33,7 @@ from raftdoc.statemachine.commands.ops import (
     OVERWRITING_OPS,
     OWN_ENTRY_OPS,
     TRANSACTION_OPS,
+    WRAPPING_OPS,
 )
 from raftdoc.statemachine.database_slice import (
     ANEW_NAME,
@@ -43,7 +45,14 @@ from raftdoc.statemachine.database_slice import (
     DatabaseSlice,
     load_dropped,
 )
-from raftdoc.statemachine.digest import CHANGES, changes_digest, digest_name, index_digest_name, machine_digest
+from raftdoc.statemachine.digest import (
+    CHANGES,
+    changes_digest,
+    claims_digest_name,
+    digest_name,
+    index_digest_name,
+    machine_digest,
+)
 from raftdoc.statemachine.dispatch import apply_commands, holds_commands
 from raftdoc.statemachine.documents.depth import reserve_stack
 from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX
@@ -179,6 +188,8 @@ class DatabaseMachine:
         """The collections with an index that is being built, or by which documents expire."""
         self._deriving: set[str] = set()
         """The collections with a derived index."""
+        self._claiming: set[str] = set()
+        """The collections with claims."""
         for collection in self._collections.values():
             self._note_driven(collection)
             self._note_derived(collection, ())
@@ -297,7 +308,7 @@ class DatabaseMachine:
         transaction. A FINISH does the writes of its PREPARE.
         """
         op, size = command[1], len(command)
-        if op == Op.FENCED:
+        if op in WRAPPING_OPS:
             return max(size, self.weight(unfenced(command)))
         if op == Op.TRANSACTION and size <= _SHARING_BYTES_MAX and self._progress.feature_level >= LARGE_LEVEL:
             return size + self._bytes_of_writes(Transaction(*msgpack.unpackb(command)))
@@ -336,7 +347,7 @@ class DatabaseMachine:
         if command[1] == Op.GUARDED:
             return self.estimate(unguarded(command))
         if command[1] not in _WITH_SIZE:
-            return self.estimate(unfenced(command)) if command[1] == Op.FENCED else 0
+            return self.estimate(unfenced(command)) if command[1] in WRAPPING_OPS else 0
         names, document_count = bulk_size(command)
         collections = [self._collections[name] for name in names if name in self._collections]
         logging = 0 if self._log is None else CHANGE
@@ -410,12 +421,13 @@ class DatabaseMachine:
             if collection is None:
                 self._collections.pop(name, None)
                 self._driven.discard(name)
+                self._claiming.discard(name)
                 self._deriving.discard(name)
             else:
                 before = self._collections.get(name, collection)
                 self._engine.freed_bytes += max(0, before.document_bytes - collection.document_bytes)
                 self._collections[name] = collection
-                if collection.indexes or name in self._driven:
+                if collection.indexes or name in self._driven or name in self._claiming:
                     self._note_driven(collection)
                 if collection.indexes or collection.derived is not None or name in self._deriving:
                     self._note_derived(collection, target.staged.changes)
@@ -727,6 +739,13 @@ class DatabaseMachine:
         return {} if found.derived is None else found.derived.infos(found.document_count)
 
     @property
+    def claims(self) -> ClaimsView | None:
+        """The claims that this shard stores. None: no collection has any, or the database is closed."""
+        if not self._claiming or self.is_closed:
+            return None
+        return ClaimsView(self._engine, self._collections, self._claiming)
+
+    @property
     def has_locks(self) -> bool:
         """Whether a cross-shard transaction has locked something here."""
         return self._progress.prepared_count > 0
@@ -771,6 +790,9 @@ class DatabaseMachine:
             for index in collection.indexes:
                 if index.definition.state != "failed":
                     collections[index_digest_name(name, index.definition.name)] = index.digest_text()
+                if index.claims is not None:
+                    text = entries_digest(index.claims.digest, index.claims.count)
+                    collections[claims_digest_name(name, index.definition.name)] = text
         if self._log is not None:
             collections[CHANGES] = changes_digest(log_digest(self._log, self._progress))
         return machine_digest(self._progress, self._keys, collections)
@@ -780,6 +802,10 @@ class DatabaseMachine:
             self._driven.add(collection.name)
         else:
             self._driven.discard(collection.name)
+        if collection.has_claims:
+            self._claiming.add(collection.name)
+        else:
+            self._claiming.discard(collection.name)
 
     def _note_derived(self, collection: Collection, written_keys: Iterable[bytes]) -> None:
         collection.derived = noted(collection.derived, collection.indexes, collection.prefix, written_keys)

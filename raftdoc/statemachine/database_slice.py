@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple
 
 from raftdoc.document.json_writer import encode_json
 from raftdoc.limits import COLLECTIONS_MAX
@@ -28,6 +28,7 @@ from raftdoc.statemachine.changes.retention import (
     forget,
     is_due,
 )
+from raftdoc.statemachine.claims.ledger import NO_PERMITS, Ledger
 from raftdoc.statemachine.collection import Collection, new_collection
 from raftdoc.statemachine.commands.collections import encode_collection_options
 from raftdoc.statemachine.commands.ops import ONE_DOCUMENT_OPS, Command
@@ -83,6 +84,9 @@ class Savepoint(NamedTuple):
 class DatabaseSlice:
     """The state that the handlers of DatabaseMachine change."""
 
+    needs_permits: ClassVar[bool] = True
+    """Whether writes have to claim the keys of unique indexes over shards."""
+
     __slots__ = (
         "_change_bounds",
         "_collection_count",
@@ -93,8 +97,10 @@ class DatabaseSlice:
         "guards",
         "handlers",
         "is_restoring",
+        "ledger",
         "log",
         "next_collection_id",
+        "permits",
         "service",
         "staged",
         "touched",
@@ -136,6 +142,9 @@ class DatabaseSlice:
         """The log for changes. None: they are not logged."""
         self.is_restoring = False
         """Whether the current command is that of a restore, for which a capped collection deletes nothing."""
+        self.permits = NO_PERMITS
+        self.ledger: Ledger | None = None
+        """That of the current command, if it writes to a collection with claims."""
 
     def foresee(self, commands: Sequence[Command]) -> None:
         if commands and not self.staged.progress.feature_level and commands[0][1] >= TIMED_LEVEL:
@@ -232,6 +241,7 @@ class DatabaseSlice:
                 self._set_dropped(entries_name(collection.id, ORDER_INDEX_ID), b"")
         for index in collection.indexes:
             self.drop_entries(collection, index)
+            self.drop_claims(collection, index)
         if self.writer is not None:
             self.writer.add_schema(staged, DROP_COLLECTION, collection)
 
@@ -251,6 +261,12 @@ class DatabaseSlice:
         if index.entry_count:
             self._set_dropped(entries_name(collection.id, index.definition.id), b"")
         index.entry_count = index.digest = 0
+
+    def drop_claims(self, collection: Collection, index: CollectionIndex) -> None:
+        """Have the claims of an index removed, in limited steps."""
+        if index.claims is not None and index.claims.count:
+            self._set_dropped(entries_name(collection.id, index.claims_id), b"")
+        index.claims, collection.is_described_anew = None, True
 
     def fail_index(self, collection: Collection, index: CollectionIndex, failure: str) -> None:
         """Mark an index as failed, usually during its build. Its record stays, with the reason."""

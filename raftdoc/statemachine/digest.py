@@ -6,6 +6,7 @@ differ show the damage:
 
     <collection>           its documents, with their number and bytes
     <collection>#<index>   the entries of an index, with their number
+    <collection>#<index>$  the claims that a shard stores for a unique index, with their number
     <collection>#          those of all its indexes, in a database with very many (`folded`)
     $requests              idempotency records, their answers and the order in which they are forgotten
     $changes               the change log, while it is on
@@ -86,6 +87,10 @@ def digest_name(name: str) -> str:
 def index_digest_name(collection: str, index: str) -> str:
     """Return the name of an index in the digest. No collection can have such a name."""
     return f"{digest_name(collection)}#{digest_name(index)}"
+
+
+def claims_digest_name(collection: str, index: str) -> str:
+    return f"{index_digest_name(collection, index)}$"
 
 
 def differing(left: dict[str, str], right: dict[str, str]) -> list[str]:
@@ -199,6 +204,9 @@ class StoredDigest:
             if index.definition.state != "failed":
                 name = index_digest_name(collection.name, index.definition.name)
                 self._index_names[collection.id, index.definition.id] = name
+            if index.claims is not None:
+                name = claims_digest_name(collection.name, index.definition.name)
+                self._index_names[collection.id, index.claims_id] = name
 
     def _add_meta(self, key: bytes, value: bytes) -> None:
         self._meta += digest_of(key, value)

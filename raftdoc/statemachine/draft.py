@@ -46,6 +46,7 @@ class DraftSlice(DatabaseSlice):
     filter counts its tests in itself, and the counts decide which documents an index takes."""
 
     __slots__ = ()
+    needs_permits = False
 
     def collection(self, name: str) -> Collection | None:
         is_known = name in self.touched

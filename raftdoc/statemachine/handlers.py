@@ -18,6 +18,8 @@ from raftdoc.statemachine.catalog import access_handlers, backup_handlers, membe
 from raftdoc.statemachine.catalog import handlers as catalog
 from raftdoc.statemachine.catalog.slice import CatalogSlice
 from raftdoc.statemachine.changes import handlers as changes
+from raftdoc.statemachine.claims import guard as claims_guard
+from raftdoc.statemachine.claims import handlers as claims
 from raftdoc.statemachine.commands.ops import DEFINING_OPS, Command, Op, Trait
 from raftdoc.statemachine.database_slice import CLOSED_NAME, DatabaseSlice
 from raftdoc.statemachine.dispatch import Handler
@@ -133,7 +135,7 @@ DATABASE_HANDLERS: Final[Mapping[Op, Handlers]] = {
     ),
     Op.SET_INDEX: Handlers(index_definitions.set_index, on_primary=shards.noted(shards.set_index_on_primary)),
     Op.DROP_INDEX: Handlers(indexes.drop_index),
-    Op.BUILD_INDEX: Handlers(indexes.build_index),
+    Op.BUILD_INDEX: Handlers(indexes.build_index, on_shard=claims_guard.building(indexes.build_index)),
     Op.EXPIRE: Handlers(indexes.expire, beside_locks=partial(indexes.expire, is_held=locks.is_held)),
     # The group as a whole
     Op.SET_CHANGES: Handlers(changes.set_changes, on_primary=shards.set_changes_on_primary),
@@ -148,6 +150,11 @@ DATABASE_HANDLERS: Final[Mapping[Op, Handlers]] = {
     Op.ALIGN: Handlers(shards.refuse_moved, on_shard=shards.align),
     Op.SETTLE: Handlers(shards.refuse_moved, on_primary=shards.settle),
     Op.CLAIM: Handlers(shards.refuse_moved, on_primary=shards.claim, on_shard=shards.claim),
+    # Unique indexes over shards
+    Op.PERMITTED: Handlers(claims_guard.do_permitted),
+    Op.TAKE_CLAIMS: Handlers(claims.take_claims),
+    Op.REVOKE: Handlers(claims.revoke),
+    Op.FAIL_INDEX: Handlers(shards.refuse_moved, on_primary=shards.noted(claims.fail_index)),
     # Fencing
     Op.SET_FENCE: Handlers(fences.set_fence),
     Op.FENCED: Handlers(fences.do_fenced),

@@ -18,6 +18,7 @@ from raftdoc.limits import COMMAND_BYTES_MAX
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import AccessKind, Op
+from raftdoc.statemachine.commands.claims import TableRef, Take
 from raftdoc.statemachine.commands.ops import OPS, Trait
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import Aim, ChangeKind, Mode, ReturnDocument
@@ -153,6 +154,16 @@ EXAMPLES = [
     (commands.raise_epoch("c", 7), [55, 2, None, "c", 7]),
     (commands.remember("v", KEY), [56, 3, ["k", b"f" * 16, 7], "v"]),
     (commands.fenced(commands.claim(3, KEY), "a"), [52, 2, ["k", b"f" * 16, 7], "a", commands.claim(3, KEY)]),
+    (
+        commands.permitted(commands.put("c", "a", DOCUMENT, idempotency=KEY), b"t", [(b"g", A)], {b"h": A}),
+        [18, 3, [*KEY[:3]], [b"t", [[A, b"g"]], [[A, b"h"]]], commands.put("c", "a", DOCUMENT, idempotency=KEY)],
+    ),
+    (
+        commands.take_claims(TableRef("c", 1, 2), b"t", [Take(b"k", A, [(A, b"s")])]),
+        [106, 3, None, "c", 1, 2, b"t", [[b"k", A, [[A, b"s"]], []]], False],
+    ),
+    (commands.revoke(TableRef("c", 1, 2), [(b"k", A, b"t")]), [107, 3, None, "c", 1, 2, [[b"k", A, b"t"]]]),
+    (commands.fail_index(TableRef("c", 1, 2), "why"), [108, 3, None, "c", 1, 2, "why"]),
     (commands.drop_database("d", attempt="a"), [67, 2, None, "d", "a"]),
     (commands.piece(2, b"abc", 9), [112, 3, None, 2, b"abc", 9]),
     (commands.assemble(9), [113, 3, None, 9]),
@@ -225,7 +236,7 @@ def test_the_number_of_an_op_says_what_kind_it_is() -> None:
 
 def test_a_write_names_its_documents_unless_the_handlers_of_other_ops_do_its_work() -> None:
     unnamed = {op for op in Op if Trait.WRITES in op.row.traits and op.row.documents is None}
-    assert unnamed == {Op.GUARDED, Op.PUT_MANY}
+    assert unnamed == {Op.GUARDED, Op.PUT_MANY, Op.PERMITTED}
 
 
 def test_a_row_finds_the_documents_and_collections_that_a_command_names() -> None:

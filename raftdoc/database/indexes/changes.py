@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -14,7 +15,7 @@ from raftdoc.database.indexes.collations import IndexCollations
 from raftdoc.database.indexes.indexes import created_index, index_of, named_index
 from raftdoc.database.rpcs import INDEXES
 from raftdoc.database.writes.writes import Writes
-from raftdoc.errors import NotFound, UnknownOption, escaped, shown
+from raftdoc.errors import DeadlineExceeded, NotFound, UnknownOption, escaped, shown
 from raftdoc.limits import INDEXES_MAX
 from raftdoc.query.indexes.definition import IN_PLACE, IndexDefinition, invalid_index
 from raftdoc.query.indexes.kinds import parse_index_definition
@@ -27,6 +28,7 @@ from raftdoc.statemachine.outcome import Outcome
 
 CHANGEABLE: Final = (*IN_PLACE, "suspended", "fields", "vectors", "languages", "definition")
 """The last four only in a search index."""
+BUILD_POLL_S: Final = 0.05
 
 
 class CreatedIndexes(NamedTuple):
@@ -47,8 +49,14 @@ class ChangedIndex(NamedTuple):
 
 class IndexChanges:
     def __init__(
-        self, placements: Placements, dispatcher: RpcDispatcher, writes: Writes, collations: IndexCollations
+        self,
+        placements: Placements,
+        dispatcher: RpcDispatcher,
+        writes: Writes,
+        collations: IndexCollations,
+        now_ns: Callable[[], int],
     ) -> None:
+        self._now_ns = now_ns
         self._placements = placements
         self._dispatcher = dispatcher
         self._writes = writes
@@ -113,9 +121,18 @@ class IndexChanges:
             outcome = await self._writes.write(request, database, command, collection=collection)
         with applied():
             status = index_of(await self._after(request, database, collection), name)
+            while changes.get("prepare_unique") and status.info.definition.state == "building":
+                # Shards claim the keys of their documents first. Until then, they let some duplicates in.
+                await self._wait(request, name)
+                status = index_of(await self._after(request, database, collection), name)
             if "suspended" in changes:
                 await self._collations.shorten_logs(request)
             return ChangedIndex(outcome, parse_index_definition(orjson.loads(outcome.data)), status)
+
+    async def _wait(self, request: Request, name: str) -> None:
+        if self._now_ns() >= request.deadline_ns:
+            raise DeadlineExceeded(f"the deadline passed before the index {name} was ready, and its build continues")
+        await asyncio.sleep(BUILD_POLL_S)
 
     async def _after(self, request: Request, database: str, collection: str) -> list[IndexStatus]:
         """Return the indexes in a state that has the write of a request."""

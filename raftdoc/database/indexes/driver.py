@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftdoc.database.indexes.build_pace import Pace, haste
+from raftdoc.database.indexes.claims import ClaimKeeper
 from raftdoc.database.indexes.readiness import Readiness
 from raftdoc.errors import UpgradeUnfinished
 from raftdoc.ids import GroupId
@@ -41,12 +42,18 @@ EXPIRING_FROM_LEVEL: Final = 2
 
 class IndexDriver:
     def __init__(
-        self, node: Node, directory: Directory, background_tasks: BackgroundTasks, readiness: Readiness
+        self,
+        node: Node,
+        directory: Directory,
+        background_tasks: BackgroundTasks,
+        readiness: Readiness,
+        keeper: ClaimKeeper,
     ) -> None:
         self._node = node
         self._directory = directory
         self._background_tasks = background_tasks
         self._readiness = readiness
+        self._keeper = keeper
         self._busy: set[GroupId] = set()
         self._has_news = asyncio.Event()
 
@@ -74,7 +81,7 @@ class IndexDriver:
     def _begin(self, tasks: asyncio.TaskGroup, replica: Replica, machine: DatabaseMachine) -> None:
         """Begin the work of a group, if it has any."""
         with self._background_tasks.attempt(WORK, replica.group):
-            if machine.index_builds() or self._expired(replica, machine):
+            if machine.index_builds() or self._expired(replica, machine) or self._keeper.has_work(machine):
                 self._busy.add(replica.group)
                 tasks.create_task(self._work(replica, machine))
 
@@ -91,6 +98,8 @@ class IndexDriver:
     async def _work(self, replica: Replica, machine: DatabaseMachine) -> None:
         with self._background_tasks.attempt(WORK, replica.group):
             await self._build_and_expire(replica, machine)
+        with self._background_tasks.attempt(WORK, replica.group):
+            await self._keeper.work(replica, machine)
         self._busy.discard(replica.group)
 
     async def _build_and_expire(self, replica: Replica, machine: DatabaseMachine) -> None:
@@ -99,7 +108,8 @@ class IndexDriver:
             done: Build | None = None
             while replica.is_leader and (build := machine.index_build(listed.ref)) is not None and build != done:
                 done = build
-                await self._build(replica, machine, build)
+                has_claims = machine.claims is not None and build.ref.collection in machine.claims.names
+                await (self._keeper.build if has_claims else self._build)(replica, machine, build)
         try:
             for ref in self._expired(replica, machine):
                 if await self._readiness.is_ready_everywhere(replica.group, replica.core.term, machine, ref):

@@ -238,7 +238,8 @@ class ShardedOperations:
         if request.consistency != "stale" and any(_same(each, on_primary) is None for each in expiring):
             # Safety: a caller that misses an index here does not drop it again, and writes what a shard would delete.
             await self._primary.finish_drop(record, request.deadline_ns)
-        return [_built(status, [_same(status, statuses) for statuses in in_shards]) for status in on_primary]
+        built = [_built(status, [_same(status, statuses) for statuses in in_shards]) for status in on_primary]
+        return _as_reported(built, on_primary)
 
     async def _indexes_in(self, shard: GroupId, request: Request, database: str, collection: str) -> list[IndexStatus]:
         """Return the indexes that a shard has: none, if it does not have the collection yet."""
@@ -407,6 +408,8 @@ def _same(status: IndexStatus, statuses: Sequence[IndexStatus]) -> IndexStatus |
 
 def _built(on_primary: IndexStatus, in_shards: Sequence[IndexStatus | None]) -> IndexStatus:
     """Return what the shards say of an index as one. None: a shard does not have it yet."""
+    if on_primary.info.definition.state == "failed":
+        return on_primary
     there = [status for status in in_shards if status is not None]
     states = {status.info.definition.state for status in there}
     definition = on_primary.info.definition
@@ -426,6 +429,24 @@ def _built(on_primary: IndexStatus, in_shards: Sequence[IndexStatus | None]) -> 
     return on_primary._replace(
         info=info, documents_total=total, derived=DerivedInfo.total(derived) if derived else None
     )
+
+
+def _as_reported(built: list[IndexStatus], on_primary: Sequence[IndexStatus]) -> list[IndexStatus]:
+    """Show failures only when the primary shard knows those of unique indexes. Until then it cannot create them again.
+
+    An index that was created together with one fails for its reason, so it waits too.
+    """
+    failed = {each.info.definition.name for each in built if each.info.definition.state == "failed"}
+    unknown = [each.info.definition for each in on_primary if each.info.definition.state != "failed"]
+    if not any(definition.rejects_duplicates and definition.name in failed for definition in unknown):
+        return built
+    waiting = failed.intersection([definition.name for definition in unknown])
+    return [
+        each._replace(info=each.info._replace(definition=each.info.definition._replace(state="building"), failure=""))
+        if each.info.definition.name in waiting
+        else each
+        for each in built
+    ]
 
 
 def together_changed(answers: Sequence[Changed | BaseException], key: Idempotency | None) -> Changed:

@@ -15,13 +15,16 @@ from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from raftdoc.database.transactions.permits import given_up, satisfy_votes
 from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX
 from raftdoc.errors import DeadlineExceeded, KeyAhead, KeyExpired, KeyReused, KeysFull, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import KIB, MIB, NS_PER_MS, NS_PER_S, TRANSACTION_MS
 from raftdoc.pauses import doubled
+from raftdoc.routing.claims import Claimer, NotNow
 from raftdoc.routing.fan_out import Begin, check_answers, fan_out
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.claims.ledger import UNCLAIMED
 from raftdoc.statemachine.commands import ParticipantShare
 from raftdoc.statemachine.commands.transactions import Verdict
 from raftdoc.statemachine.fencing.output_leases import PASSED
@@ -87,6 +90,8 @@ class Work(NamedTuple):
     """The codes of refusals that decide nothing."""
     aside: Callable[[Callable[[], bytes]], Awaitable[bytes]] | None = None
     """Encodes a long command in a thread. None: there is no thread."""
+    claimer: Claimer | None = None
+    """Gets the permits for unique indexes. `ask` sends them along."""
 
     @property
     def step_count(self) -> int:
@@ -166,6 +171,8 @@ class Coordinator:
         is_committed: Verdict | None = False
         try:
             votes = await self._prepare(id, work, deadline_ns, is_patient=is_patient)
+            if work.claimer is not None:
+                votes = await self._claim(id, work, work.claimer, votes, deadline_ns)
             refusals = [vote for vote in votes.values() if not vote.is_ok]
             refused = min(refusals, key=_rank, default=None)
             if refused is not None:
@@ -213,6 +220,31 @@ class Coordinator:
                 return votes
         answers = await fan_out(work.ask(group, command, deadline_ns) for group, command in pending.items())
         return votes | dict(zip(pending, answers, strict=True))
+
+    async def _claim(
+        self, id: bytes, work: Work, claimer: Claimer, votes: dict[GroupId, Outcome], deadline_ns: int
+    ) -> dict[GroupId, Outcome]:
+        """Get the permits that groups lack, and prepare these again. Return all votes.
+
+        Raises:
+            _Lost: it would have to wait for another write. The next attempt has the permits that this one has got.
+        """
+        try:
+            while lacking := [group for group, vote in votes.items() if vote.code == UNCLAIMED]:
+                if any(vote.code in BEFORE_WRITES for vote in votes.values()):
+                    return {group: vote for group, vote in votes.items() if group not in lacking}
+                await satisfy_votes(claimer, work.participants, votes)
+                again = work._replace(participants={group: work.participants[group] for group in lacking})
+                votes |= await self._prepare(id, again, deadline_ns, is_patient=False)
+        except NotNow:
+            raise _Lost("another write is about to take the key of a unique index, or the index is changing") from None
+        finally:
+            claimer.forget_duplicates()
+        is_possible = claimer.handed_over and all(vote.is_ok for vote in votes.values())
+        if is_possible and not claimer.handed_over <= given_up(votes.values()):
+            claimer.begin_again(0)
+            raise _Lost("another write has changed a document whose key of a unique index goes to another one")
+        return votes
 
     async def _wait_for(self, work: Work, group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
         """Return the vote of a group as soon as no document is locked."""

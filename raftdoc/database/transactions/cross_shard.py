@@ -27,6 +27,7 @@ from raftdoc.auth.permissions import guarded, redacted_outcome
 from raftdoc.database.reads.queries import Queries
 from raftdoc.database.transactions.coordinator import Ask, Coordinator, Decided, Work, step_count
 from raftdoc.database.transactions.janitor import TransactionJanitor
+from raftdoc.database.transactions.permits import wants_ahead
 from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
 from raftdoc.database.writes.bulk_writes import encode_items
 from raftdoc.database.writes.primary_shard import PrimaryShard
@@ -37,6 +38,8 @@ from raftdoc.node.node import Node
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.sharded.targets import choices_of_shards
 from raftdoc.query.spec_size import SHORT
+from raftdoc.routing.claims import Claimer
+from raftdoc.routing.directory import Directory
 from raftdoc.routing.outcomes import CLAIMED_EARLIER, error_of, refuse_claim
 from raftdoc.routing.placement import Placement, Placements, numbered
 from raftdoc.routing.requests import Request
@@ -56,6 +59,7 @@ class CrossShardTransactions:
     def __init__(
         self,
         node: Node,
+        directory: Directory,
         router: Router,
         placements: Placements,
         primary: PrimaryShard,
@@ -63,6 +67,7 @@ class CrossShardTransactions:
         queries: Queries,
         random: Random,
     ) -> None:
+        self._directory = directory
         self._router = router
         self._placements = placements
         self._primary = primary
@@ -173,9 +178,19 @@ class CrossShardTransactions:
         else:
             await self._primary.refuse_if_done(request, database, collections, group)
 
-    async def _send(self, request: Request, database: str, group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
+    async def _send(
+        self,
+        request: Request,
+        database: str,
+        group: GroupId,
+        command: bytes,
+        deadline_ns: int,
+        claimer: Claimer | None = None,
+    ) -> Outcome:
         """Return the outcome of a command in the name of a request's sender. It may be applied twice."""
         command = guarded(request, database, command)
+        if claimer is not None:
+            command = claimer.permitted(group, command)
         return await self._router.write(group, command, deadline_ns, has_key=True, request=request, waits=False)
 
     async def _commit(
@@ -191,7 +206,8 @@ class CrossShardTransactions:
     ) -> Decided:
         # Only the entry that decides gives a transaction its time.
         voting = request if request.written is None else replace(request, written=None)
-        key, ask = request.idempotency, partial(self._send, voting, database)
+        claimer = self._router.claimer(primary, request.deadline_ns)
+        key, ask = request.idempotency, partial(self._send, voting, database, claimer=claimer)
         is_alone = len(participants) == 1 and primary not in participants and not any(results)
         claiming = None
         if is_alone and (key is None or (request.is_key_fresh and not undecided)):
@@ -209,9 +225,10 @@ class CrossShardTransactions:
             ask, undecided = partial(_ask_beside, claiming, primary, ask), (KEPT,)
         own = participants.pop(primary, ParticipantShare())
         decisive = key or self._router.own_key(primary)
-        work = Work(
-            primary, own, participants, results, bytes_max, decisive, ask, answer, undecided, self._queries.aside
-        )
+        aside = self._queries.aside
+        work = Work(primary, own, participants, results, bytes_max, decisive, ask, answer, undecided, aside, claimer)
+        if wants := wants_ahead(self._directory, participants):
+            await claimer.take_ahead(wants)
         decided = await self._coordinator.commit(work, request.deadline_ns)
         if request.written is not None and decided.answers:
             request.written.note(primary, decided.outcome)

@@ -23,6 +23,7 @@ stops at an unknown one. So a node proposes nothing that needs a higher version 
     collections    collections and indexes
     databases      a group's change log, restores, epochs and closing
     shards         what keeps the groups of a sharded database in step
+    claims         unique indexes over shards
     fencing        fences of restores, and leases of `$out`
     pieces          a large command that enters the log in several entries
     catalog        the cluster, its nodes, databases and backups
@@ -59,6 +60,7 @@ from raftdoc.statemachine.commands.catalog import (
     set_node_state,
     settle_group,
 )
+from raftdoc.statemachine.commands.claims import fail_index, list_claims, permitted, revoke, take_claims
 from raftdoc.statemachine.commands.collections import (
     build_index,
     copy_capped,
@@ -175,6 +177,7 @@ __all__ = [
     "end_rebalancing",
     "expected_revision",
     "expire",
+    "fail_index",
     "fenced",
     "finish",
     "forget_database",
@@ -184,11 +187,13 @@ __all__ = [
     "is_known",
     "keep_leader",
     "leased",
+    "list_claims",
     "modify",
     "note_backup",
     "note_restore",
     "op_of",
     "open_database",
+    "permitted",
     "piece",
     "place_group",
     "prepare",
@@ -205,6 +210,7 @@ __all__ = [
     "rename_database",
     "renew_lease",
     "resolve",
+    "revoke",
     "serve",
     "set_backup",
     "set_changes",
@@ -218,6 +224,7 @@ __all__ = [
     "settle",
     "settle_group",
     "sweep",
+    "take_claims",
     "take_lease",
     "transaction",
     "transaction_id",

@@ -14,6 +14,7 @@ from raftdoc.statemachine.commands.ops import (
     DEFINING_OPS,
     OPS,
     TRANSACTION_OPS,
+    WRAPPING_OPS,
     WRITING_OPS,
     Op,
 )
@@ -51,6 +52,8 @@ def refuse_early(command: bytes, level: int) -> None:
 
 
 def _is_of_transaction(command: bytes) -> bool:
+    if command[1] == Op.PERMITTED:
+        command = unfenced(command)
     inner = unguarded(command) if command[1] == Op.GUARDED else command
     return inner[1] in TRANSACTION_OPS
 
@@ -71,9 +74,15 @@ def unguarded(command: bytes) -> bytes:
 
 
 def unfenced(command: bytes) -> bytes:
-    """Return the command inside a fenced one, or else the command itself."""
-    inner: bytes = msgpack.unpackb(command)[4] if command[1] == Op.FENCED else command
-    return inner
+    """Return the command inside a fenced or permitted one, or else the command itself."""
+    while command[1] in WRAPPING_OPS:
+        command = msgpack.unpackb(command)[4]
+    return command
+
+
+def request_of(command: bytes) -> object:
+    """Return the idempotency key of a command, with what belongs to it."""
+    return _behind(command, 2).unpack()
 
 
 def writes_documents(command: bytes) -> bool:

@@ -16,7 +16,7 @@ import orjson
 from raftdoc.document.document import is_early_id, may_have_dollar_names, stored_id
 from raftdoc.document.field_names import dollar_name_in
 from raftdoc.document.names import is_plain_name
-from raftdoc.statemachine.commands.ops import DEFINING_OPS, TRANSACTION_OPS, WRITING_OPS, Command, Op
+from raftdoc.statemachine.commands.ops import DEFINING_OPS, TRANSACTION_OPS, WRAPPING_OPS, WRITING_OPS, Command, Op
 from raftdoc.statemachine.documents.update_steps import Step, StepKind
 
 _REFERENCE: Final = re.compile(rb'[{,]"\$(?:ref|id|db)":')
@@ -37,7 +37,7 @@ def has_later_names(command: bytes) -> bool:
 
 
 def _innermost(command: Command) -> Command:
-    if command[0] == Op.FENCED:
+    if command[0] in WRAPPING_OPS:
         return _innermost(msgpack.unpackb(command[4], strict_map_key=False))
     return _innermost(command[4]) if command[0] == Op.GUARDED else command
 

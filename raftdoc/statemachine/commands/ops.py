@@ -45,6 +45,8 @@ class Trait(Flag):
     """It does nothing while a prepared transaction has locked the `documents` or `collections` of its row."""
     OWN_ENTRY = auto()
     """It may take long to apply, so it normally gets a log entry of its own (`DatabaseMachine.weight`)."""
+    CLAIMS = auto()
+    """It changes claims or tickets, and no document. It passes holds: a prepared transaction may be waiting for it."""
     CATALOG = auto()
     """The catalog applies it, not a group of a database."""
 
@@ -142,6 +144,8 @@ class Op(IntEnum):
     PUT_MANY = Row(12, level=3, traits=Trait.WRITES | Trait.OVERWRITES)
     """collection, [[idempotency key, fingerprint, id key, document]]. The handler of PUT does each, with its checks of
     locks and shards"""
+    PERMITTED = Row(18, level=3, traits=Trait.WRITES)
+    """[ticket, granted keys, taken keys], an encoded command: see `statemachine.claims`"""
 
     CREATE_COLLECTION = Row(32, level=1, traits=Trait.DEFINES)
     """name, options (JSON, sorted names), which are empty before version 2"""
@@ -206,6 +210,13 @@ class Op(IntEnum):
     """collection, [specifications (JSON)], [[name, created ms] of each index that the proposer has seen failed]"""
     SET_INDEX = Row(61, level=3, traits=Trait.DEFINES)
     """collection, name, changes of its options (JSON)"""
+
+    TAKE_CLAIMS = Row(106, level=3, traits=Trait.CLAIMS)
+    """collection, its id, table id, ticket, [[claim key, id key or nil, cleared entries, entries beside]], is shared"""
+    REVOKE = Row(107, level=3, traits=Trait.CLAIMS)
+    """collection, its id, table id, [[claim key, id key, ticket]]"""
+    FAIL_INDEX = Row(108, level=3, traits=Trait.DEFINES)
+    """collection, its id, table id, reason"""
 
     INITIALISE = Row(64, level=1, traits=Trait.CATALOG, secret=1)
     """cluster id, cursor key"""
@@ -274,4 +285,7 @@ BULK_OPS: Final = _ops_with(Trait.BULK)
 TRANSACTION_OPS: Final = _ops_with(Trait.TRANSACTION)
 TRANSACTION_ENDING_OPS: Final = _ops_with(Trait.ENDS_TRANSACTION)
 DEFINING_OPS: Final = _ops_with(Trait.DEFINES)
+CLAIMING_OPS: Final = _ops_with(Trait.CLAIMS)
+WRAPPING_OPS: Final = frozenset([Op.FENCED.number, Op.PERMITTED.number])
+"""They have the request of an encoded command, a token, and that command."""
 OWN_ENTRY_OPS: Final = _ops_with(Trait.OWN_ENTRY)

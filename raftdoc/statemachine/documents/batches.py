@@ -56,7 +56,7 @@ def create_together(
         return None
     staged.afford(DOCUMENT * count)
     keys = [collection.prefix + id_key for id_key in id_keys]
-    if not staged.are_free(keys) or not add_together(staged, collection, id_keys, documents):
+    if not staged.are_free(keys) or not add_together(staged, collection, id_keys, documents, target.ledger):
         return None
     revisions = _count(staged, count)
     header, time_ms = DOCUMENT_HEADER.pack, staged.time_ms

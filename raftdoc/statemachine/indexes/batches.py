@@ -6,6 +6,7 @@ work. Where something may be refused, they change nothing and return False: `ind
 
 from __future__ import annotations
 
+from collections.abc import Container
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
@@ -16,6 +17,7 @@ from raftdoc.errors import NotIndexable
 from raftdoc.limits import INDEX_SHARE_MAX, INDEX_STEP_BYTES_MAX, INDEX_WORK_MAX
 from raftdoc.query.indexes.columns import ManyEntries, columns_of, entries_of
 from raftdoc.query.indexes.work import LARGE_LEVEL, DocumentWork
+from raftdoc.statemachine.claims.ledger import Ledger
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.effort import BATCHED_ENTRY, INDEX_ENTRY, INDEX_STEPS_PER_US, PARSED_BYTES_PER_US, elements_in
 from raftdoc.statemachine.indexes.records import EXPONENT, CollectionIndex
@@ -43,25 +45,39 @@ class _Batch(NamedTuple):
     multikey_paths: tuple[bool, ...]
     room_bytes: int
     """What they count in `indexes.room`."""
+    value_keys: list[bytes]
+    id_keys: list[bytes]
+    """Of each entry."""
 
 
-def build_together(staged: Staged, index: CollectionIndex, id_keys: list[bytes], bodies: list[bytes]) -> bool:
-    """Add the documents of a step to an index that is being built."""
+def build_together(
+    staged: Staged,
+    index: CollectionIndex,
+    id_keys: list[bytes],
+    bodies: list[bytes],
+    ledger: Ledger | None = None,
+    claimed: Container[bytes] = (),
+) -> bool:
+    """Add the documents of a step to an index that is being built. Those in `claimed` have their claims already."""
     documents = _decoded(staged, [index], id_keys, bodies)
     batch = None if documents is None else _batch(staged, index, documents)
-    if batch is None or not _is_free(staged, batch):
+    if batch is None or not _is_free(staged, batch, ledger):
         return False
+    _note_claims(batch, ledger, claimed)
     _add(staged, batch)
     return True
 
 
-def add_together(staged: Staged, collection: Collection, id_keys: list[bytes], bodies: list[bytes]) -> bool:
+def add_together(
+    staged: Staged, collection: Collection, id_keys: list[bytes], bodies: list[bytes], ledger: Ledger | None = None
+) -> bool:
     """Add new documents to all indexes of their collection."""
     batches = _batches(staged, collection, id_keys, bodies)
-    if batches is None or not all(_is_free(staged, batch) for batch in batches):
+    if batches is None or not all(_is_free(staged, batch, ledger) for batch in batches):
         return False
     for batch in batches:
         staged.work_keys += len(batch.keys)
+        _note_claims(batch, ledger)
         if _add(staged, batch):
             collection.is_described_anew = True
     return True
@@ -80,7 +96,16 @@ def remove_together(staged: Staged, collection: Collection, id_keys: list[bytes]
     return True
 
 
-def _is_free(staged: Staged, batch: _Batch) -> bool:
+def _note_claims(batch: _Batch, ledger: Ledger | None, claimed: Container[bytes] = ()) -> None:
+    if ledger is not None and (table := batch.of.claims) is not None:
+        for value_key, id_key in zip(batch.value_keys, batch.id_keys, strict=True):
+            if id_key not in claimed:
+                ledger.note(table, id_key, (), (value_key,), is_shared=False)
+
+
+def _is_free(staged: Staged, batch: _Batch, ledger: Ledger | None) -> bool:
+    if ledger is not None and ledger.has_taken:
+        return False
     definition = batch.of.definition
     return staged.are_free(batch.keys) if definition.unique else not definition.prepare_unique
 
@@ -147,7 +172,9 @@ def _batch(staged: Staged, index: CollectionIndex, documents: _Documents) -> _Ba
         return None
     id_keys = [*map(documents.id_keys.__getitem__, made.owners)]
     keys, values = index.pairs(made.value_keys, id_keys, made.exacts)
-    return _Batch(index, keys, values, made.multikey_paths, bytes_of_many(staged, id_keys, made))
+    return _Batch(
+        index, keys, values, made.multikey_paths, bytes_of_many(staged, id_keys, made), made.value_keys, id_keys
+    )
 
 
 def _one_by_one(staged: Staged, index: CollectionIndex, documents: _Documents) -> ManyEntries | None:

@@ -23,7 +23,8 @@ from raftdoc.query.indexes.definition import EXPIRY_INDEX_NAME, IndexDefinition,
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.indexes.text import are_both_text
 from raftdoc.statemachine.changes.log import CREATE_INDEX, DROP_INDEX
-from raftdoc.statemachine.collection import Collection
+from raftdoc.statemachine.claims.keys import value_keys
+from raftdoc.statemachine.collection import Collection, revision_of
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.documents.validation import refusal_of_view
@@ -33,6 +34,7 @@ from raftdoc.statemachine.indexes.maintenance import DOCUMENT_BODY, add_document
 from raftdoc.statemachine.indexes.records import BEYOND_ALL_KEYS, CollectionIndex, cohort_of, new_index, parse_entry
 from raftdoc.statemachine.indexes.room import has_index_room
 from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.refusal import LOCKED, Undecided
 from raftdoc.statemachine.staging import Staged
 from raftdoc.statemachine.transactions.locks import locks_in
 from raftdoc.storage.keyspace import prefix_stop
@@ -114,6 +116,7 @@ def remove_index(target: DatabaseSlice, collection: Collection, index: Collectio
     """Remove an index at once. Its entries are removed later."""
     target.fail_cohort(collection, index, f"the index {index.definition.name}, created with it, was dropped")
     target.drop_entries(collection, index)
+    target.drop_claims(collection, index)
     collection.indexes = [other for other in collection.indexes if other is not index]
     collection.is_described_anew = True
 
@@ -126,16 +129,35 @@ def build_index(target: DatabaseSlice, command: Command) -> Outcome:
     if collection is None or index is None:
         return Outcome(OK, time_ms=time_ms)
     # The leader proposes a step again if it has done nothing.
-    is_due = index.built_to == start and has_index_room(target.staged)
+    is_due = (
+        index.built_to == start and has_index_room(target.staged) and _has_no_older_locks(target, collection, index)
+    )
     if is_due and (stop is not None or _may_end(target, collection, index)):
         _build(target, collection, index, start, stop)
     return Outcome(OK, data=index.definition.state, time_ms=time_ms)
 
 
 def _may_end(target: DatabaseSlice, collection: Collection, index: CollectionIndex) -> bool:
-    """Return whether no open transaction can make an index fail. A shard has no unique index, so no keys collide."""
+    """Return whether no open transaction can make an index fail."""
     documents, cohort = _prepared_documents(target, collection), cohort_of(index, collection.indexes)
     return all(is_indexable(target.staged, each, document) for each in cohort for document in documents)
+
+
+def _may_collide(target: DatabaseSlice, collection: Collection, index: CollectionIndex) -> bool:
+    """Return whether a prepared document has a key of another one that is prepared, or in the index."""
+    staged = target.staged
+    written = {id_key: lock.document for id_key, lock in locks_in(staged, collection.name) if lock.revision}
+    keys = [index.prefix + key for document in written.values() for key in value_keys(index.maker, document)]
+    entries = [(key, value) for key, value in zip(keys, staged.get_many(keys), strict=True) if value is not None]
+    return len(set(keys)) < len(keys) or any(parse_entry(index, *entry).id_key not in written for entry in entries)
+
+
+def _has_no_older_locks(target: DatabaseSlice, collection: Collection, index: CollectionIndex) -> bool:
+    """Return whether all prepared writes have claimed their keys. Those from before the index have not."""
+    claims = index.claims
+    return claims is None or not any(
+        0 < lock.revision < claims.since for _, lock in locks_in(target.staged, collection.name)
+    )
 
 
 def _prepared_documents(target: DatabaseSlice, collection: Collection) -> list[bytes]:
@@ -161,13 +183,19 @@ def _build(
 
 
 def _end_builds(target: DatabaseSlice, collection: Collection, cohort: list[CollectionIndex]) -> None:
-    """Make indexes ready, unless one still cannot take a document that it has left out."""
+    """Make indexes ready, unless one still cannot take a document that it has left out.
+
+    Raises:
+        Undecided: a prepared transaction decides whether a unique index over shards has a duplicate.
+    """
     for index in cohort:
         for id_key in index.left_out:
             stored = target.staged.get(collection.prefix + id_key)
             if stored and (failure := add_document(target, collection, index, id_key, stored, is_last_look=True)):
                 target.fail_index(collection, index, failure)
                 return
+    if any(index.definition.unique and _may_collide(target, collection, index) for index in cohort if index.claims):
+        raise Undecided(Outcome(LOCKED, time_ms=target.staged.time_ms))
     for index in cohort:
         index.built_to, index.left_out, index.cohort = None, (), ""
         index.definition = index.definition._replace(state="ready")
@@ -177,7 +205,12 @@ def _add_all(
     target: DatabaseSlice, collection: Collection, index: CollectionIndex, id_keys: list[bytes], stored: list[bytes]
 ) -> str:
     """Add the documents of a step to an index. Return why one cannot be added, or an empty string."""
-    if build_together(target.staged, index, id_keys, [value[DOCUMENT_BODY:] for value in stored]):
+    claimed = set[bytes]()
+    if index.claims is not None:
+        since = index.claims.since
+        claimed = {id_key for id_key, value in zip(id_keys, stored, strict=True) if revision_of(value) >= since}
+    bodies = [value[DOCUMENT_BODY:] for value in stored]
+    if build_together(target.staged, index, id_keys, bodies, target.ledger, claimed):
         index.documents_done += len(stored)
         return ""
     for id_key, value in zip(id_keys, stored, strict=True):

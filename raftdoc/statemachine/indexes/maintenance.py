@@ -7,6 +7,9 @@ Everything is checked before anything is changed: a write that a unique index re
 changed nothing. An index that is still being built refuses no write, because it promises nothing yet. Its build fails
 instead, with the reason. Two documents may have one key until the build ends: the index leaves the second one out, and
 looks at it again then.
+
+In a shard, the keys of a unique index are also noted in the ledger of the command (`statemachine.claims`). There, an
+index that is being built refuses a new duplicate that it sees: other shards may have ended their builds already.
 """
 
 from __future__ import annotations
@@ -26,7 +29,8 @@ from raftdoc.limits import INDEX_KEY_BYTES_MAX, INDEX_SHARE_MAX
 from raftdoc.query.indexes.collated import as_written
 from raftdoc.query.indexes.keys import decode_values
 from raftdoc.query.indexes.work import LARGE_LEVEL, SHORT_KEY_BYTES, DocumentWork
-from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
+from raftdoc.statemachine.claims.keys import value_keys
+from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, revision_of
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.effort import INDEX_ENTRY, INDEX_STEPS_PER_US, PARSED_BYTES_PER_US, elements_in
 from raftdoc.statemachine.indexes.growth import ELEMENTS_MIN, added_entries, surely_fits
@@ -83,7 +87,9 @@ def maintain(
     """
     staged = target.staged
     indexes = _holding(target, collection, id_key, old, new, is_decided=is_decided)
+    ahead = [] if target.ledger is None else _ahead_of_builds(target, collection, id_key, old, new)
     if not indexes:
+        _note_claims(target, id_key, ahead)
         return
     body = b"" if old is None else old[DOCUMENT_BODY:]
     element_count = elements_in(body) + elements_in(new or b"")
@@ -112,12 +118,13 @@ def maintain(
         try:
             work = DocumentWork(None, level) if is_accepted else making
             plan = grown.get(index.prefix) or _plan(index, before, after, removing, work)
-            if index.definition.unique or (index.definition.prepare_unique and index.definition.state == "ready"):
-                _check_unique(target, id_key, plan, after or {})
+            if index.definition.unique or index.definition.prepare_unique:
+                _check_unique(target, id_key, plan, after or {}, is_here=not index.shares_keys)
         except (NotIndexable, DuplicateKey) as fault:
             # No index learns of the arrays of a document that is refused.
             staged.spend(step_count_max // INDEX_STEPS_PER_US)
-            if index.definition.state == "ready" and not is_decided:
+            is_claimed = index.claims is not None and isinstance(fault, DuplicateKey)
+            if (index.definition.state == "ready" or is_claimed) and not is_decided:
                 raise _refused(target, collection, fault) from None
             if _may_leave_out(target, index, fault):
                 plans.append(replace(_plan(index, before, None, removing, making), is_left_out=True))
@@ -125,12 +132,53 @@ def maintain(
                 failures.append((index, f"document {shown_id(id_key)}: {fault.detail}"))
         else:
             plans.append(plan)
+    if target.ledger is not None:
+        _note_claims(target, id_key, ahead + plans)
     for plan in plans:
         _carry_out(staged, collection, id_key, plan)
     while failures:
         target.fail_index(collection, *failures[0])
         # Others may have failed with it, as its cohort.
         failures = [each for each in failures if each[0].definition.state != "failed"]
+
+
+def _ahead_of_builds(
+    target: DatabaseSlice, collection: Collection, id_key: bytes, old: bytes | None, new: bytes | None
+) -> list[_Plan]:
+    """Return how a write changes the claims of indexes whose builds have not reached its document.
+
+    So a build only has to claim the keys of older documents. Otherwise it would never catch up with the writers.
+
+    Raises:
+        Refused: a document in another shard has one of the keys.
+    """
+    plans = []
+    for index in collection.indexes:
+        if index.claims is None or index.built_to is None or index.holds(id_key):
+            continue
+        claimed = old[DOCUMENT_BODY:] if old is not None and revision_of(old) >= index.claims.since else None
+        target.staged.spend(_effort_at_most(index, claimed or b"") + _effort_at_most(index, new or b""))
+        removed = dict.fromkeys(value_keys(index.maker, claimed), b"")
+        try:
+            document = {} if new is None else decode_named(new, index.maker.members)
+            made = NO_ENTRIES if new is None else index.maker.entries(document, DocumentWork(len(new))).entries
+            plans.append(_Plan(index, removed, made))
+            _check_unique(target, id_key, plans[-1], document, is_here=False)
+        except NotIndexable:
+            plans.append(_Plan(index, removed, NO_ENTRIES))
+        except DuplicateKey as fault:
+            raise _refused(target, collection, fault) from None
+    return plans
+
+
+def _note_claims(target: DatabaseSlice, id_key: bytes, plans: Sequence[_Plan]) -> None:
+    """Note the keys of a write that nothing refuses any more. Raises as `Ledger.end_write` does."""
+    if target.ledger is None:
+        return
+    for plan in plans:
+        if plan.index.claims is not None:
+            target.ledger.note(plan.index.claims, id_key, plan.removed, plan.made, is_shared=plan.index.shares_keys)
+    target.ledger.end_write()
 
 
 def _members_of(indexes: Sequence[CollectionIndex]) -> frozenset[str] | None:
@@ -272,7 +320,9 @@ def _is_hidden(target: DatabaseSlice, collection: Collection, holder: bytes | No
     """Return whether the sender of the command must not see the document that has a key."""
     if holder is None or target.guards is None:
         return False
-    return target.guards.hides(collection.name, target.staged.get(collection.prefix + holder))
+    stored = target.staged.get(collection.prefix + holder)
+    # The filter cannot examine a document of another shard.
+    return collection.name in target.guards.filters if stored is None else target.guards.hides(collection.name, stored)
 
 
 def add_document(
@@ -300,13 +350,16 @@ def add_document(
             for other in collection.indexes:
                 if other is not index and other.holds(id_key):
                     other.maker.entries(document, work)
-        if index.definition.unique:
-            _check_unique(target, id_key, _Plan(index, NO_ENTRIES, entries), document)
+        plan = _Plan(index, NO_ENTRIES, entries)
+        if index.definition.unique or index.claims is not None:
+            _check_unique(target, id_key, plan, document, is_here=index.definition.unique)
     except (NotIndexable, DuplicateKey) as fault:
         if not is_last_look and _may_leave_out(target, index, fault):
             index.left_out += (id_key,)
             return ""
         return f"document {shown_id(id_key)}: {fault.detail}"
+    if index.claims is not None and revision_of(stored) < index.claims.since:
+        _note_claims(target, id_key, [plan])
     count_entries(target.staged, id_key, entries)
     index.add_entries(target.staged.changes, id_key, entries)
     if index.note_arrays(multikey_paths):
@@ -367,8 +420,10 @@ def _plan(
     return _Plan(index, removed, made, multikey_paths)
 
 
-def _check_unique(target: DatabaseSlice, id_key: bytes, plan: _Plan, document: dict[str, Any]) -> None:
-    """Check that no other document has a key of this one.
+def _check_unique(
+    target: DatabaseSlice, id_key: bytes, plan: _Plan, document: dict[str, Any], *, is_here: bool = True
+) -> None:
+    """Check that no other document has a key of this one. Unless `is_here`, only those of other shards count.
 
     Raises:
         DuplicateKey: another document has one.
@@ -377,12 +432,20 @@ def _check_unique(target: DatabaseSlice, id_key: bytes, plan: _Plan, document: d
     for value_key, exact in plan.made.items():
         if value_key in plan.removed:
             continue
-        if index.definition.unique:
+        if not is_here:
+            other = None
+        elif index.definition.unique:
             key = index.prefix + value_key
             taken = target.staged.get(key)
             other = None if taken is None else parse_entry(index, key, taken).id_key
         else:
             other = holder_of(target.staged, index, value_key)
+        if index.claims is not None and target.ledger is not None:
+            if other is None:
+                other = target.ledger.holder(index.claims, value_key, id_key)
+            elif index.holds(id_key):
+                # A build does not wait for a transaction: it looks at the document again at its end.
+                target.ledger.meet(index.claims, other)
         if other is not None:
             assert other != id_key, (index.definition.name, id_key)
             # The refusal is stored under the idempotency key, so it must be short.

@@ -29,6 +29,7 @@ from raftdoc.query.indexes.entries import KeyMaker
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.indexes.text import TextFields
 from raftdoc.query.reader import IndexEntry
+from raftdoc.statemachine.claims.table import CLAIMS_BIT, ClaimTable
 from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, Staged, digest_of, digest_of_all
 from raftdoc.storage.engine import Changes
 from raftdoc.storage.keyspace import GroupKeys
@@ -85,6 +86,8 @@ class CollectionIndex:
     primary shard keeps it, for the shards that have yet to build the index."""
     was_in_force: bool = False
     """Whether it was ready before this build began, which only gives it other tables."""
+    claims: ClaimTable | None = None
+    """In a shard, if the index rejects duplicates: the claims that this shard stores for all."""
 
     def copy(self) -> CollectionIndex:
         return CollectionIndex(
@@ -101,7 +104,13 @@ class CollectionIndex:
             self.last_request,
             self.cohort,
             self.was_in_force,
+            self.claims and self.claims.copy(),
         )
+
+    @property
+    def shares_keys(self) -> bool:
+        """Whether documents with one key are listed side by side in a claim: old duplicates may stay."""
+        return self.definition.prepare_unique and self.definition.state != "ready"
 
     @property
     def is_between_tables(self) -> bool:
@@ -196,7 +205,8 @@ class CollectionIndex:
 
     def encode(self) -> tuple[Any, ...]:
         """Return the index's section of the descriptor."""
-        definition, more = self.definition, [self.left_out, self.last_request, self.cohort, self.was_in_force]
+        definition, claims = self.definition, self.claims and (self.claims.id, self.claims.since)
+        more = [self.left_out, self.last_request, self.cohort, self.was_in_force, claims]
         # Older releases know only the first ones.
         while more and not more[-1]:
             more.pop()
@@ -213,7 +223,18 @@ class CollectionIndex:
         )
 
     def encode_totals(self) -> bytes:
-        return INDEX_TOTALS.pack(self.definition.id, self.entry_count, self.digest.to_bytes(DIGEST_BYTES, "big"))
+        totals = INDEX_TOTALS.pack(self.definition.id, self.entry_count, self.digest.to_bytes(DIGEST_BYTES, "big"))
+        if (claims := self.claims) is not None:
+            totals += INDEX_TOTALS.pack(self.claims_id, claims.count, claims.digest.to_bytes(DIGEST_BYTES, "big"))
+        return totals
+
+    @property
+    def claims_id(self) -> int:
+        """What stands for the id of an index in the keys of its claims."""
+        return self.definition.id | CLAIMS_BIT
+
+    def add_claims(self, keys: GroupKeys, collection_id: int, table_id: int, since: int) -> None:
+        self.claims = ClaimTable(collection_id, table_id, since, keys.index_prefix(collection_id, self.claims_id))
 
     def digest_text(self) -> str:
         return entries_digest(self.digest, self.entry_count)
@@ -271,7 +292,9 @@ def decode_index(keys: GroupKeys, collection_id: int, record: tuple[Any, ...]) -
     index.left_out = tuple(more[0]) if more else ()
     index.last_request = more[1] if len(more) > 1 else ""
     index.cohort = more[2] if len(more) > 2 else ""
-    index.was_in_force = len(more) > 3
+    index.was_in_force = len(more) > 3 and more[3]
+    if len(more) > 4:
+        index.add_claims(keys, collection_id, *more[4])
     return index
 
 
@@ -282,8 +305,11 @@ def load_totals(collection: str, indexes: list[CollectionIndex], stored: bytes) 
         StateCorrupt: they do not belong to these indexes.
     """
     totals = list(INDEX_TOTALS.iter_unpack(stored)) if len(stored) % INDEX_TOTALS.size == 0 else []
-    if [id_ for id_, _, _ in totals] != [index.definition.id for index in indexes]:
+    ids = [id_ for index in indexes for id_ in (index.definition.id, *([index.claims_id] if index.claims else []))]
+    if [id_ for id_, _, _ in totals] != ids:
         raise StateCorrupt(f"the totals of the indexes of collection {collection!r} are missing or damaged")
-    for index, (_, entry_count, digest) in zip(indexes, totals, strict=True):
-        index.entry_count = entry_count
-        index.digest = int.from_bytes(digest, "big")
+    by_id = {id_: (count, int.from_bytes(digest, "big")) for id_, count, digest in totals}
+    for index in indexes:
+        index.entry_count, index.digest = by_id[index.definition.id]
+        if index.claims is not None:
+            index.claims.count, index.claims.digest = by_id[index.claims_id]

@@ -10,10 +10,11 @@ import orjson
 from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import OnePartOnly
 from raftdoc.ids import Index
-from raftdoc.query.indexes.definition import SWITCHES_LEVEL
+from raftdoc.query.indexes.definition import SWITCHES_LEVEL, IndexDefinition
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine.changes.handlers import set_changes
 from raftdoc.statemachine.changes.retention import ChangeLog
+from raftdoc.statemachine.claims.guard import with_ledger
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands import ChangesAction, Described, Op
 from raftdoc.statemachine.commands.ops import TRANSACTION_OPS, Command, Documents
@@ -40,7 +41,10 @@ from raftdoc.statemachine.transactions.checks import CheckKind
 from raftdoc.statemachine.transactions.locks import BUSY
 
 COHORT: Final = "cohort"
-"""The member that a specification in ALIGN has besides those of users."""
+CLAIMS: Final = "claims"
+"""The members that a specification in ALIGN has besides those of users. The second is the id of a `ClaimTable`."""
+ALL_OVER_SHARDS_LEVEL: Final = 3
+"""From this cluster version on, a collection that spans shards can have unique indexes, and can be renamed."""
 
 # Documents ----------------------------------------------------------------------------------------
 
@@ -62,10 +66,10 @@ def _checked(command: Command) -> Documents:
 
 
 def _of_own(handler: Handler[DatabaseSlice], documents_of: Callable[[Command], Documents]) -> Handler[DatabaseSlice]:
-    """Return a handler that refuses documents which this group does not serve."""
+    """Return a handler that refuses documents which this group does not serve, and keys that are not claimed."""
 
     def handle(target: DatabaseSlice, command: Command) -> Outcome:
-        service = target.service
+        service, indexed = target.service, {}
         assert service is not None, command[0]
         for name, id_key in documents_of(command):
             collection = target.collection(name)
@@ -73,6 +77,10 @@ def _of_own(handler: Handler[DatabaseSlice], documents_of: Callable[[Command], D
             if not service.has(id_key, distribution):
                 raise Undecided(Outcome(MOVED, data=distribution, time_ms=target.staged.time_ms))
             _check_open(target, collection, command)
+            if collection is not None and collection.indexes:
+                indexed[name] = collection
+        if indexed and target.needs_permits and any(each.has_claims for each in indexed.values()):
+            return with_ledger(handler, target, command, indexed.values())
         return handler(target, command)
 
     return handle
@@ -175,10 +183,9 @@ def when_closed(drop: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
 
 
 def create_index_on_primary(target: DatabaseSlice, command: Command) -> Outcome:
-    """Create an index. A unique one can only be enforced where all documents of the collection are."""
     is_whole = _is_whole(target, command[3])
     definition = parse_index_definition(orjson.loads(command[4]))
-    if not is_whole and definition.rejects_duplicates:
+    if not is_whole and definition.rejects_duplicates and _lacks_claims(target):
         return _refuse_unique(target, command[3])
     outcome, service = create_index(target, command), target.service
     assert service is not None, command[3]
@@ -190,11 +197,9 @@ def create_index_on_primary(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def create_indexes_on_primary(target: DatabaseSlice, command: Command) -> Outcome:
-    """The same for several indexes. The shards learn that they are a cohort."""
-    _, _, _, name, specifications, _ = command
+    """Create several indexes. The shards learn that they are a cohort."""
+    name = command[3]
     is_whole = _is_whole(target, name)
-    if not is_whole and any(parse_index_definition(orjson.loads(each)).rejects_duplicates for each in specifications):
-        return _refuse_unique(target, name)
     # This group knows itself which indexes of a whole collection have failed.
     outcome = create_indexes(target, (*command[:5], ()) if is_whole else command)
     service, collection = target.service, target.collection(name)
@@ -210,12 +215,22 @@ def create_indexes_on_primary(target: DatabaseSlice, command: Command) -> Outcom
 
 
 def set_index_on_primary(target: DatabaseSlice, command: Command) -> Outcome:
-    _, _, _, name, _, encoded = command
-    changes = orjson.loads(encoded)
-    asks_unique = changes.get("unique") or changes.get("prepare_unique")
-    if asks_unique and target.collection(name) is not None and not _is_whole(target, name):
-        return _refuse_unique(target, name)
-    return set_index(target, command)
+    _, _, _, name, index_name, _ = command
+    collection = target.collection(name)
+    index = None if collection is None else collection.index(index_name)
+    if collection is None or index is None or index.definition.prepare_unique or _is_whole(target, name):
+        return set_index(target, command)
+    outcome = set_index(target, command)
+    if index.definition.prepare_unique:
+        # Safety: the id names the claims. A shard that has missed a time without them must not rely on its old ones.
+        index.definition = index.definition._replace(id=collection.next_index_id)
+        index.prefix = target.staged.keys.index_prefix(collection.id, collection.next_index_id)
+        collection.next_index_id += 1
+    return outcome
+
+
+def _lacks_claims(target: DatabaseSlice) -> bool:
+    return target.staged.progress.feature_level < ALL_OVER_SHARDS_LEVEL
 
 
 def _is_whole(target: DatabaseSlice, name: str) -> bool:
@@ -306,14 +321,20 @@ def describe(collection: Collection | None, service: Service) -> Described | Non
     """Return a collection of the primary shard in the form in which ALIGN has it."""
     if collection is None:
         return None
-    specifications = tuple(map(_described_index, collection.indexes))
+    is_whole = distribution_of(collection.options).is_whole
+    # An index of a collection that spans shards fails in the primary shard only by FAIL_INDEX. The shards remove it.
+    indexes = [index for index in collection.indexes if is_whole or index.definition.state != "failed"]
+    specifications = tuple([_described_index(index, is_whole=is_whole) for index in indexes])
     is_closed = service.is_closed(collection.name)
     requested = sorted([index for name, index in service.requested if name == collection.name])
     return collection.id, collection.created_ms, collection.options, specifications, is_closed, *requested
 
 
-def _described_index(index: CollectionIndex) -> bytes:
-    return encode_json(index.definition.specification() | ({COHORT: index.cohort} if index.cohort else {}))
+def _described_index(index: CollectionIndex, *, is_whole: bool) -> bytes:
+    described = index.definition.specification() | ({COHORT: index.cohort} if index.cohort else {})
+    if index.definition.rejects_duplicates and not is_whole:
+        described[CLAIMS] = index.definition.id
+    return encode_json(described)
 
 
 def describe_log(log: ChangeLog | None, service: Service) -> Described:
@@ -392,8 +413,11 @@ def _align_indexes(
     """Have exactly these indexes. One whose build has failed is built again only if it is `requested`."""
     described = [*map(orjson.loads, specifications)]
     cohorts = {each["name"]: each.pop(COHORT, "") for each in described}
+    tables = {each["name"]: each.pop(CLAIMS) for each in described if CLAIMS in each}
     wanted = {each["name"]: parse_index_definition(each) for each in described}
     may_redefine = target.staged.progress.feature_level >= SWITCHES_LEVEL
+    in_force = [each.definition for each in collection.indexes if each.claims and each.is_between_tables]
+    _align_claims(target, collection, tables, wanted)
     for index in list(collection.indexes):
         definition = wanted.get(index.definition.name)
         is_same = index.definition.has_same_entries if may_redefine else index.definition.is_same_index
@@ -401,7 +425,8 @@ def _align_indexes(
             remove_index(target, collection, index)
     for index in list(collection.indexes):
         # Safety: the build may succeed now, and the index would delete documents though no user has asked for it again.
-        if index.definition.state == "failed" and index.definition.name in requested:
+        # One with claims is only built again under another id, when the primary shard knows of its failure.
+        if index.definition.state == "failed" and index.definition.name in requested and index.claims is None:
             remove_index(target, collection, index)
             continue
         definition = wanted.pop(index.definition.name)
@@ -411,3 +436,23 @@ def _align_indexes(
             index.cohort, collection.is_described_anew = cohorts[definition.name], True
     for definition in wanted.values():
         add_index(target, collection, definition, cohorts[definition.name])
+        if definition.name in tables:
+            staged, index = target.staged, collection.indexes[-1]
+            index.add_claims(staged.keys, collection.id, tables[definition.name], staged.next_revision(0))
+            index.was_in_force = any(map(definition.is_same_index, in_force))
+
+
+def _align_claims(
+    target: DatabaseSlice, collection: Collection, tables: dict[str, int], wanted: dict[str, IndexDefinition]
+) -> None:
+    """Remove the indexes whose claims are not those of `tables`, which has their ids by the names of the indexes."""
+    names = {table_id: name for name, table_id in tables.items()}
+    for index in list(collection.indexes):
+        name = None if index.claims is None else names.get(index.claims.id)
+        if name is None and index.definition.name in tables:
+            remove_index(target, collection, index)
+        elif name is None and index.claims is not None:
+            target.drop_claims(collection, index)
+        elif name is not None and name != index.definition.name:
+            # It has taken the place of an index that was made unique.
+            redefine(target, collection, index, wanted[name])

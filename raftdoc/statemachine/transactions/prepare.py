@@ -18,6 +18,7 @@ import msgpack
 
 from raftdoc.statemachine.changes.log import with_commit_time
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
+from raftdoc.statemachine.commands.claims import pack_holdings
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.commands.transactions import Verdict
 from raftdoc.statemachine.database_slice import DatabaseSlice
@@ -82,6 +83,8 @@ def prepare(target: DatabaseSlice, command: Command) -> Outcome:
     ordinal = staged.ordinal
     target.roll_back(savepoint)
     staged.ordinal = ordinal
+    if target.ledger is not None:
+        target.ledger.check()
     locks = _checked(fields, id) | dict.fromkeys(named, Lock((id,)))
     for revision, operation, name, id_key, document in written:
         locks[name, id_key] = Lock((id,), revision, operation, document)
@@ -90,6 +93,9 @@ def prepare(target: DatabaseSlice, command: Command) -> Outcome:
         name: None if (found := target.collection(name)) is None else found.id for name in fields.collections
     }
     vote = {**outcome.data, "collections": collections}
+    if target.ledger is not None and target.ledger.given_up:
+        # The transaction may give these keys to documents in other shards.
+        vote["given_up"] = pack_holdings(target.ledger.given_up)
     _hold(target, id, locks, earlier, fields, vote, byte_count=staged.work_bytes + staged.index_bytes - work_before)
     return outcome._replace(data=vote)
 
@@ -104,7 +110,7 @@ def _refuse_collections(target: DatabaseSlice, fields: Transaction) -> Outcome |
         collection = target.collection(fields.collections[number])
         if collection is None and creates_document(step):
             raise Undecided(Outcome(MOVED, time_ms=target.staged.time_ms))
-        if collection is not None and any(index.definition.unique for index in collection.indexes):
+        if collection is not None and any(each.definition.unique and not each.claims for each in collection.indexes):
             detail = f"{collection.name} has a unique index, and transactions over groups cannot write it here"
             return Outcome("conflict", data={"detail": detail}, time_ms=target.staged.time_ms)
         if collection is not None and collection.order is not None:
@@ -204,8 +210,15 @@ def _commit(target: DatabaseSlice, earlier: Sequence[Written], last: Sequence[Wr
     """
     old = {(one.collection, one.id_key): stored(target, (one.collection, one.id_key)) for one in last}
     writer, target.writer = target.writer, None
-    for revision, operation, name, id_key, document in last:
+    left = dict(old)
+    for revision, _, name, id_key, _ in last:
         collection, before = _collection(target, name), old[name, id_key]
+        if before is not None and collection.has_claims:
+            # Documents may exchange the keys of a unique index, so all old ones go first.
+            delete_document(target, collection, id_key, before, revision)
+            left[name, id_key] = None
+    for revision, operation, name, id_key, document in last:
+        collection, before = _collection(target, name), left[name, id_key]
         if document is not None:
             write_document(target, collection, id_key, document, before, operation, revision)
         elif before is not None:

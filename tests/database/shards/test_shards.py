@@ -36,7 +36,6 @@ from raftdoc.errors import (
     Moved,
     NoLeader,
     NotFound,
-    OnePartOnly,
     PreconditionFailed,
     UpgradeUnfinished,
 )
@@ -666,10 +665,6 @@ async def test_collections_and_indexes_are_alike_in_every_shard(world: World) ->
     (status,) = await database.list_indexes(request(), "shop", "orders")
     assert (status.info.entry_count, status.documents_total) == (len(IDS), len(IDS))
     assert (await database.operation(request(), made.operation)).state == "done"
-    with pytest.raises(OnePartOnly, match="whole"):
-        await database.create_index(
-            request(), "shop", "users", {"fields": {"email": 1}, "unique": True, "sparse": True}
-        )
     with pytest.raises(InvalidRequest, match="when the collection is created"):
         await database.set_collection(request(), "shop", "orders", {"near": "/"})
     await database.drop_index(request(), "shop", "orders", "n_1")

@@ -331,8 +331,9 @@ def test_shards_get_the_indexes_and_options_of_the_primary_shard() -> None:
     assert shard.machine.collection("orders").options == primary.machine.collection("orders").options
 
 
-def test_a_unique_index_needs_a_whole_collection() -> None:
-    primary = _primary()
+def test_a_unique_index_needs_a_whole_collection_below_cluster_version_3() -> None:
+    primary = Runner(level=2)
+    primary.one(commands.serve(None))
     unique = parse_index_definition({"fields": {"email": 1}, "unique": True})
     refused = primary.one(commands.create_index("users", unique))
     assert refused.code == OnePartOnly.code

@@ -1,0 +1,155 @@
+"""The background work of a shard's leader for unique indexes over shards: see `statemachine.claims`.
+
+It builds them, reports a failed one to the primary shard, and removes the entries of claims whose documents have lost
+their keys. Nothing depends on that removal but space. It begins when a shard has many more claims than its share of the
+index's entries, so it costs a few reads for each delete, and nothing in a collection that only grows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from raftdoc.database.descriptions import IndexStatus
+from raftdoc.database.writes.primary_shard import PrimaryShard
+from raftdoc.limits import INDEX_STEP_BYTES_MAX, INDEX_STEP_DOCUMENTS_MAX, NS_PER_MS, NS_PER_S
+from raftdoc.node.node import Node
+from raftdoc.node.replica import Replica
+from raftdoc.routing.claims import KEYS_PER_COMMAND, NotNow, Shards, revoke
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.pacing import STEP_TIMEOUT_MS
+from raftdoc.routing.requests import Request
+from raftdoc.routing.router import Router
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.claims.table import NO_TICKET
+from raftdoc.statemachine.claims.view import TableInfo
+from raftdoc.statemachine.commands.claims import Listed, TableRef, Take, Tenure
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.indexes.reads import Build
+from raftdoc.statemachine.transactions.locks import deadline_ms
+
+LOOK_INTERVAL_NS: Final = 30 * NS_PER_S
+SURPLUS_MIN: Final = 256
+"""The claims that a shard keeps beyond one and a half times its share."""
+BATCHES_PER_ROUND: Final = 8
+"""Then the builds and the expiry of the shard have their turn."""
+
+
+@dataclass(slots=True)
+class _Collecting:
+    """What the leader of a shard knows of its surplus. The next leader begins again."""
+
+    next_look_ns: int
+    counts: dict[TableRef, int] = field(default_factory=dict)
+    """The numbers of claims that were last found to be in order."""
+    passes: dict[TableRef, bytes] = field(default_factory=dict)
+    """The claim key after which each running pass continues."""
+
+
+class ClaimKeeper:
+    def __init__(
+        self,
+        node: Node,
+        directory: Directory,
+        router: Router,
+        primary: PrimaryShard,
+        own_request: Callable[[int], Request],
+        list_indexes: Callable[[Request, str, str], Awaitable[list[IndexStatus]]],
+    ) -> None:
+        self._node = node
+        self._directory = directory
+        self._router = router
+        self._primary = primary
+        self._own_request = own_request
+        self._list_indexes = list_indexes
+        self._collecting: WeakKeyDictionary[DatabaseMachine, _Collecting] = WeakKeyDictionary()
+
+    def has_work(self, machine: DatabaseMachine) -> bool:
+        view = machine.claims
+        if view is None:
+            return False
+        collecting = self._collecting_in(machine)
+        return bool(collecting.passes or view.failed()) or self._node.clock.now_ns() >= collecting.next_look_ns
+
+    async def build(self, replica: Replica, machine: DatabaseMachine, build: Build) -> None:
+        """Do the next step of a build. Each one waits for its claims, so they cannot follow each other in the log."""
+        stop = machine.next_stop(build, documents_max=INDEX_STEP_DOCUMENTS_MAX, bytes_max=INDEX_STEP_BYTES_MAX)
+        command = commands.build_index(*build.ref, build.built_to, stop)
+        await self._router.write(replica.group, command, self._deadline_ns(), has_key=True)
+
+    async def work(self, replica: Replica, machine: DatabaseMachine) -> None:
+        """Report failed indexes, and go on with the removal of claims. Raises RaftdocError if a shard is silent."""
+        view, record = machine.claims, self._directory.owner_of(replica.group)
+        if view is None or record is None or replica.group not in record.parts:
+            return
+        for table in view.failed():
+            command = commands.fail_index(table.ref, table.of.failure)
+            await self._router.write(record.group, command, self._deadline_ns(), has_key=True)
+            await self._primary.settle(record, self._deadline_ns())
+        collecting, now_ns = self._collecting_in(machine), self._node.clock.now_ns()
+        if now_ns >= collecting.next_look_ns:
+            collecting.next_look_ns = now_ns + LOOK_INTERVAL_NS
+            await self._look(collecting, machine, record.name, len(record.parts))
+        for ref in list(collecting.passes):
+            await self._go_on(collecting, replica, machine, ref)
+
+    async def _look(self, collecting: _Collecting, machine: DatabaseMachine, database: str, shard_count: int) -> None:
+        """Begin a pass over each table that has a surplus. One that has not changed needs no question."""
+        view = machine.claims
+        tables = [] if view is None else view.tables()
+        known = collecting.counts = {each.ref: collecting.counts.get(each.ref, 0) for each in tables}
+        for table in tables:
+            if table.claim_count <= SURPLUS_MIN or table.ref in collecting.passes:
+                continue
+            # Deletes leave the claims as they are, but this shard has its share of them too.
+            count = table.claim_count - table.of.entry_count
+            if count == known[table.ref]:
+                continue
+            if table.claim_count > await self._entry_count(database, table) * 3 // 2 // shard_count + SURPLUS_MIN:
+                collecting.passes[table.ref] = b""
+            else:
+                known[table.ref] = count
+
+    async def _entry_count(self, database: str, table: TableInfo) -> int:
+        """Return the number of entries that an index has in all shards. One that is not ready keeps all its claims."""
+        statuses = await self._list_indexes(self._own_request(self._deadline_ns()), database, table.ref.collection)
+        ready = [each.info for each in statuses if each.info.definition.state == "ready"]
+        return next((each.entry_count for each in ready if each.definition.id == table.ref.table_id), 1 << 62)
+
+    async def _go_on(self, collecting: _Collecting, replica: Replica, machine: DatabaseMachine, ref: TableRef) -> None:
+        for _ in range(BATCHES_PER_ROUND):
+            view = machine.claims
+            claims = {} if view is None else view.after(ref, collecting.passes[ref], KEYS_PER_COMMAND)
+            if not claims or not replica.is_leader:
+                del collecting.passes[ref]
+                return
+            collecting.passes[ref] = max(claims)
+            # The next look finds what is left.
+            with suppress(NotNow):
+                await self._free(replica, self._router.shards_of(replica.group, self._deadline_ns()), ref, claims)
+
+    async def _free(
+        self, replica: Replica, shards: Shards, ref: TableRef, claims: Mapping[bytes, Sequence[Listed]]
+    ) -> None:
+        """Remove the entries whose documents lack their keys. Those of writes that may still be running stay."""
+        is_old = partial(_is_older, self._node.clock.wall_ms())
+        tenures = await revoke(shards, [(ref, key, each) for key in claims for each in claims[key] if is_old(each)])
+        takes = [Take(key, None, [each[:2]]) for (key, each), tenure in tenures.items() if tenure == Tenure.LACKS]
+        if takes:
+            await shards.ask(replica.group, commands.take_claims(ref, NO_TICKET, takes))
+
+    def _collecting_in(self, machine: DatabaseMachine) -> _Collecting:
+        if machine not in self._collecting:
+            self._collecting[machine] = _Collecting(self._node.clock.now_ns() + LOOK_INTERVAL_NS)
+        return self._collecting[machine]
+
+    def _deadline_ns(self) -> int:
+        return self._node.clock.now_ns() + STEP_TIMEOUT_MS * NS_PER_MS
+
+
+def _is_older(time_ms: int, entry: Listed) -> bool:
+    return deadline_ms(entry.ticket) < time_ms

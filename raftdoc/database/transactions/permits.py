@@ -1,0 +1,62 @@
+"""The permits of a cross-shard transaction for unique indexes: see `statemachine.claims`.
+
+The claims of all its shards are taken together. So the earlier of two writes gets a key, and a key can go from one
+document to another within the transaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from raftdoc.ids import GroupId
+from raftdoc.routing.claims import Claimer, Want, wants_of
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.pacing import paced
+from raftdoc.routing.router import FORESEEN_BYTES_MAX
+from raftdoc.statemachine.claims.keys import inserted
+from raftdoc.statemachine.claims.ledger import UNCLAIMED
+from raftdoc.statemachine.commands import ParticipantShare
+from raftdoc.statemachine.commands.claims import Holding, unpack_holdings
+from raftdoc.statemachine.outcome import Outcome
+
+
+def wants_ahead(directory: Directory, participants: Mapping[GroupId, ParticipantShare]) -> list[Want]:
+    """Return the keys of a small transaction that only inserts, in its order. Only the shards know those of others."""
+    views = [directory.claims(group) for group in participants]
+    writes = [write for share in participants.values() for write in share.writes] if all(views) else []
+    documents = [*inserted(writes)]
+    if len(documents) < len(writes) or sum([len(body) for _, _, body in documents]) > FORESEEN_BYTES_MAX:
+        return []
+    wants = []
+    for view, (group, share) in zip(views, participants.items(), strict=True):
+        if view is not None and writes:
+            positions = {(name, step[1]): at for (name, step), at in zip(share.writes, share.numbers[1], strict=True)}
+            for table, holdings in view.of_new(inserted(share.writes)).items():
+                wants += [Want(group, table, *each, False, positions[table.collection, each[1]]) for each in holdings]
+    return sorted(wants, key=lambda want: want.position)
+
+
+async def satisfy_votes(
+    claimer: Claimer, participants: Mapping[GroupId, ParticipantShare], votes: Mapping[GroupId, Outcome]
+) -> None:
+    """Get what the shards lack that have voted `unclaimed`. Raises as `Claimer.satisfy` does."""
+    first: dict[bytes, int] = {}
+    last: dict[tuple[str, bytes], int] = {}
+    for share in participants.values():
+        async for (name, step), position in paced(zip(share.writes, share.numbers[1], strict=True)):
+            first[step[1]] = min(position, first.get(step[1], position))
+            last[name, step[1]] = position
+    lacking = {group: vote for group, vote in votes.items() if vote.code == UNCLAIMED}
+    wants = [
+        want._replace(position=last[want.table.collection, want.owner])
+        for group, vote in lacking.items()
+        async for want in paced(wants_of(group, vote))
+    ]
+    wants.sort(key=lambda want: want.position)
+    await claimer.satisfy(wants, lacking.values(), {each: first[each[1]] for each in given_up(votes.values())})
+
+
+def given_up(votes: Iterable[Outcome]) -> set[Holding]:
+    """Return the keys that documents lose if the transaction commits."""
+    told = [vote.data.get("given_up", ()) for vote in votes if vote.is_ok or vote.code == UNCLAIMED]
+    return {holding for holdings in told for holding in unpack_holdings(holdings)}

@@ -1,0 +1,233 @@
+"""Gets the permits that a write needs for unique indexes over shards. `statemachine.claims` has the protocol.
+
+    claimer = router.claimer(group, deadline_ns)
+    await claimer.take_ahead(wants)                              # optional: it saves a refused attempt
+    outcome = await send(claimer.permitted(group, command))
+    if outcome.code == UNCLAIMED:
+        await claimer.satisfy(wants_of(group, outcome), [outcome])    # and send the command again
+
+One claimer serves one command, or all PREPAREs of one transaction. It keeps nothing that must outlive it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from types import MappingProxyType
+from typing import Final, NamedTuple, TypeVar
+
+from raftdoc.document.shard_hash import hash_of
+from raftdoc.ids import GroupId
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.pacing import paced
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.claims.table import Entry
+from raftdoc.statemachine.commands.claims import Holding, Listed, TableRef, Take, Tenure, unpack_holdings
+from raftdoc.statemachine.outcome import Outcome
+
+S = TypeVar("S")
+T = TypeVar("T")
+
+KEYS_PER_COMMAND: Final = 256
+"""An id may have 2 KiB, so a command stays below the size of an entry."""
+COMMANDS_AT_ONCE: Final = 16
+NOTHING_GIVEN_UP: Final[Mapping[Holding, int]] = MappingProxyType({})
+
+
+class Want(NamedTuple):
+    """A key that a write gives to a document."""
+
+    group: GroupId
+    """The shard of the document."""
+    table: TableRef
+    key: bytes
+    owner: bytes
+    is_shared: bool = False
+    position: int = 0
+    """Of the document's last write in a transaction."""
+
+
+class Shards(NamedTuple):
+    """The way to the shards of one database."""
+
+    locate: Callable[[int], GroupId]
+    """Returns the shard of a hash."""
+    ask: Callable[[GroupId, bytes], Awaitable[Outcome]]
+    """Returns the outcome of a command that may be applied twice."""
+
+
+class NotNow(Exception):
+    """A shard does not have an index, or another write is about to decide who has a key. The caller waits a little,
+    and sends its command again."""
+
+
+def wants_of(group: GroupId, refusal: Outcome) -> list[Want]:
+    """Return what a command lacks that was refused as `unclaimed`."""
+    return [
+        Want(group, table, key, owner, is_shared)
+        for fields, is_shared, holdings in refusal.data["needs"]
+        for table in [TableRef(*fields)]
+        for key, owner in unpack_holdings(holdings)
+    ]
+
+
+class Claimer:
+    def __init__(self, shards: Shards, new_ticket: Callable[[int], bytes]) -> None:
+        """`new_ticket` takes a log time that the ticket has to outlast."""
+        self._shards = shards
+        self._new_ticket = new_ticket
+        self._ticket = b""
+        """It is made when it is first needed."""
+        self._granted: dict[GroupId, list[Holding]] = {}
+        self._taken: dict[GroupId, dict[bytes, bytes]] = {}
+        self._first: dict[bytes, Want] = {}
+        """By claim key. Invariant: the ticket lists only documents of this want's shard in that claim."""
+        self.handed_over: set[Holding] = set()
+        """Safety: a transaction may commit only if its votes say that documents give up these keys."""
+
+    def permitted(self, group: GroupId, command: bytes) -> bytes:
+        """Return a command for a group, with all that is known of its keys."""
+        granted, taken = self._granted.get(group, ()), self._taken.get(group, {})
+        return commands.permitted(command, self._ticket, granted, taken) if granted or taken else command
+
+    def forget_duplicates(self) -> None:
+        """Have them looked for again, because time has passed."""
+        self._taken.clear()
+
+    def begin_again(self, log_ms: int) -> None:
+        """Give up all permits, and take another ticket."""
+        self._ticket = self._new_ticket(log_ms)
+        self._granted, self._taken, self._first, self.handed_over = {}, {}, {}, set()
+
+    async def take_ahead(self, wants: Sequence[Want]) -> None:
+        """Take the keys that are free, before a shard has asked for them. It decides nothing about the others."""
+        firsts = [want async for want in paced(wants) if self._first.setdefault(want.key, want) is want]
+        try:
+            await self._take({want: Take(want.key, want.owner) for want in firsts})
+        except NotNow:
+            # The shard of the write knows its indexes better than this node.
+            return
+
+    async def satisfy(
+        self, wants: Sequence[Want], refusals: Iterable[Outcome], given_up: Mapping[Holding, int] = NOTHING_GIVEN_UP
+    ) -> None:
+        """Get a permit for each key, or find the document that has it. Of two wants of one key, the first wins.
+
+        `given_up` has the keys that other writes of the same transaction free, with the positions of these writes.
+
+        Raises:
+            NotNow: see there.
+        """
+        for refusal in refusals:
+            if refusal.data["is_over"]:
+                self.begin_again(refusal.time_ms)
+                raise NotNow
+        own = {}
+        async for want in paced(wants):
+            first = self._first.setdefault(want.key, want)
+            if first.group == want.group or want.is_shared:
+                own[want] = Take(want.key, want.owner)
+            else:
+                self._taken.setdefault(want.group, {})[want.key] = first.owner
+        blocked = await self._take(own)
+        entries = [(want.table, want.key, entry) for want, in_the_way in blocked.items() for entry in in_the_way]
+        tenures = await revoke(self._shards, entries)
+        decided = [(want, self._decide(want, blocked[want], tenures, given_up)) async for want in paced(blocked)]
+        if await self._take({want: take for want, take in decided if take is not None}):
+            raise NotNow
+
+    def _decide(
+        self,
+        want: Want,
+        in_the_way: Sequence[Listed],
+        tenures: Mapping[tuple[bytes, Listed], Tenure],
+        given_up: Mapping[Holding, int],
+    ) -> Take | None:
+        """Return how to take a claim whose tickets have ended. None: the key is a duplicate, which is noted.
+
+        Raises:
+            NotNow: a prepared transaction decides that.
+        """
+        cleared, beside = list[Entry](), list[Entry]()
+        for listed in in_the_way:
+            entry, tenure, holding = listed[:2], tenures[want.key, listed], (want.key, listed.owner)
+            if listed.owner == want.owner or tenure == Tenure.LACKS:
+                cleared.append(entry)
+            elif given_up.get(holding, want.position) < want.position:
+                # It stays listed, because the transaction may be aborted.
+                self.handed_over.add(holding)
+                beside.append(entry)
+            elif tenure == Tenure.IN_DOUBT and holding not in given_up:
+                raise NotNow
+            elif self._shards.locate(listed.owner_hash) == want.group and not want.is_shared:
+                # The index of that shard decides. The same command may delete the document first.
+                beside.append(entry)
+            else:
+                self._taken.setdefault(want.group, {})[want.key] = listed.owner
+                return None
+        return Take(want.key, want.owner, cleared, beside)
+
+    async def _take(self, takes: Mapping[Want, Take]) -> dict[Want, list[Listed]]:
+        """Have documents listed. Return those that are not, with the entries that are in their way."""
+        self._ticket = self._ticket or self._new_ticket(0)
+        blocked: dict[Want, list[Listed]] = {}
+        by_shard: dict[tuple[GroupId, TableRef, bool], list[Want]] = {}
+        async for want in paced(takes):
+            by_shard.setdefault((self._shards.locate(hash_of(want.key)), want.table, want.is_shared), []).append(want)
+
+        async def take(scope: tuple[GroupId, TableRef, bool], wants: Sequence[Want]) -> None:
+            group, table, is_shared = scope
+            command = commands.take_claims(table, self._ticket, [takes[want] for want in wants], is_shared=is_shared)
+            refused = dict(_checked(await self._shards.ask(group, command)).data)
+            for position, want in enumerate(wants):
+                if position in refused:
+                    blocked[want] = [Listed(*entry) for entry in refused[position]]
+                else:
+                    self._granted.setdefault(want.group, []).append((want.key, want.owner))
+
+        await _in_chunks(by_shard, take)
+        return blocked
+
+
+async def revoke(
+    shards: Shards, entries: Iterable[tuple[TableRef, bytes, Listed]]
+) -> dict[tuple[bytes, Listed], Tenure]:
+    """End the tickets of entries (table, claim key, entry), and return whether their documents have the keys.
+
+    Raises:
+        NotNow: a shard does not have the index.
+    """
+    tenures: dict[tuple[bytes, Listed], Tenure] = {}
+    by_shard: dict[tuple[GroupId, TableRef], list[tuple[bytes, Listed]]] = {}
+    async for table, key, listed in paced(entries):
+        by_shard.setdefault((shards.locate(listed.owner_hash), table), []).append((key, listed))
+
+    async def ask(scope: tuple[GroupId, TableRef], left: Sequence[tuple[bytes, Listed]]) -> None:
+        group, table = scope
+        while left:
+            command = commands.revoke(table, [(key, listed.owner, listed.ticket) for key, listed in left])
+            tenures.update(zip(left, map(Tenure, _checked(await shards.ask(group, command)).data), strict=True))
+            left = [each for each in left if tenures[each] == Tenure.NOT_ASKED]
+
+    await _in_chunks(by_shard, ask)
+    return tenures
+
+
+async def _in_chunks(items: Mapping[S, Sequence[T]], act: Callable[[S, Sequence[T]], Awaitable[None]]) -> None:
+    """Act on all items, a command's worth at a time, and a few commands at once."""
+    chunks = [*_chunks(items)]
+    for start in range(0, len(chunks), COMMANDS_AT_ONCE):
+        await fan_out(act(scope, chunk) for scope, chunk in chunks[start : start + COMMANDS_AT_ONCE])
+
+
+def _chunks(items: Mapping[S, Sequence[T]]) -> Iterator[tuple[S, Sequence[T]]]:
+    """Yield the first chunk of each scope, then the second one, and so on: so all shards work at once."""
+    for start in range(0, max(map(len, items.values()), default=0), KEYS_PER_COMMAND):
+        for scope, some in items.items():
+            if start < len(some):
+                yield scope, some[start : start + KEYS_PER_COMMAND]
+
+
+def _checked(outcome: Outcome) -> Outcome:
+    if not outcome.is_ok:
+        raise NotNow
+    return outcome

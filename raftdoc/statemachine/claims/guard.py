@@ -1,0 +1,82 @@
+"""Makes sure that no command gives a document a key of a unique index without a permit.
+
+`shards.handlers.only_served` sends every command that writes documents through `with_ledger`, if one of their
+collections has claims. `indexes.maintenance` and `indexes.batches` then note each key that they store or remove.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgpack
+
+from raftdoc.statemachine.claims.ledger import NO_PERMITS, Ledger, Permits
+from raftdoc.statemachine.collection import Collection
+from raftdoc.statemachine.commands.claims import unpack_holdings
+from raftdoc.statemachine.commands.ops import ONE_DOCUMENT_OPS, Command, Op
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.dispatch import Handler
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.refusal import LOCKED, Refused, Undecided
+from raftdoc.statemachine.transactions.locks import lock_of
+from raftdoc.statemachine.transactions.prepare import is_over
+
+_OF_ONE_WRITE: Final = ONE_DOCUMENT_OPS | {Op.MODIFY}
+
+
+def do_permitted(target: DatabaseSlice, command: Command) -> Outcome:
+    _, level, _, (ticket, granted, taken), inner = command
+    op, _, *rest = msgpack.unpackb(inner, use_list=False)
+    if is_over(target, ticket):
+        target.permits = Permits(is_over=True)
+    else:
+        target.permits = Permits(frozenset(unpack_holdings(granted)), dict(unpack_holdings(taken)))
+    try:
+        return target.handlers[op](target, (op, level, *rest))
+    finally:
+        target.permits = NO_PERMITS
+
+
+def with_ledger(
+    handler: Handler[DatabaseSlice], target: DatabaseSlice, command: Command, collections: Iterable[Collection]
+) -> Outcome:
+    """Do a command in collections that have claims, if it has all permits.
+
+    Raises:
+        Undecided: it lacks one, or a prepared transaction may free a key that is in its way. Nothing was changed.
+    """
+    staged, is_eager = target.staged, command[0] in _OF_ONE_WRITE
+    names = {collection.id: collection.name for collection in collections}
+    ledger = target.ledger = Ledger(staged, target.permits, names, is_eager=is_eager)
+    savepoint = None if is_eager else target.savepoint()
+    try:
+        try:
+            outcome = handler(target, command)
+        except Refused as refusal:
+            outcome = refusal.outcome
+        for document in ledger.met if staged.progress.prepared_count else ():
+            lock = lock_of(staged, document)
+            if lock is not None and lock.revision:
+                # Safety: the transaction may be committed already, and its client may rely on that.
+                raise Undecided(Outcome(LOCKED, data={"transaction": lock.holders[0]}, time_ms=staged.time_ms))
+        ledger.check()
+    except Undecided:
+        if savepoint is not None:
+            target.roll_back(savepoint)
+        raise
+    finally:
+        target.ledger = None
+    return outcome
+
+
+def building(build: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
+    """Return a handler for the steps of builds, which need permits like any write."""
+
+    def handle(target: DatabaseSlice, command: Command) -> Outcome:
+        collection = target.collection(command[3])
+        if collection is None or not collection.has_claims:
+            return build(target, command)
+        return with_ledger(build, target, command, [collection])
+
+    return handle

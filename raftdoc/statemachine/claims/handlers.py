@@ -1,0 +1,132 @@
+"""Applies TAKE_CLAIMS and REVOKE in a shard, and FAIL_INDEX in the primary shard."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from raftdoc.document.shard_hash import hash_of
+from raftdoc.limits import ENTRY_WORK_BYTES_MAX
+from raftdoc.statemachine.claims.keys import value_keys
+from raftdoc.statemachine.claims.table import NO_TICKET, ClaimTable, Entry
+from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
+from raftdoc.statemachine.commands.claims import Holding, TableRef, Take, Tenure
+from raftdoc.statemachine.commands.ops import Command
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.effort import DOCUMENT, INDEX_ENTRY, PARSED_BYTES_PER_US, elements_in
+from raftdoc.statemachine.indexes.records import CollectionIndex
+from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.refusal import Undecided
+from raftdoc.statemachine.shards.service import MOVED, PLAIN, distribution_of
+from raftdoc.statemachine.staging import Staged
+from raftdoc.statemachine.transactions.locks import lock_of
+from raftdoc.statemachine.transactions.prepare import end, is_over
+
+SHARERS_MAX: Final = 1000
+"""The documents that may have one key in an index with `prepare_unique`. A claim is read and written as a whole."""
+
+
+def take_claims(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, *ref, ticket, takes, is_shared = command
+    staged, service = target.staged, target.service
+    collection, _, table = _find(target, TableRef(*ref))
+    if service is None or not all(service.has(take[0], PLAIN) for take in takes):
+        raise _moved(staged)
+    staged.spend(INDEX_ENTRY * len(takes))
+    near, refused = distribution_of(collection.options).near, []
+    for position, take in enumerate(takes):
+        if in_the_way := _take(staged, table, ticket, Take(*take), is_shared=is_shared):
+            refused.append((position, tuple([(*entry, hash_of(entry[0], near)) for entry in in_the_way])))
+    return Outcome(OK, data=tuple(refused), time_ms=staged.time_ms)
+
+
+def list_claims(target: DatabaseSlice, ref: TableRef, holdings: Iterable[Holding]) -> None:
+    """Do what `commands.list_claims` does, within another command. The keys have to be those of this shard."""
+    _, _, table = _find(target, ref)
+    for key, owner in holdings:
+        target.staged.spend(INDEX_ENTRY)
+        _take(target.staged, table, NO_TICKET, Take(key, owner), is_shared=True)
+
+
+def _take(staged: Staged, table: ClaimTable, ticket: bytes, take: Take, *, is_shared: bool) -> list[Entry]:
+    """Change a claim, or return the entries that are in the way."""
+    old = table.get(staged, take.key)
+    staged.spend(len(old))
+    cleared = frozenset(take.cleared)
+    new = [entry for entry in old if entry not in cleared]
+    if take.owner is not None and (take.owner, ticket) not in new:
+        if not is_shared:
+            # The proposer gives the entries of its own ticket to one shard only, whose index decides between them.
+            in_the_way = [entry for entry in new if entry[1] != ticket and entry not in take.beside]
+            if in_the_way:
+                return in_the_way
+        elif len(new) >= SHARERS_MAX and ticket != NO_TICKET:
+            return new
+        new.append((take.owner, ticket))
+    table.put(staged, take.key, old, new)
+    return []
+
+
+def revoke(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, *ref, entries = command
+    staged, service = target.staged, target.service
+    collection, index, table = _find(target, TableRef(*ref))
+    distribution = distribution_of(collection.options)
+    if service is None or not all(service.has(owner, distribution) for _, owner, _ in entries):
+        raise _moved(staged)
+    known: dict[bytes, tuple[set[bytes], set[bytes]]] = {}
+    tenures = bytearray()
+    for key, owner, ticket in entries:
+        if owner not in known:
+            if staged.entry_work_bytes >= ENTRY_WORK_BYTES_MAX:
+                tenures.append(Tenure.NOT_ASKED)
+                continue
+            known[owner] = _keys_of(staged, collection, index, table, owner)
+        # Safety: a write with this ticket may still be on its way. It must not give the document the key any more.
+        if not is_over(target, ticket):
+            end(target, ticket, is_committed=False)
+        has, will_have = [key in keys for keys in known[owner]]
+        tenures.append(Tenure.IN_DOUBT if has != will_have else Tenure.HAS if has else Tenure.LACKS)
+    return Outcome(OK, data=bytes(tenures), time_ms=staged.time_ms)
+
+
+def _keys_of(
+    staged: Staged, collection: Collection, index: CollectionIndex, table: ClaimTable, id_key: bytes
+) -> tuple[set[bytes], set[bytes]]:
+    """Return the claim keys that a document has, and those that it has if a prepared transaction commits."""
+
+    def keys_in(body: bytes | None) -> set[bytes]:
+        text = body or b""
+        staged.work_bytes += len(text)
+        staged.spend(DOCUMENT + len(text) // PARSED_BYTES_PER_US + INDEX_ENTRY * elements_in(text))
+        return {*map(table.key_of, value_keys(index.maker, body))}
+
+    stored = staged.get(collection.prefix + id_key)
+    now = keys_in(stored and stored[DOCUMENT_HEADER.size :])
+    lock = lock_of(staged, (collection.name, id_key)) if staged.progress.prepared_count else None
+    return now, now if lock is None or not lock.revision else keys_in(lock.document)
+
+
+def fail_index(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, name, collection_id, table_id, failure = command
+    collection = target.collection(name)
+    if collection is not None and collection.id == collection_id:
+        for index in collection.indexes:
+            if index.definition.id == table_id and index.definition.state != "failed":
+                target.fail_index(collection, index, failure)
+                return Outcome(OK, time_ms=target.staged.time_ms)
+    return Outcome("index_not_found", time_ms=target.staged.time_ms)
+
+
+def _find(target: DatabaseSlice, ref: TableRef) -> tuple[Collection, CollectionIndex, ClaimTable]:
+    """Raises: Undecided: this shard does not have the index yet, or not any more."""
+    collection = target.collection(ref.collection)
+    if collection is not None and collection.id == ref.collection_id:
+        for index in collection.indexes:
+            if index.claims is not None and index.claims.id == ref.table_id:
+                return collection, index, index.claims
+    raise _moved(target.staged)
+
+
+def _moved(staged: Staged) -> Undecided:
+    return Undecided(Outcome(MOVED, time_ms=staged.time_ms))

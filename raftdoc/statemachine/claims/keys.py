@@ -1,0 +1,70 @@
+"""The claims that a document needs. They follow from the document alone, like the entries of its indexes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection as Many
+from collections.abc import Iterable, Iterator, Sequence
+
+from raftdoc.document.member_search import decode_named
+from raftdoc.errors import NotIndexable
+from raftdoc.query.indexes.entries import KeyMaker
+from raftdoc.query.indexes.work import DocumentWork
+from raftdoc.statemachine.claims.table import claim_key
+from raftdoc.statemachine.collection import Collection
+from raftdoc.statemachine.commands.claims import Holding, TableRef
+from raftdoc.statemachine.commands.ops import TRANSACTION_OPS, Command, Op
+from raftdoc.statemachine.documents.update_steps import Step, StepKind
+
+
+def value_keys(maker: KeyMaker, body: bytes | None) -> Many[bytes]:
+    """Return the keys of a document (normal JSON) in an index. One that the index cannot take has none."""
+    if body is None:
+        return ()
+    try:
+        return maker.entries(decode_named(body, maker.members), DocumentWork(len(body))).entries
+    except NotIndexable:
+        return ()
+
+
+def claims_of(collection: Collection, documents: Sequence[tuple[bytes, bytes]]) -> dict[TableRef, list[Holding]]:
+    """Return the claims of documents (id key, normal JSON), in their order. It may run beside apply.
+
+    `collection` may be that of any group of the database, also of its only one.
+    """
+    claims = {}
+    for index in collection.indexes:
+        definition = index.definition
+        if definition.rejects_duplicates and definition.state != "failed":
+            table = TableRef(collection.name, collection.id, definition.id if index.claims is None else index.claims.id)
+            # Safety: a partial filter counts its tests in itself, and the counts decide what apply does.
+            maker = index.maker if definition.partial is None else definition.key_maker()
+            claims[table] = [
+                (claim_key(collection.id, table.table_id, value_key), id_key)
+                for id_key, body in documents
+                for value_key in value_keys(maker, body)
+            ]
+    return claims
+
+
+def whole_documents(command: Command) -> Iterator[tuple[str, bytes, bytes]]:
+    """Yield the collection, id key and body of the documents that a command brings to create them, or to put them."""
+    op = command[0]
+    if op == Op.GUARDED:
+        yield from whole_documents(command[4])
+    elif op in (Op.PUT, Op.PUT_IF, Op.CREATE):
+        yield command[3], command[4], command[5]
+    elif op == Op.CREATE_MANY:
+        for id_key, body in zip(command[4][::2], command[4][1::2], strict=True):
+            yield command[3], id_key, body
+    elif op == Op.PUT_MANY:
+        for _, _, id_key, body in command[4]:
+            yield command[3], id_key, body
+    elif op == Op.WRITE_MANY:
+        yield from inserted((command[3], step) for step in command[5])
+    elif op in TRANSACTION_OPS:
+        yield from inserted((command[3][number], step) for number, step in command[6])
+
+
+def inserted(writes: Iterable[tuple[str, Step]]) -> Iterator[tuple[str, bytes, bytes]]:
+    """Yield the same for the inserts among some steps."""
+    return ((name, step[1], step[2]) for name, step in writes if step[0] == StepKind.INSERT)

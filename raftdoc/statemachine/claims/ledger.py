@@ -1,0 +1,102 @@
+"""The keys of unique indexes that one command gives to documents or takes from them, and the permits that it has."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from collections.abc import Set as AbstractSet
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+from raftdoc.statemachine.claims.table import ClaimTable
+from raftdoc.statemachine.commands.claims import Holding, TableRef, pack_holdings
+from raftdoc.statemachine.effort import INDEX_ENTRY
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.refusal import Undecided
+from raftdoc.statemachine.staging import Staged
+
+UNCLAIMED: Final = "unclaimed"
+"""The code for a command that lacks permits. It decides nothing. Its data have `needs`: [[table, is shared, holdings]];
+`given_up`: holdings; and `is_over`: whether its ticket has ended."""
+
+
+class Permits(NamedTuple):
+    granted: AbstractSet[Holding] = frozenset()
+    taken: Mapping[bytes, bytes] = MappingProxyType({})
+    """By claim key: the id key of a document in another shard that has the key."""
+    is_over: bool = False
+    """Whether the ticket has ended. Then nothing is granted."""
+
+
+NO_PERMITS: Final = Permits()
+
+
+class Ledger:
+    """Only the effect of the whole command counts: a key that a document gets and loses again needs no permit."""
+
+    __slots__ = ("_gained", "_is_eager", "_names", "_permits", "_staged", "given_up", "met")
+
+    def __init__(self, staged: Staged, permits: Permits, names: Mapping[int, str], *, is_eager: bool) -> None:
+        """`names` are those of the collections, by id. A command of one write `is_eager`: it is checked before it
+        changes anything, so it needs no savepoint."""
+        self._staged = staged
+        self._permits = permits
+        self._names = names
+        self._is_eager = is_eager
+        self._gained: dict[Holding, tuple[int, int, bool]] = {}
+        """The ids of the collection and of the table, and whether other documents may have the key too."""
+        self.given_up: dict[Holding, None] = {}
+        self.met: list[tuple[str, bytes]] = []
+        """The documents of this shard whose keys were in the way of a write."""
+
+    @property
+    def has_taken(self) -> bool:
+        """Whether it knows of any duplicate in another shard."""
+        return bool(self._permits.taken)
+
+    def holder(self, table: ClaimTable, value_key: bytes, id_key: bytes) -> bytes | None:
+        """Return the id key of another document that the proposer has found with a key."""
+        taken = self._permits.taken
+        holder = taken.get(table.key_of(value_key)) if taken else None
+        return None if holder == id_key else holder
+
+    def meet(self, table: ClaimTable, id_key: bytes) -> None:
+        self.met.append((self._names[table.collection_id], id_key))
+
+    def note(
+        self, table: ClaimTable, id_key: bytes, removed: Iterable[bytes], made: Iterable[bytes], *, is_shared: bool
+    ) -> None:
+        """Note the value keys that a document loses, and then those that it gets."""
+        gained, given_up, key_of = self._gained, self.given_up, table.key_of
+        scope = table.collection_id, table.id, is_shared
+        for value_key in removed:
+            self._staged.spend(INDEX_ENTRY)
+            holding = key_of(value_key), id_key
+            if gained.pop(holding, None) is None:
+                given_up[holding] = None
+        for value_key in made:
+            self._staged.spend(INDEX_ENTRY)
+            holding = key_of(value_key), id_key
+            if holding in given_up:
+                del given_up[holding]
+            else:
+                gained[holding] = scope
+
+    def end_write(self) -> None:
+        """Say that all keys of a write are noted, and that it has changed nothing yet. Raises as `check` does."""
+        if self._is_eager:
+            self.check()
+
+    def check(self) -> None:
+        """Raises: Undecided: a document gets a key without a permit."""
+        granted, lacking = self._permits.granted, dict[tuple[int, int, bool], list[Holding]]()
+        for holding, scope in self._gained.items():
+            if holding not in granted:
+                lacking.setdefault(scope, []).append(holding)
+        if not lacking:
+            return
+        needs = [
+            (tuple(TableRef(self._names[collection_id], collection_id, table_id)), is_shared, pack_holdings(holdings))
+            for (collection_id, table_id, is_shared), holdings in lacking.items()
+        ]
+        data = {"needs": tuple(needs), "given_up": pack_holdings(self.given_up), "is_over": self._permits.is_over}
+        raise Undecided(Outcome(UNCLAIMED, data=data, time_ms=self._staged.time_ms))

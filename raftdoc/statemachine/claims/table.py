@@ -1,0 +1,75 @@
+"""The claims that one shard stores for one index.
+
+    INDEX key                                           value
+    collection id | index id + 2^31 | claim key         msgpack [[id key, ticket]]
+
+A claim key is a hash of the index's key, so it is short whatever the values are. The hash is a cryptographic one: users
+choose the values, and two values with one hash would count as duplicates. Claims are not documents, so no listing,
+feed, count or backup has to leave them out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from hashlib import blake2b
+from struct import Struct
+from typing import Final, TypeAlias
+
+import msgpack
+
+from raftdoc.statemachine.staging import DIGEST_MASK, Staged, digest_of
+
+CLAIM_KEY_BYTES: Final = 16
+CLAIMS_BIT: Final = 1 << 31
+"""Added to the id of an index, in the keys of its claims."""
+NO_TICKET: Final = bytes(16)
+"""The ticket of an entry whose document has the key already. Its deadline has always passed."""
+
+Entry: TypeAlias = tuple[bytes, bytes]
+"""The id key of a document, and a ticket."""
+
+_SCOPE: Final = Struct(">II")
+
+
+def claim_key(collection_id: int, table_id: int, value_key: bytes) -> bytes:
+    """Return the key of the claim for a key of an index. This decides what is on disk: it must never change."""
+    return blake2b(_SCOPE.pack(collection_id, table_id) + value_key, digest_size=CLAIM_KEY_BYTES).digest()
+
+
+@dataclass(slots=True)
+class ClaimTable:
+    collection_id: int
+    id: int
+    """The id that the index has in the primary shard. Each shard has an id of its own for the index."""
+    since: int
+    """The first revision after the index came to this shard. Only the build claims the keys of older documents."""
+    prefix: bytes
+    count: int = 0
+    digest: int = 0
+
+    def copy(self) -> ClaimTable:
+        return replace(self)
+
+    def key_of(self, value_key: bytes) -> bytes:
+        return claim_key(self.collection_id, self.id, value_key)
+
+    def get(self, staged: Staged, key: bytes) -> tuple[Entry, ...]:
+        stored = staged.get(self.prefix + key)
+        return () if stored is None else decode_entries(stored)
+
+    def put(self, staged: Staged, key: bytes, old: Sequence[Entry], new: Sequence[Entry]) -> None:
+        """Replace the entries `old` of a claim. Without entries, it is removed."""
+        key, digest = self.prefix + key, self.digest
+        value = staged.changes[key] = msgpack.packb(new) if new else None
+        if old:
+            digest -= digest_of(key, msgpack.packb(old))
+        if value is not None:
+            digest += digest_of(key, value)
+        self.count += bool(new) - bool(old)
+        self.digest = digest & DIGEST_MASK
+
+
+def decode_entries(stored: bytes) -> tuple[Entry, ...]:
+    entries: tuple[Entry, ...] = msgpack.unpackb(stored, use_list=False)
+    return entries

@@ -1,0 +1,72 @@
+"""What a node reads of the claims in its replica of a shard."""
+
+from __future__ import annotations
+
+from collections.abc import Collection as Many
+from collections.abc import Iterable, Mapping
+from itertools import islice
+from typing import NamedTuple
+
+from raftdoc.document.shard_hash import hash_of
+from raftdoc.statemachine.claims.keys import claims_of
+from raftdoc.statemachine.claims.table import decode_entries
+from raftdoc.statemachine.collection import Collection
+from raftdoc.statemachine.commands.claims import Holding, Listed, TableRef
+from raftdoc.statemachine.indexes.records import IndexInfo
+from raftdoc.statemachine.shards.service import distribution_of
+from raftdoc.storage.engine import Engine
+from raftdoc.storage.keyspace import prefix_stop
+
+
+class TableInfo(NamedTuple):
+    ref: TableRef
+    of: IndexInfo
+    claim_count: int
+
+
+class ClaimsView(NamedTuple):
+    """A view of the applied state. It must not be kept."""
+
+    engine: Engine
+    collections: Mapping[str, Collection]
+    names: Many[str]
+    """Of the collections that have claims."""
+
+    def tables(self) -> list[TableInfo]:
+        return [
+            TableInfo(TableRef(name, index.claims.collection_id, index.claims.id), index.info(), index.claims.count)
+            for name in sorted(self.names)
+            for index in self.collections[name].indexes
+            if index.claims is not None
+        ]
+
+    def failed(self) -> list[TableInfo]:
+        return [table for table in self.tables() if table.of.definition.state == "failed"]
+
+    def of_new(self, documents: Iterable[tuple[str, bytes, bytes]]) -> dict[TableRef, list[Holding]]:
+        """Return the claims of those documents (collection, id key, body) that this replica does not have."""
+        named: dict[str, list[tuple[bytes, bytes]]] = {}
+        for name, id_key, body in documents:
+            if name in self.names:
+                named.setdefault(name, []).append((id_key, body))
+        claims: dict[TableRef, list[Holding]] = {}
+        for name, some in named.items():
+            collection = self.collections[name]
+            stored = self.engine.get_many([collection.prefix + id_key for id_key, _ in some])
+            claims |= claims_of(collection, [each for each, old in zip(some, stored, strict=True) if old is None])
+        return claims
+
+    def after(self, ref: TableRef, key: bytes, count_max: int) -> dict[bytes, list[Listed]]:
+        """Return the next claims of a table after a claim key."""
+        collection = self.collections.get(ref.collection)
+        if collection is None or collection.id != ref.collection_id:
+            return {}
+        near = distribution_of(collection.options).near
+        return {
+            stored[len(table.prefix) :]: [Listed(*entry, hash_of(entry[0], near)) for entry in decode_entries(value)]
+            for table in [index.claims for index in collection.indexes]
+            if table is not None and table.id == ref.table_id
+            for stored, value in islice(
+                self.engine.scan(table.prefix + key + b"\0", prefix_stop(table.prefix)), count_max
+            )
+        }

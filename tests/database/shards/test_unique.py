@@ -1,0 +1,303 @@
+"""Unique indexes over shards: every write does what it does in one group, and no two documents ever have one key."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable
+from random import Random
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+
+from raftdoc.database.descriptions import IndexStatus
+from raftdoc.database.indexes import claims as keeper
+from raftdoc.database.transactions.spec import TransactionWrite
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.document import id_key
+from raftdoc.document.shard_hash import hash_of, shard_of
+from raftdoc.errors import DuplicateKey, NotFound, RaftdocError
+from raftdoc.limits import MIB
+from raftdoc.query.reads.answers import find_work
+from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.requests import parse_find
+from raftdoc.routing.router import TICKET_MS
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.digest import recompute_digest
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import Mode
+from tests.database.world import World
+
+SHARD_COUNT = 4
+BY_EMAIL = {"name": "email", "fields": {"email": 1}, "unique": True}
+A, B, C = [next(f"u{n}" for n in range(99) if shard_of(hash_of(id_key(f"u{n}")), SHARD_COUNT) == at) for at in range(3)]
+"""Documents in three different shards."""
+
+
+class Users:
+    """The collection `users` of a database."""
+
+    def __init__(self, world: World, name: str = "shop", node: str = "n1") -> None:
+        self.world, self.name, self.store = world, name, world.database(node)
+
+    def at(self, key: str | None = None) -> tuple[Any, str, str]:
+        return self.world.request(key=key, timeout_ms=20_000), self.name, "users"
+
+    async def index(self, specification: dict[str, Any] = BY_EMAIL) -> IndexStatus:
+        await self.store.create_index(*self.at(), specification)
+        return await self.built(specification["name"])
+
+    async def built(self, name: str = "email") -> IndexStatus:
+        while (status := await self.store.get_index(*self.at(), name)).info.definition.state == "building":
+            await asyncio.sleep(0.05)
+        return status
+
+    async def put(self, id: str, key: str | None = None, **fields: Any) -> Any:
+        return await self.store.put_document(*self.at(key), id, _text(id, fields), if_match=None, if_none_match=False)
+
+    async def delete(self, id: str) -> Any:
+        return await self.store.delete_document(*self.at(), id, if_match=None)
+
+    async def change(self, **wanted: Any) -> tuple[int, int]:
+        changed = await self.store.change_documents(*self.at(), UpdateSpec(**wanted))
+        return changed.matched, changed.modified
+
+    async def bulk(self, items: list[BulkItem], mode: Mode) -> list[str]:
+        return [
+            each.code for each in (await self.store.write_bulk(*self.at(), items, mode=mode, bytes_max=MIB)).results
+        ]
+
+    async def transact(self, *items: BulkItem) -> None:
+        writes = [TransactionWrite("users", item) for item in items]
+        await self.store.commit_transaction(*self.at()[:2], [], writes, bytes_max=MIB)
+
+    async def fill(self, emails: list[Any]) -> None:
+        items = [(f"f{n}", _text(f"f{n}", {"email": email})) for n, email in enumerate(emails)]
+        assert all(each.is_ok for each in await self.store.create_documents(*self.at(), items, atomic=False))
+
+    async def all(self) -> list[dict[str, Any]]:
+        asked = PreparedRead.of(parse_find({"sort": {"_id": 1}, "limit": 10_000}), find_work)
+        return [*map(orjson.loads, (await self.store.run_query(*self.at(), asked, max_time_ms=None)).documents)]
+
+
+def _text(id: str, fields: dict[str, Any]) -> bytes:
+    return orjson.dumps({"_id": id, **fields})
+
+
+def insert(id: str, **fields: Any) -> BulkItem:
+    return BulkItem(id, update_steps.insert(id, _text(id, fields)), None, 0)
+
+
+def replace(id: str, **fields: Any) -> BulkItem:
+    return BulkItem(id, update_steps.replace(id_key(id), _text(id, fields), upsert=True), None, 0)
+
+
+def delete(id: str) -> BulkItem:
+    return BulkItem(id, update_steps.delete(id_key(id)), None, 0)
+
+
+def machines(world: World) -> list[DatabaseMachine]:
+    replicas = [replica for process in world.processes.values() for replica in process.node.replicas.values()]
+    return [replica.machine for replica in replicas if isinstance(replica.machine, DatabaseMachine)]
+
+
+def claim_count(world: World) -> int:
+    """Return the claims of all replicas."""
+    return sum([table.claim_count for each in machines(world) if each.claims for table in each.claims.tables()])
+
+
+def check_digests(world: World) -> None:
+    for machine in machines(world):
+        assert machine.digest() == recompute_digest(machine._engine, machine._keys)
+
+
+@pytest_asyncio.fixture
+async def world() -> AsyncIterator[World]:
+    async with World(1) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": SHARD_COUNT})
+        yield world
+        check_digests(world)
+
+
+@pytest_asyncio.fixture
+async def users(world: World) -> Users:
+    assert (await Users(world).index()).info.definition.state == "ready"
+    return Users(world)
+
+
+async def outcome_of(act: Awaitable[Any]) -> Any:
+    try:
+        result = await act
+    except RaftdocError as error:
+        return error.code, getattr(error, "index", None)
+    return result if isinstance(result, list | tuple) and not hasattr(result, "code") else "ok"
+
+
+def some_write(random: Random, value: Callable[[], Any]) -> Callable[[Users], Awaitable[Any]]:
+    id, other, *more = random.sample([f"u{n}" for n in range(12)], 4)
+    email, second = value(), value()
+    lines = [random.choice([insert, replace])(each, email=value()) for each in (id, other, *more)]
+    return random.choice(
+        [
+            lambda users: users.put(id, email=email),
+            lambda users: users.delete(id),
+            lambda users: users.change(filter={"_id": id}, update={"$set": {"email": email}}, upsert=True),
+            lambda users: users.change(filter={"_id": {"$gte": id}}, update={"$set": {"email": email}}),
+            lambda users: users.change(filter={"_id": id}, update=[{"$set": {"email": {"$literal": email}}}]),
+            lambda users: users.change(filter={"_id": {"$in": more}}, is_delete=True, multi=True),
+            lambda users: users.bulk(lines, Mode.ORDERED),
+            lambda users: users.bulk(lines, Mode.ATOMIC),
+            lambda users: users.bulk([insert(each, email=email) for each in (id, other)], Mode.ORDERED),
+            lambda users: users.transact(replace(other, email=second), replace(id, email=email)),
+        ]
+    )
+
+
+KINDS: dict[str, tuple[dict[str, Any], list[Any]]] = {
+    "plain": ({}, [*range(14), 1.0, None]),
+    "multikey": ({}, [[n, n + 1] for n in range(20)]),
+    "partial": ({"partial": {"email": {"$gt": 3}}}, [*range(10)]),
+    "compound": ({"fields": {"email.a": 1, "email.b": -1}}, [{"a": n % 4, "b": n // 4} for n in range(16)]),
+    "collated": ({"collation": {"locale": "en", "strength": 2}}, [*"abcdefghijABCDEFGHIJ"]),
+    "long": ({}, ["x" * 5000 + str(n) for n in range(14)]),
+}
+
+
+@pytest.mark.usual_cases(1)
+@pytest.mark.parametrize("kind", KINDS)
+async def test_writes_have_the_results_that_they_have_in_one_group(world: World, kind: str) -> None:
+    await world.create("plain")
+    both, (options, values), random = [Users(world, "plain"), Users(world)], KINDS[kind], Random(kind)
+    for users in both:
+        await users.index(BY_EMAIL | options)
+    seen = Counter[str]()
+    for number in range(70):
+        write = some_write(random, lambda: random.choice(values))
+        one, sharded = [await outcome_of(write(users)) for users in both]
+        assert one == sharded, number
+        seen[one if one == "ok" else one[0]] += 1
+    assert await both[0].all() == await both[1].all()
+    assert min(seen["ok"], seen["duplicate_key"]) > 5
+
+
+async def test_a_duplicate_in_another_shard_is_named_and_remembered_like_any_other(users: Users) -> None:
+    await users.put(A, email="x")
+    with pytest.raises(DuplicateKey, match=f'"x"}} of the unique index email belongs to document "{A}"') as first:
+        await users.put(B, "key", email="x")
+    assert (first.value.key, first.value.outcome) == ('{"email":"x"}', "not_applied")
+    await users.delete(A)
+    with pytest.raises(DuplicateKey) as again:
+        await users.put(B, "key", email="x")
+    assert again.value.replayed
+    assert (await users.put(B, email="x")).created
+
+
+@pytest.mark.extended
+async def test_a_transaction_hands_keys_from_one_document_to_another(users: Users) -> None:
+    await users.transact(insert(A, email="a"), insert(B, email="b"))
+    await users.transact(replace(A, email="spare"), replace(B, email="a"), replace(A, email="b"))
+    with pytest.raises(DuplicateKey):
+        await users.transact(insert(C, email="a"), delete(B))
+    with pytest.raises(NotFound):
+        await users.transact(delete(B), insert(C, email="a"), delete("none"))
+    with pytest.raises(DuplicateKey):
+        await users.put(C, email="a")
+    await users.transact(delete(B), insert(C, email="a"))
+    assert {each["_id"]: each["email"] for each in await users.all()} == {A: "b", C: "a"}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(3))
+async def test_writers_on_all_nodes_never_leave_a_duplicate(seed: int) -> None:
+    async with World(4) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": SHARD_COUNT})
+        await Users(world).index()
+
+        async def write(node: str, random: Random) -> None:
+            for _ in range(15):
+                result = await outcome_of(some_write(random, lambda: random.randrange(8))(Users(world, node=node)))
+                assert result[0] not in ("deadline_exceeded", "state_corrupt")
+
+        await asyncio.gather(*[write(f"n{1 + number % 4}", Random(seed * 8 + number)) for number in range(6)])
+        emails = [each["email"] for each in await Users(world).all()]
+        assert len(emails) == len(set(emails))
+        assert (await Users(world).built()).info.definition.state == "ready"
+        check_digests(world)
+
+
+@pytest.mark.extended
+async def test_a_build_claims_the_keys_of_old_documents_beside_writers(world: World) -> None:
+    users = Users(world)
+    await users.fill([*range(1500)])
+    building = asyncio.ensure_future(users.index())
+    count = 0
+    while not building.done():
+        await users.transact(insert(f"z{count}", email=f"z{count}"), insert(f"a{count}", email=f"a{count}"))
+        await users.put(f"f{count}", email=count, note="its key stays")
+        count += 1
+    assert building.result().info.definition.state == "ready"
+    emails = [each["email"] for each in await users.all()]
+    results = await users.bulk([insert(f"n{n}", email=email) for n, email in enumerate(emails)], Mode.UNORDERED)
+    assert set(results) == {"duplicate_key"}
+
+
+async def test_an_index_over_duplicates_fails_and_leaves_nothing_behind(world: World) -> None:
+    users = Users(world)
+    await users.fill([*range(20)])
+    await users.bulk([insert(A, email="x"), insert(B, email="x")], Mode.ATOMIC)
+    failed = (await users.index()).info
+    assert failed.definition.state == "failed"
+    assert '{"email":"x"} of the unique index email belongs to document' in failed.failure
+    await users.put(C, email=1)
+    await world.until("all shards have removed it", lambda: not any(each.claims for each in machines(world)))
+    await users.change(filter={"_id": {"$in": [B, C]}}, is_delete=True, multi=True)
+    assert (await users.index()).info.definition.state == "ready"
+    with pytest.raises(DuplicateKey):
+        await users.put(B, email="x")
+
+
+@pytest.mark.extended
+async def test_an_index_is_made_unique_after_it_has_kept_new_duplicates_out(world: World) -> None:
+    users = Users(world)
+    await users.bulk([insert(A, email="x"), insert(B, email="x")], Mode.ATOMIC)
+    await users.index({"name": "email", "fields": {"email": 1}})
+    await users.store.change_index(*users.at(), "email", {"prepare_unique": True})
+    for gone in (A, B):
+        with pytest.raises(DuplicateKey):
+            await users.put(C, email="x")
+        await users.delete(gone)
+    await users.put(A, email="x")
+    await users.index(BY_EMAIL | {"name": "twin"})
+    await users.store.change_index(*users.at(), "email", {"unique": True})
+    (status,) = await users.store.list_indexes(*users.at())
+    assert (status.info.definition.name, status.info.definition.state) == ("email", "ready")
+    with pytest.raises(DuplicateKey, match="unique index email"):
+        await users.put(B, email="x")
+
+
+@pytest.mark.extended
+async def test_a_key_is_free_when_its_document_has_expired_or_its_collection_was_dropped(users: Users) -> None:
+    await users.index({"name": "ttl", "fields": {"at": 1}, "expire_after_s": 0})
+    await users.put(A, email="x", at={"$date": "2001-01-01T00:00:00.000Z"})
+    while await users.all():
+        await asyncio.sleep(0.2)
+    await users.put(B, email="x")
+    await users.store.drop_collection(*users.at())
+    assert claim_count(users.world) == 0
+    await users.index()
+    await users.put(A, email="x")
+
+
+@pytest.mark.extended
+async def test_the_claims_of_deleted_documents_are_removed(users: Users, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keeper, "SURPLUS_MIN", 0)
+    await users.fill([*range(200)])
+    await users.change(filter={"email": {"$gte": 20}}, is_delete=True, multi=True)
+    assert claim_count(users.world) == 200
+    await asyncio.sleep(TICKET_MS / 1000 + 35)
+    assert claim_count(users.world) == 20
+    with pytest.raises(DuplicateKey):
+        await users.put(A, email=19)
