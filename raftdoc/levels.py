@@ -34,6 +34,9 @@ CALLS_SINCE: Final = 2
 """From this cluster version on, nodes ask each other for what is in a database by RPC (`routing.dispatcher`).
 Below it, `api` hands requests on by HTTP."""
 
+CLAIMS_SINCE: Final = 3
+"""From this cluster version on, a collection that spans shards can have unique indexes, and can be renamed."""
+
 KINDS_SINCE: Final = 3
 """From this cluster version on, there are views, capped collections, time series, and validators that are filters."""
 

@@ -81,22 +81,19 @@ async def test_a_collection_of_several_shards_keeps_its_name_and_the_reason_is_r
     assert await spread.database.list_collection_names() == ["orders"]
 
 
-async def test_what_does_not_work_there_is_refused_by_a_number_of_its_own(spread: Any) -> None:
-    await spread.insert_one({"_id": 1})
-    with pytest.raises(OperationFailure, match="several parts") as refused:
-        await spread.create_index("email", unique=True)
-    assert refused.value.code == 115
-
-
-async def test_only_a_unique_index_creates_its_collection_as_whole(spread: Any) -> None:
-    users = spread.database.users
-    await users.create_index("email", unique=True)
-    await users.insert_one({"email": "ada"})
+async def test_a_unique_index_holds_over_all_shards(world: World, spread: Any) -> None:
+    await spread.insert_many([{"_id": number, "email": number % (COUNT - 1)} for number in range(COUNT)])
     with pytest.raises(DuplicateKeyError):
-        await users.insert_one({"email": "ada"})
-    await spread.create_index("customer")
-    with pytest.raises(OperationFailure, match="several parts: it needs a new collection, created over HTTP"):
-        await spread.create_index("number", unique=True)
+        await spread.create_index("email", unique=True)
+    assert [*await spread.index_information()] == ["_id_"]
+    await spread.delete_one({"_id": 0})
+    await spread.create_index("email", unique=True)
+    for number in range(4):
+        with pytest.raises(DuplicateKeyError) as refused:
+            await spread.insert_one({"email": number})
+        assert refused.value.details["keyValue"] == {"email": number}
+    await spread.database.users.create_index("email", unique=True)
+    assert not (await world.database("n1").collection_info(world.request(), "spread", "users")).options
 
 
 async def test_databases_are_listed_though_one_has_a_shard_without_a_leader() -> None:
@@ -271,6 +268,8 @@ async def with_spread_chunks(world: World, spread: Any) -> Any:
     async def content() -> AsyncIterator[bytes]:
         yield b"logo"
 
+    # This is the index that they get below cluster version 3.
+    await spread.database.fs.chunks.create_index([("files_id", 1), ("n", 1)])
     await world.database("n1").files.write(world.request(), "spread", "logo", content(), media_type="image/png")
     return spread.database
 
@@ -346,7 +345,7 @@ async def test_a_plain_index_of_chunks_refuses_a_second_file_without_shards(
     assert await (await files.get(7)).read() == b"first"
 
 
-async def test_a_unique_index_that_is_not_valid_leaves_no_whole_collection(spread: Any) -> None:
+async def test_a_unique_index_that_is_not_valid_leaves_no_collection(spread: Any) -> None:
     with pytest.raises(OperationFailure):
         await spread.create_index("email", unique=True, partialFilterExpression={"email": {"$typo": 1}})
     assert await spread.database.list_collection_names() == []

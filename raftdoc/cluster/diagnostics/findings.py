@@ -213,7 +213,7 @@ def _keys_fill(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _not_spread(cluster: Cluster) -> Iterator[Finding]:
-    """A copy or a restore into shards keeps each collection with a unique index in the primary shard."""
+    """Below cluster version 3, a copy into shards has kept each collection with a unique index in the primary shard."""
     sizes = {group: size for report in cluster.reports.values() for group, size in report.document_bytes}
     shards = defaultdict[str | None, list[GroupId]](list)
     for group in cluster.groups:
@@ -233,8 +233,8 @@ def _not_spread(cluster: Cluster) -> Iterator[Finding]:
                 "not_spread",
                 f"{primary.name} has {len(shards[primary.database])} shards, but "
                 f"{primary_bytes / (primary_bytes + sharded_bytes):.0%} of its data is in one group.",
-                "A collection that is whole is not spread, and one with a unique index has to be whole. To spread it, "
-                "make the unique value its _id.",
+                "A collection that is whole is not spread. To spread it, copy its documents into an ordinary one with "
+                "$merge. Below cluster version 3, that one cannot have a unique index.",
                 group=primary.id,
                 database=primary.database,
             )

@@ -38,6 +38,7 @@ from raftdoc.gateway.reads.cursors import Batch, Cursors
 from raftdoc.gateway.request.command import Command, Row, shown_bson
 from raftdoc.gateway.request.listed_indexes import is_id_index, listed, no_such_index, only_index
 from raftdoc.gateway.transactions.open_transactions import Transactions
+from raftdoc.levels import CLAIMS_SINCE
 from raftdoc.limits import INDEXES_MAX
 from raftdoc.query.collections.options import needs_whole
 from raftdoc.query.indexes.definition import IndexDefinition
@@ -150,7 +151,7 @@ class Indexes:
         _check_all([definition for _, definition in wanted], listed(found))
         if is_new:
             with _one_of_several(has_changed=False):
-                is_whole = any(map(_is_unique, specifications)) and await self._has_shards(command)
+                is_whole = any(map(_is_unique, specifications)) and await self._lacks_claims(command)
                 await create_collection(self._database, command, collection, {"whole": True} if is_whole else {})
         with _one_of_several(has_changed=is_new):
             await self._bind(command, None if is_new else listing)
@@ -205,7 +206,10 @@ class Indexes:
         if listing is not None and self._database.primary_of(command.database) not in dict(listing.indexes):
             raise NotFound("database", command.database)
 
-    async def _has_shards(self, command: Command) -> bool:
+    async def _lacks_claims(self, command: Command) -> bool:
+        """Return whether a unique index needs a `whole` collection, which no driver can ask for."""
+        if self._database.level >= CLAIMS_SINCE:
+            return False
         try:
             return bool((await self._database.database_info(command.step(), command.database)).parts)
         except NotFound:
@@ -284,8 +288,6 @@ def _count(found: Iterable[IndexStatus], options: Mapping[str, Any]) -> int:
 
 
 def _is_unique(index: dict[str, Any] | None) -> bool:
-    """Return whether an index is unique. In a sharded database it needs a `whole` collection, which no driver can ask
-    for."""
     return index is not None and needs_whole([index])
 
 

@@ -54,7 +54,7 @@ class UniqueValues:
 async def unique_values(database: Database, command: Command, collection: str) -> UniqueValues:
     """Ask for the unique indexes of a collection that are ready or being built."""
     request, indexes = command.step(), []
-    # Only the primary shard has unique indexes, so a write does not depend on all shards for this.
+    # The primary shard knows all indexes, so a write does not depend on all shards for this.
     request.shard = database.primary_of(command.database)
     with suppress(NotFound):
         indexes = [each.info.definition for each in await database.list_indexes(request, command.database, collection)]

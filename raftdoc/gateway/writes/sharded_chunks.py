@@ -1,4 +1,5 @@
-"""A check that replaces the unique index of GridFS chunks, which a sharded collection cannot have.
+"""A check that replaces the unique index of GridFS chunks, which a sharded collection lacks if it was made below
+cluster version 3.
 
 A driver stores the chunks of a file before its document. So only the chunks can refuse the id of an existing file in
 time. The check is a read before the write: two uploads at the same moment can both pass it.

@@ -10,6 +10,7 @@ import orjson
 from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import OnePartOnly
 from raftdoc.ids import Index
+from raftdoc.levels import CLAIMS_SINCE
 from raftdoc.query.indexes.definition import SWITCHES_LEVEL, IndexDefinition
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine.changes.handlers import set_changes
@@ -43,8 +44,6 @@ from raftdoc.statemachine.transactions.locks import BUSY
 COHORT: Final = "cohort"
 CLAIMS: Final = "claims"
 """The members that a specification in ALIGN has besides those of users. The second is the id of a `ClaimTable`."""
-ALL_OVER_SHARDS_LEVEL: Final = 3
-"""From this cluster version on, a collection that spans shards can have unique indexes, and can be renamed."""
 
 # Documents ----------------------------------------------------------------------------------------
 
@@ -230,7 +229,7 @@ def set_index_on_primary(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def _lacks_claims(target: DatabaseSlice) -> bool:
-    return target.staged.progress.feature_level < ALL_OVER_SHARDS_LEVEL
+    return target.staged.progress.feature_level < CLAIMS_SINCE
 
 
 def _is_whole(target: DatabaseSlice, name: str) -> bool:

@@ -13,6 +13,7 @@ The files:
     archive         the backups of one database in a target, and the times that they can restore
     contents        replays records into documents, and compares their digests with those of the cluster
     latest          reads records backwards, so that a restore sends each document once
+    cluster_version what the cluster can do at its version
     renames         the names of collections before and after a rename
     verify          reads a whole chain, and compares
     compaction      merges short backups, and prunes old ones

@@ -40,6 +40,7 @@ from raftdoc.limits import NAME_LENGTH_MAX
 from raftdoc.query.collections.options import as_whole, changeable, first_options, kind_of, needs_whole
 from raftdoc.statemachine.catalog.records import ATTEMPT, NO_ATTEMPT, RESTORING_SUFFIX, attempt_of
 from raftdoc.statemachine.checksum import Checksum
+from raftdoc.tools.backup.cluster_version import lacks_claims
 from raftdoc.tools.backup.manifest import ArchiveFault, StoredCollection
 from raftdoc.tools.backup.records import REMOVING, Record
 from raftdoc.tools.backup.take import RESTORING, definition_of, read_checksums
@@ -104,7 +105,8 @@ class NewDatabase:
         self._path = f"/v1/dbs/{segment_of(self.stored_name)}"
         self._created_ms: int | None = None
         """Known when it was created, or found."""
-        self._has_shards = False
+        self._lacks_claims = False
+        """Whether it has shards, in a cluster that has unique indexes only in `whole` collections."""
         self._attempt = secrets.token_hex(8)
         self._holder: str | None = None
         """The attempt that had the database when this one last heard of it. Each write names it. None: not known."""
@@ -153,7 +155,7 @@ class NewDatabase:
             response = await self._client.call("GET", self._path, self._options)
             info = response.object()
             self._created_ms = info.get("created_ms")
-            self._has_shards = info["options"].get("parts", 1) > 1
+            self._lacks_claims = info["options"].get("parts", 1) > 1 and await lacks_claims(self._client, self._options)
             note: dict[str, Any] | None = info["options"].get("restoring")
             if note is None and await self._collections():
                 # Without a note, only an empty database can be what an interrupted attempt has left.
@@ -218,7 +220,8 @@ class NewDatabase:
         self._holder = NO_ATTEMPT
         # No attempt continues from an empty note: its documents would create the missing collections without options.
         await self._send_note({}, above=str(index + 1))
-        self._created_ms, self._has_shards = created_ms, parts > 1
+        self._created_ms = created_ms
+        self._lacks_claims = parts > 1 and await lacks_claims(self._client, self._options)
         self._made.clear()
         self._unsharded.clear()
         for collection in collections:
@@ -226,8 +229,8 @@ class NewDatabase:
         await self._send_note(note)
 
     async def _make_like(self, collection: StoredCollection) -> None:
-        """Create a collection, if it is not there. With shards, only a `whole` one can have a unique index."""
-        is_whole = self._has_shards and needs_whole(collection.indexes)
+        """Create a collection, if it is not there. It may have to be `whole` for a unique index."""
+        is_whole = self._lacks_claims and needs_whole(collection.indexes)
         if is_whole and not collection.options.get("whole"):
             self._unsharded.add(collection.name)
         await self._make(collection.name, as_whole(collection.options) if is_whole else collection.options)

@@ -23,6 +23,7 @@ from raftdoc.ids import REVISION_ORDINAL_BITS
 from raftdoc.query.collections.options import as_whole, first_options, needs_whole
 from raftdoc.tools.backup.archive import Archive, Listing
 from raftdoc.tools.backup.chains import digests_of, earliest_end_behind, manual_end, rank_of_base
+from raftdoc.tools.backup.cluster_version import lacks_claims
 from raftdoc.tools.backup.manifest import (
     PRIMARY,
     WHOLE,
@@ -565,9 +566,9 @@ class BackupReader:
         return await self._options_of_renamed(collection)
 
     async def options_in_shards(self, collection: str) -> dict[str, Any]:
-        """Return `options_of` for a sharded copy, where only a `whole` collection can have a unique index."""
+        """Return `options_of` for a sharded copy, where a collection may have to be `whole` for a unique index."""
         with missing_is_answer("collection_not_found"):
-            if needs_whole(await self._indexes(collection)):
+            if needs_whole(await self._indexes(collection)) and await lacks_claims(self._client, self._options):
                 return as_whole(await self.options_of(collection))
         return await self.options_of(collection)
 

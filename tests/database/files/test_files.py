@@ -1003,13 +1003,13 @@ async def test_a_round_of_the_garbage_collector_ends_although_more_notes_become_
 
 @pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("options", [{}, {"whole": True}])
-async def test_chunks_are_unique_where_one_group_has_them_all(world: World, options: dict[str, object]) -> None:
+async def test_chunks_are_unique_in_a_sharded_database(world: World, options: dict[str, object]) -> None:
     database = world.database("n1")
     await database.create_database(world.request(), "big", {"parts": 2})
     await database.create_collection(world.request(), "big", CHUNKS, options)
     await database.files.write(world.request(), "big", "film", pieces(SMALL), media_type="video/mp4")
     (index,) = await database.list_indexes(world.request(), "big", CHUNKS)
-    assert index.info.definition.unique == bool(options)
+    assert index.info.definition.unique
 
 
 async def test_a_newer_document_that_is_no_file_hides_no_version(world: World) -> None:

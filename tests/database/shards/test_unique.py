@@ -51,9 +51,11 @@ class Users:
         return await self.built(specification["name"])
 
     async def built(self, name: str = "email") -> IndexStatus:
-        while (status := await self.store.get_index(*self.at(), name)).info.definition.state == "building":
+        while True:
+            status = await self.store.get_index(*self.at(), name)
+            if status.info.definition.state != "building":
+                return status
             await asyncio.sleep(0.05)
-        return status
 
     async def put(self, id: str, key: str | None = None, **fields: Any) -> Any:
         return await self.store.put_document(*self.at(key), id, _text(id, fields), if_match=None, if_none_match=False)
@@ -282,8 +284,7 @@ async def test_an_index_is_made_unique_after_it_has_kept_new_duplicates_out(worl
 async def test_a_key_is_free_when_its_document_has_expired_or_its_collection_was_dropped(users: Users) -> None:
     await users.index({"name": "ttl", "fields": {"at": 1}, "expire_after_s": 0})
     await users.put(A, email="x", at={"$date": "2001-01-01T00:00:00.000Z"})
-    while await users.all():
-        await asyncio.sleep(0.2)
+    await users.world.until("it has expired", lambda: not any(each.document_bytes for each in machines(users.world)))
     await users.put(B, email="x")
     await users.store.drop_collection(*users.at())
     assert claim_count(users.world) == 0

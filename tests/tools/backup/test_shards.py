@@ -127,18 +127,22 @@ def test_one_shard_becomes_several(client: Client, run: Callable[..., None], tmp
     for name in ("notes-3", "notes-2"):
         assert _contents(client[name]) == _contents(notes)
         assert [index["name"] for index in client[name]["texts"].indexes()] == ["name_1"]
+        assert not any(info.options for info in client[name].collections())
+        for number in range(8):
+            with pytest.raises(DuplicateKey):
+                client[name]["texts"].put(f"new {number}", {"name": str(number)})
 
 
 def test_a_copy_says_that_it_is_neither_backed_up_nor_spread(
     cluster: LocalCluster, client: Client, run: Callable[..., None], folder: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    users = client.create_database("club")["users"]
-    users.create_index({"mail": 1}, unique=True)
+    club = client.create_database("club")
+    club.create_collection("users", {"whole": True})
+    users = club["users"]
     users.insert_many([{"mail": number, "text": "x" * 1000} for number in range(50)])
     client.schedule_backup("club", str(folder))
     run("copy", "club", "club-2", "--parts", "2")
     told = capfd.readouterr().err
-    assert "in one group, because of a unique index: users" in told
     assert f"club-2 has no schedule of backups. That of club (to {folder})" in told
     with urlopen(f"{cluster.urls[0]}/v1/diagnostics/health") as answer:
         found = {(each["code"], each["database"]) for each in json.load(answer)["findings"]}

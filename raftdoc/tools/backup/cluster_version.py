@@ -1,0 +1,13 @@
+"""What the cluster of a restore or a copy can do at its version."""
+
+from __future__ import annotations
+
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.options import CallOptions
+from raftdoc.levels import CLAIMS_SINCE, LEVEL_MIN
+
+
+async def lacks_claims(client: AsyncClient, options: CallOptions) -> bool:
+    """Return whether only a `whole` collection of a sharded database can have a unique index."""
+    level: int = (await client.call("GET", "/v1/cluster", options)).object().get("level", LEVEL_MIN)
+    return level < CLAIMS_SINCE
