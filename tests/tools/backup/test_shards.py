@@ -16,6 +16,7 @@ import pytest
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client, Database
 from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import DuplicateKey
 from raftdoc.testing import LocalCluster
 from raftdoc.tools.backup.archive import Archive
 from raftdoc.tools.backup.compaction import SPARE_MS, prune
