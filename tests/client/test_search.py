@@ -25,6 +25,8 @@ def test_a_search_gives_the_best_first_and_sees_the_writes_of_its_transaction(
     url = f"{raftdoc_cluster.urls[0]}/v1/dbs/{raftdoc_database.name}/collections/places/docs?search=cafe+station"
     with build_opener(ProxyHandler({})).open(url) as response:
         assert [each["_id"] for each in json.load(response)["documents"]] == [2, 1]
+    with build_opener(ProxyHandler({})).open(f"{raftdoc_cluster.urls[0]}/metrics") as response:
+        assert b"\nraftdoc_search_index" in response.read()
 
     attempts = []
 

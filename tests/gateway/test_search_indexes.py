@@ -92,6 +92,24 @@ async def test_a_transaction_sees_its_own_vectors_and_notices_a_nearer_one(clien
     assert refusal.value.has_error_label("TransientTransactionError")
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "stage", [{"$search": {"text": {"query": "tea", "path": "t"}}}, {"$geoNear": {"near": [-9, 0], "maxDistance": 2}}]
+)
+async def test_a_transaction_sees_its_own_words_and_shapes_and_notices_a_new_match(client, points, stage):
+    await points.create_search_index(SearchIndexModel({"mappings": {"dynamic": True}}))
+    await points.create_index([("v", "2d")])
+    match = {"t": "tea", "v": [-9, 1]}
+    async with client.start_session() as session:
+        await session.start_transaction()
+        await points.insert_one({"_id": "own", **match}, session=session)
+        assert (await ids(points, stage, session=session), await ids(points, stage)) == (["own"], [])
+        await points.insert_one({"_id": "other", **match})
+        with pytest.raises(OperationFailure) as refusal:
+            await session.commit_transaction()
+    assert refusal.value.has_error_label("TransientTransactionError")
+
+
 async def test_an_index_needs_its_collection_and_a_known_type(orders):
     with pytest.raises(OperationFailure, match="does not exist"):
         await orders.create_search_index(SearchIndexModel(definition(), "near", "vectorSearch"))

@@ -15,6 +15,7 @@ from raftdoc.errors import LibraryMissing, Unavailable
 from raftdoc.ids import NodeId
 from raftdoc.query.reads.prepared import KINDS, PreparedRead
 from raftdoc.statemachine.outcome import Idempotency
+from raftdoc.storage.segments import SEAL
 from tests.database.world import World
 
 SCORE = {"$meta": "textScore"}
@@ -177,3 +178,18 @@ async def test_a_node_that_has_lost_the_library_takes_writes_and_names_the_remed
         assert (await update(world, "n1", {"_id": 5}, {"$set": {"t": "station"}})).modified == 1
         with pytest.raises(Unavailable, match="install the extra `search`"):
             await found(world, "n1", "station")
+
+
+@pytest.mark.extended
+async def test_a_node_builds_damaged_files_again(tmp_path):
+    async with World(1, segments=tmp_path) as world:
+        await create(world, {})
+        await caught_up(world, "n1")
+        await world.stop(NodeId("n1"))
+        files = [path for path in tmp_path.rglob("*") if path.is_file() and path.name != SEAL]
+        assert files
+        for path in files:
+            path.write_bytes(bytes(path.stat().st_size))
+        await world.start(NodeId("n1"))
+        await caught_up(world, "n1")
+        assert await found(world, "n1", "cafe") == [*range(40)]

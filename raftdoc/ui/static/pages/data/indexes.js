@@ -135,25 +135,23 @@ function askForIndex(namespace, done) {
   const similarity = h("select", { id: freshId("similarity") }, ["cosine", "dotProduct", "euclidean"].map((name) => h("option", null, name)));
   const kind = h("select", { id: freshId("kind"), onchange: () => draw() }, Object.entries(KINDS).map(([value, [title]]) => h("option", { value }, title)));
   const help = h("small");
-  const ofValues = h(
-    "div",
-    null,
+  const ofValues = [
     h("label", { class: "check", for: unique.id }, unique, "No two documents may have the same values"),
     h("label", { class: "field", for: expire.id }, "Delete documents after so many seconds", expire, h("small", null, "Only for an index on one date; leave it empty to keep all documents.")),
-  );
-  const ofVectors = h("div", null, h("label", { class: "field", for: dimensions.id }, "Numbers in a vector", dimensions), h("label", { class: "field", for: similarity.id }, "Similarity", similarity));
+  ];
+  const ofVectors = [h("label", { class: "field", for: dimensions.id }, "Numbers in a vector", dimensions), h("label", { class: "field", for: similarity.id }, "Similarity", similarity)];
   const draw = () => {
     help.textContent = KINDS[kind.value][1];
     fields.placeholder = kind.value ? "" : "customer, -created";
-    ofValues.hidden = kind.value !== "";
+    for (const label of ofValues) label.hidden = kind.value !== "";
     dimensions.required = kind.value === "vector";
-    ofVectors.hidden = !dimensions.required;
+    for (const label of ofVectors) label.hidden = !dimensions.required;
   };
   draw();
   openForm({
     title: `New index for ${namespace.name}`,
     action: "Create",
-    content: [h("label", { class: "field", for: kind.id }, "Kind", kind), h("label", { class: "field", for: fields.id }, "Fields", fields, help), ofValues, ofVectors],
+    content: [h("label", { class: "field", for: kind.id }, "Kind", kind), h("label", { class: "field", for: fields.id }, "Fields", fields, help), ...ofValues, ...ofVectors],
     submit: async () => {
       const names = readNames(fields.value, -1);
       const each = (/** @type {any} */ value) => new Map([...names.keys()].map((path) => [path, value]));
