@@ -79,7 +79,7 @@ class Views:
             raise InvalidQuery(
                 "a query of a view cannot have exact_filter", pointer="/exact_filter", mongo_code=NOT_FOR_VIEWS
             )
-        refuse_text(read.value)
+        refuse_text(kind, read.query)
         if kind == "find":
             # One more document than the page holds shows whether there is another page.
             stages = found_stages(body, _offset_of(read.query), read.query.limit + 1)

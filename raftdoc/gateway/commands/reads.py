@@ -193,7 +193,7 @@ class Reads:
                 command, namespace, found.fetch, size, held_bytes=found.held_bytes, close=found.close
             )
         except IsView:
-            refuse_text(request)
+            refuse_text(request.kind, request.query)
             # Its documents are computed once for all batches, as those of any pipeline are.
             count = first if is_single else limit
             stages = found_stages(request.body, request.query.skip, count)
@@ -465,7 +465,7 @@ class Reads:
         try:
             answer = await self.run(command, command.database, collection, request, work, search=Search(request, limit))
         except IsView:
-            refuse_text(request)
+            refuse_text(request.kind, request.query)
             first = await self._in_view(command, collection, as_pipeline(request.kind, request.body), request.body)
             documents: list[bytes] = []
             async with aclosing(self._database.results.pages(command.request, first)) as pages:

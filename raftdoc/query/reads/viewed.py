@@ -8,16 +8,15 @@ from typing import Any
 import orjson
 
 from raftdoc.query.aggregate import split_writing
-from raftdoc.query.reads.requests import ReadRequest
 from raftdoc.query.reads.text_search import NO_TEXT_INDEX
 from raftdoc.query.sort import NATURAL
 from raftdoc.query.values.literals import fault
 
 
-def refuse_text(request: ReadRequest[Any]) -> None:
+def refuse_text(kind: str, query: Any) -> None:
     """Raise InvalidQuery if a find or a distinct of a view has `$text`. Only a pipeline may try that, as in MongoDB."""
-    selection = request.query.selection if request.kind == "distinct" else request.query
-    if request.kind in ("find", "distinct") and selection.filter.text is not None:
+    selection = query.selection if kind == "distinct" else query
+    if kind in ("find", "distinct") and selection.filter.text is not None:
         detail = "text index required for $text query, but a view has none: search the collection below it"
         raise fault(detail, "/filter", NO_TEXT_INDEX)
 

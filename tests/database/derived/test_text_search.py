@@ -11,7 +11,7 @@ import pytest
 
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.task import CHUNK
-from raftdoc.errors import LibraryMissing, Unavailable
+from raftdoc.errors import InvalidQuery, LibraryMissing, Unavailable
 from raftdoc.ids import NodeId
 from raftdoc.query.reads.prepared import KINDS, PreparedRead
 from raftdoc.statemachine.outcome import Idempotency
@@ -193,3 +193,13 @@ async def test_a_node_builds_damaged_files_again(tmp_path):
         await world.start(NodeId("n1"))
         await caught_up(world, "n1")
         assert await found(world, "n1", "cafe") == [*range(40)]
+
+
+async def test_a_find_cannot_search_a_view(tmp_path):
+    async with World(1, segments=tmp_path) as world:
+        await create(world, {}, 2)
+        view = {"view_on": "places", "pipeline": [{"$match": text("w1")}]}
+        await world.database("n1").create_collection(world.request(), "shop", "view", view)
+        assert [each["_id"] for each in await ask(world, "n1", "find", {}, "view")] == [1]
+        with pytest.raises(InvalidQuery, match="a view has none"):
+            await ask(world, "n1", "find", {"filter": text("cafe")}, "view")
