@@ -48,7 +48,7 @@ SEARCH_FAULTS = (
     _fault(
         "a document deleted and created again taken for its old row",
         "raftdoc.query.derived.generation",
-        "row < document:\n            row = next(stored, None)\n        if row is not None and row[:2] == document:",
-        "row < document[:1]:\n            row = next(stored, None)\n        if row and row[0] == document[0]:",
+        "if missing.get(id_key) == revisions[row]:",
+        "if id_key in missing:",
     ),
 )
