@@ -38,6 +38,7 @@ nav:
   - Operate:
       - operate/cluster.md
       - operate/deploy.md
+      - operate/cores.md
       - operate/security.md
       - operate/monitoring.md
       - operate/backup.md

@@ -8,7 +8,9 @@ from __future__ import annotations
 from typing import NewType
 
 NodeId = NewType("NodeId", str)
-"""One raftdoc process with one data directory, as its operator names it: `n1`."""
+"""One raftdoc process with one data directory, as its operator names it: `n1`.
+
+A node with several cores is several members of its cluster: its first process is `n1`, the next `n1~2`."""
 
 ClusterId = NewType("ClusterId", str)
 """Fixed when a cluster is first started; nodes of different clusters refuse each other."""
@@ -40,6 +42,14 @@ NO_INDEX = Index(0)
 NO_TERM = Term(0)
 
 REVISION_ORDINAL_BITS = 20
+
+PROCESS_MARK = "~"
+"""Stands between the name of a node and the number of a later process. No name of a node may have it."""
+
+
+def node_of(member: NodeId) -> NodeId:
+    """Return the node that runs a process. This is also the id of its first process."""
+    return NodeId(member.partition(PROCESS_MARK)[0])
 
 
 def revision(index: Index, ordinal: int) -> Revision:

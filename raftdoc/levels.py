@@ -139,6 +139,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "peers: the RPCs by which a node has the leader hold back the other writes of a busy document",
                 "queries: nodes keep long results, and ask each other for their pages; cursors name such a result",
                 "access: the command CHANGE_ROLES",
+                "members: the later processes of a node, such as `n1~2`, which show the certificate of that node",
                 "collections: views, time series, clustered ones, validators, and writes that no validator checks",
                 "collections: capped ones, their order in the change log, and the commands SET_ORDER and COPY_CAPPED",
                 "idempotency: the command PUT_MANY, whose puts share one record",

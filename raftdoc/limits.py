@@ -272,6 +272,8 @@ SCAN_SLICE_MS: Final = 1
 INFLIGHT_MESSAGES_MAX: Final = 256
 INFLIGHT_BYTES_MAX: Final = 8 * MIB
 APPEND_BYTES_MAX: Final = 1 * MIB
+CORES_MAX: Final = 32
+"""The processes of one node. Each counts for CLUSTER_NODES_MAX."""
 CLUSTER_NODES_MAX: Final = 64
 
 # Snapshots --------------------------------------------------------------------------------------

@@ -117,6 +117,14 @@ class HttpServer:
         self._date_answers(loop)
         self._close_idle(loop)
 
+    async def share(self, host: str, port: int) -> None:
+        """Also listen on a port that the other processes of this node listen on.
+
+        Raises:
+            OSError: the address is not available.
+        """
+        await self._listener.open(host, port, is_shared=True)
+
     async def drain(self, drain_s: float) -> None:
         """Stop accepting, let in-flight requests finish for up to drain_s, then end every connection."""
         self.is_closing = True

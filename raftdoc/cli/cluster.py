@@ -5,10 +5,10 @@ from __future__ import annotations
 import argparse
 from http import HTTPStatus
 from typing import TYPE_CHECKING
-from urllib.parse import quote
 
 from raftdoc.cli.commands import Subparsers, add_group, whole_number
 from raftdoc.cli.connection import add_action, control_of
+from raftdoc.tools import membership
 from raftdoc.tools.console import complain, table
 from raftdoc.tools.membership import (
     MEMBERS,
@@ -49,6 +49,8 @@ REMOVE_DESCRIPTION = """\
 The node may be alive or dead. First its replicas are copied to other nodes, as far as there are enough nodes. Then
 the node is removed for good: its id cannot be used again, and its data directory is useless. If the node is running,
 it stops by itself (exit code 78).
+
+A node with several cores is removed with all its processes. To remove only one, name it: n1~3.
 
 The command is refused if a group would be left without a live majority.
 """
@@ -180,18 +182,15 @@ def _replace(arguments: argparse.Namespace) -> int:
     if code := await_member(control_of(arguments), arguments.node, arguments.wait, must_answer=True):
         complain(f"this command has not begun to remove {arguments.old}: run it again when the new node is there")
         return code
-    return change(control_of(arguments), "DELETE", f"{MEMBERS}/{quote(arguments.old, safe='')}", wait_s=arguments.wait)
+    return membership.remove(control_of(arguments), arguments.old, arguments.wait)
 
 
 def _remove(arguments: argparse.Namespace) -> int:
-    return change(control_of(arguments), "DELETE", f"{MEMBERS}/{quote(arguments.node, safe='')}", wait_s=arguments.wait)
+    return membership.remove(control_of(arguments), arguments.node, arguments.wait)
 
 
 def _drain(arguments: argparse.Namespace) -> int:
-    body = {"node": arguments.node, "undo": arguments.undo}
-    code = change(
-        control_of(arguments), "POST", "/v1/cluster/drain", body, wait_s=None if arguments.undo else arguments.wait
-    )
+    code = membership.drain(control_of(arguments), arguments.node, arguments.wait, undo=arguments.undo)
     if code == 0 and arguments.undo:
         print(f"node {arguments.node} may have replicas again")
     return code

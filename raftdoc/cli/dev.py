@@ -10,6 +10,7 @@ from pathlib import Path
 
 from raftdoc.cli.commands import Subparsers, add_command, whole_number
 from raftdoc.cli.connection import DEFAULT_URL
+from raftdoc.limits import CORES_MAX
 from raftdoc.tools.console import EXIT_BAD_NEWS, complain
 
 DESCRIPTION = """\
@@ -22,6 +23,8 @@ not.
 If a node ends, that is reported and the node is not started again, so that you can see how the others continue
 without it:
   kill -9 the leader's pid, and write again.
+
+With --cores each node runs several processes on its HTTP port. Their own ports begin 100 above those of the first node.
 
 With --tls the nodes speak HTTPS, and TLS with each other. Their CA is in the directory of the data, as certs/ca.crt.
 
@@ -37,6 +40,12 @@ def add_parser(commands: Subparsers) -> None:
     parser = add_command(commands, "dev", run, summary="run a cluster on this machine", description=DESCRIPTION)
     parser.add_argument(
         "--nodes", type=whole_number(1, NODES_MAX), metavar="COUNT", help="number of nodes of a new cluster (3)"
+    )
+    parser.add_argument(
+        "--cores",
+        type=whole_number(1, CORES_MAX),
+        metavar="COUNT",
+        help="number of processes of each node, each on one CPU core (1, or as many as before)",
     )
     parser.add_argument(
         "--port",
@@ -86,6 +95,7 @@ def run(arguments: argparse.Namespace) -> int:
             mongo_port=arguments.mongo,
             replica_set=arguments.replica_set,
             isolation=arguments.mongo_isolation,
+            cores=arguments.cores,
         )
         if not arguments.tls and (data / CERTIFICATES).exists():
             complain("this cluster has spoken HTTPS; without --tls it speaks plain HTTP")

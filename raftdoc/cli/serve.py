@@ -5,11 +5,17 @@ from __future__ import annotations
 import argparse
 import gc
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
 
 from raftdoc.cli.commands import Subparsers, add_command, named_path
 from raftdoc.errors import Fatal, InvalidSettings
 from raftdoc.server.settings import SETTINGS, Setting, Settings
 from raftdoc.tools.console import complain
+
+if TYPE_CHECKING:
+    from raftdoc.server.config import Layer
 
 DESCRIPTION = """\
 Every setting can be given in three places; the later one wins:
@@ -22,6 +28,8 @@ The first of three nodes; start the other two in the same way, with their own na
   raftdoc serve --node n1 --cluster-id shop --data /var/lib/raftdoc/n1 --secret-file /etc/raftdoc/secret \\
       --http 127.0.0.1:8101 --peer 127.0.0.1:7101 --peers n1=127.0.0.1:7101,n2=127.0.0.1:7102,n3=127.0.0.1:7103
 
+With --cores auto the node runs a process for each CPU core, under a supervisor. SIGUSR2 replaces them one by one.
+
 On SIGTERM the node hands its leaderships over, finishes the open requests and stops. A second SIGTERM stops it at
 once, which is also safe.
 """
@@ -33,6 +41,8 @@ SETTING = "setting_"
 def add_parser(commands: Subparsers) -> None:
     parser = add_command(commands, "serve", run, summary="run one node", description=DESCRIPTION)
     parser.add_argument("--config", type=named_path, metavar="FILE", help="TOML file with settings")
+    # For the supervisor of `cores`, which sends the settings. `ps` shows the value.
+    parser.add_argument("--process", help=argparse.SUPPRESS)
     settings = parser.add_argument_group("settings")
     for setting in SETTINGS:
         _add_flag(settings, setting)
@@ -54,11 +64,15 @@ def _add_flag(parser: argparse._ArgumentGroup, setting: Setting) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from raftdoc.server.config import load_settings
+    from raftdoc.server.config import read_layers, settings_of
     from raftdoc.server.crash import exit_code
 
     try:
-        return _serve(load_settings(_flags(arguments), arguments.config))
+        if arguments.process is not None:
+            return _serve_as_process()
+        layers = read_layers(_flags(arguments), arguments.config)
+        settings = settings_of(layers)
+        return _serve(settings) if settings.cores == 1 else _supervise(settings, layers)
     except InvalidSettings as error:
         complain(*error.faults, "`raftdoc serve --help` explains every setting")
         return exit_code(error)
@@ -73,13 +87,34 @@ def _flags(arguments: argparse.Namespace) -> dict[str, object]:
 
 
 def _serve(settings: Settings) -> int:
-    # Imported only now, so that a wrong setting is reported without loading a whole node. The imports leave no garbage,
-    # and collecting meanwhile would take a tenth of their time.
-    gc.disable()
-    from raftdoc.server.server import run as run_node
-    from raftdoc.telemetry.log import configure
+    # Imported only now, so that a wrong setting is reported without loading a whole node.
+    with _importing():
+        from raftdoc.server.server import run as run_node
+        from raftdoc.telemetry.log import configure
 
-    gc.freeze()
-    gc.enable()
     configure(sys.stderr, log_format=settings.log_format, level=settings.log_level)
     return run_node(settings)
+
+
+def _supervise(settings: Settings, layers: list[Layer]) -> int:
+    from raftdoc.server.cores.supervisor import supervise
+    from raftdoc.telemetry.log import configure
+
+    configure(sys.stderr, log_format=settings.log_format, level=settings.log_level)
+    return supervise(settings, layers)
+
+
+def _serve_as_process() -> int:
+    with _importing():
+        from raftdoc.server.cores.supervised import run as run_process
+
+    return run_process()
+
+
+@contextmanager
+def _importing() -> Iterator[None]:
+    """Collect no garbage meanwhile: imports leave none, and collecting would take a tenth of their time."""
+    gc.disable()
+    yield
+    gc.freeze()
+    gc.enable()

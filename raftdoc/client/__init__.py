@@ -41,6 +41,7 @@ From a request to a node:
     bulk_attempts    merges the responses to the attempts at one bulk
     hedging          sends a request to a second node if the first seems dead
     health_probe     finds out whether a slow node is alive
+    shard_leaders    which node leads the shard of a document
     topology         the nodes and the leaders; `cluster_view` parses what a node reports
     nodes            the state of each node, and load balancing
     pool             the connections to one node; `checkout` lends one to an attempt

@@ -24,6 +24,8 @@ class ClusterView(NamedTuple):
     """Whether this node knows no leader of the catalog that it reaches."""
     stores: frozenset[str] = frozenset()
     """The random ids of the members' data directories. Empty: the node does not say."""
+    sharded: frozenset[str] = frozenset()
+    """The databases that have shards."""
 
     def is_apart_from(self, stores: Set[str]) -> bool:
         """Return whether this is another cluster than the one with these data directories, whatever its id.
@@ -58,9 +60,9 @@ def view_of(body: Mapping[str, Any]) -> ClusterView | None:
         group.get("id") == CATALOG_GROUP and group.get("leader", "") in unreached for group in _dicts(body, "groups")
     )
     stores = frozenset(id for member in _dicts(body, "members") if isinstance(id := member.get("store_id"), str))
-    return ClusterView(
-        cluster_id, members, leaders, leaderless, level if type(level) is int else 0, is_catalog_leaderless, stores
-    )
+    sharded = frozenset(group["database"] for group in groups if group.get("part"))
+    known_level = level if type(level) is int else 0
+    return ClusterView(cluster_id, members, leaders, leaderless, known_level, is_catalog_leaderless, stores, sharded)
 
 
 def _node_of(member: Mapping[str, Any]) -> NodeState | None:

@@ -31,9 +31,9 @@ class Cluster(Protocol):
 
     def pool(self, node: NodeState) -> Pool: ...
 
-    def leader(self, database: str | None) -> str | None: ...
+    def leader(self, database: str | None, path: str = "") -> str | None: ...
 
-    def note(self, node: NodeState, database: str | None, head: Head) -> None:
+    def note(self, node: NodeState, database: str | None, head: Head, path: str = "") -> None:
         """Record what a response says about the cluster."""
 
     def suspect(self) -> None:
@@ -138,7 +138,7 @@ class Retrier:
     def choose(self, call: Call, tried: Sequence[NodeState]) -> NodeState:
         """Return the node to ask next."""
         cluster = self.cluster
-        leader = call.node or cluster.leader(call.database)
+        leader = call.node or cluster.leader(call.database, call.path)
         return self._balancer.choose(cluster.nodes(), leader=leader, tried=tried, now_s=self.loop.time())
 
     async def choose_well(self, call: Call, tried: Sequence[NodeState], deadline_s: float) -> NodeState:
@@ -354,7 +354,7 @@ class InFlightCall(Generic[T]):
         except InvalidAnswer:
             retrier.note_failure(node)
             raise
-        cluster.note(node, call.database, head)
+        cluster.note(node, call.database, head, call.path)
         if head.status == HTTPStatus.UNSUPPORTED_MEDIA_TYPE and lease.is_packed:
             node.takes_packed = False
             await lease.read(head)

@@ -18,6 +18,7 @@ from raftdoc.client.nodes import BREAK_AFTER, NodeState
 from raftdoc.client.options import CallOptions, ClientOptions
 from raftdoc.client.pool import Pool
 from raftdoc.client.responses import ABOUT_THE_CALLER, problem_of
+from raftdoc.client.shard_leaders import ShardLeaders
 from raftdoc.client.timeouts import timeout_at
 from raftdoc.client.trust import warn_of_clear_text
 
@@ -46,6 +47,7 @@ class Topology:
         for node in nodes:
             self._add(node)
         self._leaders: dict[str, str] = {}
+        self._shards = ShardLeaders()
         self.cluster_id: str | None = None
         self._stores = defaultdict[str, set[str]](set)
         """The data directories of all members that a cluster has named, by its id: `cluster_id` is settled only later.
@@ -68,16 +70,20 @@ class Topology:
     def pool(self, node: NodeState) -> Pool:
         return self._pools[node.address]
 
-    def leader(self, database: str | None) -> str | None:
+    def leader(self, database: str | None, path: str = "") -> str | None:
+        if database in self._shards.sharded and (leader := self._shards.leader(path)):
+            return leader
         return None if database is None else self._leaders.get(database)
 
-    def note(self, node: NodeState, database: str | None, head: Head) -> None:
+    def note(self, node: NodeState, database: str | None, head: Head, path: str = "") -> None:
         """Record what a response says: which node sent it, and which node leads."""
         if node.id is None:
             node.id = head.field("Raftdoc-Node")
         leader = head.field("Raftdoc-Leader")
         if leader is not None and database is not None:
             self._leaders[database] = leader
+            if database in self._shards.sharded:
+                self._shards.note(path, leader)
 
     def suspect(self) -> None:
         """Learn the topology again with the next call, unless that has just been done."""
@@ -265,6 +271,7 @@ class Topology:
             return
         self._stores[view.cluster_id] |= view.stores
         self._leaders.update(view.leaders)
+        self._shards.sharded = view.sharded
         self.level = max(self.level, view.level)
         if self._options.discover:
             for member in view.members:

@@ -127,6 +127,10 @@ class Database(Store):
     def readiness(self) -> list[str]:
         return self.components.status.readiness()
 
+    def node_readiness(self) -> list[str]:
+        """Return why this process, or else another of its node, is not ready. A rolling restart has to wait for all."""
+        return self.readiness() or [f"process {id} is not ready" for id in self.components.status.unready_processes]
+
     def cursor_key(self) -> CursorKey:
         """Return what makes the cursors of the cluster, and opens them.
 

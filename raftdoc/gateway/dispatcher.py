@@ -62,6 +62,7 @@ from raftdoc.limits import COLLECTION_NAME_BYTES_MAX, NS_PER_S
 from raftdoc.node.parser import Parser
 from raftdoc.query.aggregate import is_writing
 from raftdoc.routing.cancellation import WHY, Cancellation
+from raftdoc.sharding import count_nodes
 from raftdoc.transport.client_listener import NO_USERS_YET
 
 IN_TRANSACTIONS: Final = frozenset(
@@ -184,7 +185,7 @@ class Dispatcher:
             raise
         if "txnNumber" in message.body:
             check_key(command)
-        if command.nodes_wanted > 1 and command.nodes_wanted > len(self._database.nodes()):
+        if command.nodes_wanted > 1 and command.nodes_wanted > count_nodes(self._database.nodes()):
             return self._do_in_doubt(command, row)
         return self._do_any(command, row)
 

@@ -117,7 +117,7 @@ class Node:
         self.node = node
         self.clock = clock
         self.replicas: dict[GroupId, Replica] = {}
-        self.staleness = Staleness()
+        self.staleness = Staleness(node)
         self.election_timeout_ns = election_timeout_ms * NS_PER_MS
         self.applying = Applying(self.staleness, election_timeout_ms)
         self.loads = Loads()

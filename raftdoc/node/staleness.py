@@ -12,7 +12,7 @@ from collections.abc import Container, Iterable
 from statistics import median_low
 
 from raftdoc.errors import Unavailable
-from raftdoc.ids import GroupId, Index, NodeId
+from raftdoc.ids import GroupId, Index, NodeId, node_of
 from raftdoc.limits import HEARTBEAT_INTERVAL_MS, NS_PER_MS, PEER_SILENCE_MS_MAX, WALL_CLOCK_SKEW_MS_MAX
 from raftdoc.node.replica import Replica
 from raftdoc.wire.messages import Ping, Pong
@@ -29,7 +29,8 @@ ROUNDING_MS = 2
 class Staleness:
     """Per group: the newest moment whose commits are known to be applied here."""
 
-    def __init__(self) -> None:
+    def __init__(self, me: NodeId | None = None) -> None:
+        self._own_node = None if me is None else node_of(me)
         self._fresh_ns: dict[GroupId, int] = {}
         self._pending: dict[GroupId, deque[tuple[Index, int]]] = {}
         self._wall_ahead_ms: dict[NodeId, int] = {}
@@ -80,7 +81,8 @@ class Staleness:
         flight_ms = (now_ns - pong.sent_ns) // NS_PER_MS
         if flight_ms < 0:
             return  # The question was asked by another clock.
-        if flight_ms <= PEER_SILENCE_MS_MAX:
+        # The processes of a node read one clock. It counts once, or a large machine would outvote the others.
+        if flight_ms <= PEER_SILENCE_MS_MAX and peer == node_of(peer) != self._own_node:
             # The estimate may be wrong by half of the flight, and that is long if one of the two nodes hung.
             self._wall_ahead_ms[peer] = pong.wall_ms + flight_ms // 2 - now_ns // NS_PER_MS
             self._raw_ahead_ms[peer] = pong.wall_ms + flight_ms // 2 - raw_ns // NS_PER_MS
@@ -163,7 +165,9 @@ class Staleness:
             return 0
         ahead_ms = wall_ms - now_ns // NS_PER_MS
         middle_ms = median_low([ahead_ms, *others_ms.values()])
-        return (ahead_ms if peer is None else self._wall_ahead_ms.get(peer, middle_ms)) - middle_ms
+        if peer is None or node_of(peer) == self._own_node:
+            return ahead_ms - middle_ms
+        return self._wall_ahead_ms.get(node_of(peer), middle_ms) - middle_ms
 
     def clock_spread_ms(self, now_ns: int, wall_ms: int) -> int:
         """Return by how much the wall clocks of the nodes differ at most. 0: they may all be the same."""

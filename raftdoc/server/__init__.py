@@ -1,6 +1,7 @@
 """A real node: reads its settings, assembles its components, and runs them.
 
     server          the main function: starts the node, waits for a signal, drains and stops it
+    cores           a node on several CPU cores: its supervisor and its processes
     runtime         assembles the components
     settings        declares every setting
     setting_values  parses their values
@@ -11,6 +12,7 @@
     crash           ends a node that cannot trust its state; the exit codes
     memory          measures memory, and returns it to the system
     descriptors     raises the limit of open files
+    systemd         tells systemd when the node is ready
     vitals          the resource usage of the process
 
 Where it is decided:

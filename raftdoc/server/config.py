@@ -61,11 +61,29 @@ def load_settings(flags: Mapping[str, Any], config: Path | None = None) -> Setti
     Raises:
         InvalidSettings: every fault found, one sentence each.
     """
+    return settings_of(read_layers(flags, config))
+
+
+def read_layers(flags: Mapping[str, Any], config: Path | None = None) -> list[Layer]:
+    """Return what the file, the environment and the flags say.
+
+    Raises:
+        InvalidSettings: the file cannot be read.
+    """
     if config is None and CONFIG_VARIABLE in os.environ:
         config = Path(os.environ[CONFIG_VARIABLE])
     file_layers = [_file_layer(config)] if config else []
-    layers = [*file_layers, environment_layer(os.environ), Layer("the command line", flags)]
+    return [*file_layers, environment_layer(os.environ), Layer("the command line", flags)]
+
+
+def settings_of(layers: Iterable[Layer]) -> Settings:
+    """Return the settings that the layers amount to on this machine; raises as `load_settings`."""
     return _with_secret_of_file(parse_settings(layers, host=_host_label()))
+
+
+def notify_socket() -> str | None:
+    """Return the socket on which systemd waits for this service to be ready, or None."""
+    return os.environ.get("NOTIFY_SOCKET") or None
 
 
 def urls_for_commands() -> list[str]:

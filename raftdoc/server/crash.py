@@ -9,9 +9,12 @@ from __future__ import annotations
 import logging
 import os
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import NoReturn
 
 from raftdoc.errors import AddressUnusable, DiskFailed, Fatal, HistoryDiffers, InvalidSettings, LogCorrupt, StateCorrupt
+from raftdoc.server.setting_values import Address
 
 log = logging.getLogger("raftdoc.crash")
 
@@ -20,6 +23,7 @@ EXIT_DATA = 65
 EXIT_ADDRESS = 69
 EXIT_DISK = 74
 EXIT_SETTINGS = 78
+EXIT_INTERRUPTED = 130
 
 
 def exit_code(error: BaseException) -> int:
@@ -44,6 +48,16 @@ def crash(error: BaseException) -> NoReturn:
         log.critical("node stops: a bug, please report it", exc_info=error)
     logging.shutdown()
     os._exit(exit_code(error))
+
+
+@contextmanager
+def listening(setting: str, address: Address) -> Iterator[None]:
+    """Name the setting whose address cannot be bound."""
+    try:
+        yield
+    except OSError as error:
+        reason = os.strerror(error.errno) if error.errno is not None and error.errno > 0 else error
+        raise AddressUnusable(f"{setting} {address}: {reason}") from error
 
 
 def watch_threads() -> None:

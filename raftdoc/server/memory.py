@@ -56,18 +56,23 @@ def default_bytes_max(root: Path = Path("/")) -> int:
 
 def _cgroup_limits(root: Path) -> Iterator[int]:
     """Yield the memory limits of the cgroup of the process and of those above it, in versions 2 and 1."""
-    for line in _text_of(root / "proc/self/cgroup").splitlines():
+    for folder in cgroup_folders(root, "memory"):
+        limit = text_of(folder / "memory.max") or text_of(folder / "memory.limit_in_bytes")
+        if limit.isdecimal():
+            yield int(limit)
+
+
+def cgroup_folders(root: Path, controller: str) -> Iterator[Path]:
+    """Yield the folders of the cgroup of the process and of those above it, in versions 2 and 1."""
+    for line in text_of(root / "proc/self/cgroup").splitlines():
         _, controllers, name = line.split(":", 2)
-        if controllers in ("", "memory"):
+        if not controllers or controller in controllers.split(","):
             mount, own = root / "sys/fs/cgroup" / controllers, Path(name.lstrip("/"))
             # A container may have its cgroup at the top of the mount, whatever its name is.
-            for folder in (own, *own.parents):
-                limit = _text_of(mount / folder / ("memory.limit_in_bytes" if controllers else "memory.max"))
-                if limit.isdecimal():
-                    yield int(limit)
+            yield from (mount / folder for folder in (own, *own.parents))
 
 
-def _text_of(file: Path) -> str:
+def text_of(file: Path) -> str:
     """Return what a file of the kernel says; nothing if this system lacks or hides it."""
     try:
         return os.fsdecode(file.read_bytes()).strip()

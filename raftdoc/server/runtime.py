@@ -10,10 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import sys
-from collections.abc import Callable, Collection, Iterator
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import closing, suppress
 from random import SystemRandom
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
@@ -26,7 +25,6 @@ from raftdoc.cluster.factory import RaftTuning, check_fit, load_machine
 from raftdoc.database.assembly import Assembly
 from raftdoc.database.dependencies import NodeSettings, Platform
 from raftdoc.errors import (
-    AddressUnusable,
     DiskFailed,
     DiskFull,
     Fatal,
@@ -35,7 +33,7 @@ from raftdoc.errors import (
     StateCorrupt,
     WrongStore,
 )
-from raftdoc.ids import CATALOG_GROUP, BootId, GroupId, NodeId
+from raftdoc.ids import CATALOG_GROUP, BootId, GroupId, NodeId, StoreId
 from raftdoc.levels import LEVELS
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.clock import Clock, FileClock, SystemClock
@@ -45,7 +43,9 @@ from raftdoc.node.node import Node
 from raftdoc.search.installed import installed_libraries
 from raftdoc.server.backups.scheduler import ScheduledBackups
 from raftdoc.server.certificates import Certificates
-from raftdoc.server.joining import ask_to_join
+from raftdoc.server.cores import processes
+from raftdoc.server.crash import listening
+from raftdoc.server.joining import JoinedCluster, ask_to_join
 from raftdoc.server.memory import default_bytes_max, resident_bytes
 from raftdoc.server.setting_values import Address
 from raftdoc.server.settings import Settings
@@ -145,6 +145,7 @@ class Runtime:
         # Near 1, the first few writes would be flushed, and gone from the log that `raftdoc inspect` shows.
         self._assembly = Assembly(platform, _node_settings(settings, data, flush_phase=random.uniform(0, 0.9)))
         self.node = self._assembly.node
+        self.database = self._assembly.database
         self.workers = self._assembly.workers
         self._directory = self._assembly.directory
         watch_disk(self._registry, self._log, self._engine, filesystem_of(data.path))
@@ -187,8 +188,11 @@ class Runtime:
         """Open the data directory and create every component. Called on the loop; the node does not serve yet.
 
         Raises:
-            Fatal: the directory is locked, damaged, too new, or of another cluster or node.
+            Fatal: the directory is locked, damaged, too new, or of another cluster or node; or it has the data of
+                more processes.
         """
+        if settings.cores == 1:
+            processes.choose(settings.node, processes.find(settings.data), 1)
         now_ms = SystemClock().wall_ms()
         data = DataDirectory.open(settings.data, cluster=settings.cluster_id, node=settings.node, now_ms=now_ms)
         try:
@@ -245,8 +249,8 @@ class Runtime:
                     self._assembly.reconciler.dial()
             away = lost
 
-    async def start(self) -> None:
-        """Join the other nodes and serve.
+    async def start(self, join: Callable[[StoreId], Awaitable[JoinedCluster]] | None = None) -> None:
+        """Join the other nodes and serve. `join` takes the place of a request to the URL in the setting of that name.
 
         Raises:
             WrongStore: a peer knows this node's id with another data directory.
@@ -259,11 +263,11 @@ class Runtime:
                 log.warning("a peer is left out node=%s reason=%s", peer, lone_founding_of(settings.node, peer))
                 # Otherwise it would remember this data directory, and refuse the empty one that fixes the mistake.
                 self._directory.forget(peer)
-        with _listening("peer", settings.peer):
+        with listening("peer", settings.peer):
             await self._assembly.connect()
         if CATALOG_GROUP not in self.node.replicas:
             if settings.join:
-                cluster = await ask_to_join(settings, self._data.identity.store, self._certificates.http.nodes)
+                cluster = await (join or self._ask_to_join)(self._data.identity.store)
                 # This must happen before anything of that cluster version is written here.
                 await self._assembly.releases.get_ready(cluster.level)
                 self._directory.meet(cluster.addresses)
@@ -275,11 +279,20 @@ class Runtime:
             while not self._data.note_log():  # noqa: ASYNC110  # the log reports segments in another thread
                 await asyncio.sleep(POLL_INTERVAL_S)
         self._assembly.reconciler.run()
-        with _listening("http", settings.http):
+        with listening("http", settings.http):
             await self._http.start(settings.http.host, settings.http.port)
         if self._mongo is not None and settings.mongo is not None:
-            with _listening("mongo", settings.mongo):
+            with listening("mongo", settings.mongo):
                 await self._mongo.start(settings.mongo.host, settings.mongo.port)
+
+    async def share_http(self, address: Address) -> None:
+        """Also serve HTTP on the port that all processes of the node share.
+
+        Raises:
+            AddressUnusable: it cannot be listened on.
+        """
+        with listening("http", address):
+            await self._http.share(address.host, address.port)
 
     async def drain(self, timeout_ms: int) -> None:
         """Accept no more proposals, hand every leadership over, and finish open requests, including those of other
@@ -321,6 +334,9 @@ class Runtime:
         await self._assembly.close()
         self._engine.close()
         self._data.close()
+
+    async def _ask_to_join(self, store_id: StoreId) -> JoinedCluster:
+        return await ask_to_join(self._settings, store_id, self._certificates.http.nodes)
 
     def _make_gateway(self, on_fatal: Callable[[BaseException], None]) -> GatewayServer:
         """Return the server for MongoDB's clients. Only here its package is loaded.
@@ -418,16 +434,6 @@ class Runtime:
                 if refusal == Refusal(REMOVED, removal_of(self.node.node)):
                     raise NodeRemoved(f"node {peer} says: {refusal.detail}")
             await asyncio.sleep(POLL_INTERVAL_S)
-
-
-@contextmanager
-def _listening(setting: str, address: Address) -> Iterator[None]:
-    """Name the setting whose address cannot be bound."""
-    try:
-        yield
-    except OSError as error:
-        reason = os.strerror(error.errno) if error.errno is not None and error.errno > 0 else error
-        raise AddressUnusable(f"{setting} {address}: {reason}") from error
 
 
 def _clock(settings: Settings) -> Clock:

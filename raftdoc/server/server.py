@@ -12,12 +12,14 @@ import logging
 import os
 import signal
 import sys
-from typing import Any
+from collections.abc import Callable
+from typing import Any, Protocol
 
 import uvloop
 
 from raftdoc.errors import Fatal
-from raftdoc.server.crash import crash, refuse_optimised_python, watch_threads
+from raftdoc.server import systemd
+from raftdoc.server.crash import EXIT_INTERRUPTED, crash, refuse_optimised_python, watch_threads
 from raftdoc.server.descriptors import claim_descriptors
 from raftdoc.server.memory import MemoryMonitor
 from raftdoc.server.runtime import Runtime
@@ -30,10 +32,42 @@ GIL_SWITCH_INTERVAL_S = 0.0002
 """With the default of 5 ms a finished fsync waits for a busy loop that long: measured 5.6 ms against 0.6 ms."""
 
 GC_ALLOCATIONS = 20_000
-EXIT_INTERRUPTED = 130
+READY_LOOK_S = 0.1
 
 
-def run(settings: Settings) -> int:
+class Oversight(Protocol):
+    """What a process owes to the program that has started it."""
+
+    async def attend(self, runtime: Runtime, stop: Callable[[], None]) -> None:
+        """Run from the opening of the data until the end of the drain. `stop` does what a first SIGTERM does."""
+
+    async def start(self, runtime: Runtime) -> None:
+        """Call `Runtime.start`."""
+
+    async def on_ready(self, runtime: Runtime) -> None:
+        """Run from the first time that the process is ready, at most until it drains."""
+
+    def on_stop(self) -> None:
+        """Note that the drain begins."""
+
+
+class Alone:
+    """The `Oversight` of a node that is one process: it only reports to systemd."""
+
+    async def attend(self, runtime: Runtime, stop: Callable[[], None]) -> None:
+        """Return: only signals stop such a node."""
+
+    async def start(self, runtime: Runtime) -> None:
+        await runtime.start()
+
+    async def on_ready(self, runtime: Runtime) -> None:
+        systemd.notify(systemd.READY)
+
+    def on_stop(self) -> None:
+        systemd.notify(systemd.STOPPING)
+
+
+def run(settings: Settings, oversight: Oversight | None = None) -> int:
     """Run one node until SIGTERM or SIGINT; return the exit code.
 
     Raises:
@@ -44,21 +78,25 @@ def run(settings: Settings) -> int:
     watch_threads()
     sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        return runner.run(_serve(settings))
+        return runner.run(_serve(settings, oversight))
 
 
-async def _serve(settings: Settings) -> int:
+async def _serve(settings: Settings, oversight: Oversight | None = None) -> int:
+    oversight = oversight or Alone()
     stopping = asyncio.Event()
     _watch_signals(stopping)
     asyncio.get_running_loop().set_exception_handler(_unexpected)
     runtime = Runtime.open(settings, on_fatal=crash)
     try:
         async with asyncio.TaskGroup() as tasks:
-            living = tasks.create_task(_live(runtime, settings))
+            living = tasks.create_task(_live(runtime, settings, oversight))
+            attending = tasks.create_task(oversight.attend(runtime, stopping.set))
             await stopping.wait()
             log.info("node drains node=%s", settings.node)
             living.cancel()
+            oversight.on_stop()
             await runtime.drain(settings.drain_timeout_ms)
+            attending.cancel()
     except BaseExceptionGroup as errors:
         # What is raised within `except*` becomes a group again in the Python 3.11.2 of Debian 12.
         fatal, _ = errors.split(Fatal)
@@ -79,11 +117,11 @@ def _first(errors: BaseExceptionGroup[Fatal]) -> BaseException:
     return error
 
 
-async def _live(runtime: Runtime, settings: Settings) -> None:
+async def _live(runtime: Runtime, settings: Settings, oversight: Oversight) -> None:
     """Start the node, then run its background tasks until cancelled."""
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(runtime.renew_certificates())
-        await runtime.start()
+        await oversight.start(runtime)
         _calm_collector()
         if is_unoptimised():
             log.info("%s", REMEDY)
@@ -96,6 +134,9 @@ async def _live(runtime: Runtime, settings: Settings) -> None:
         tasks.create_task(MemoryMonitor().run())
         tasks.create_task(runtime.backups.run())
         tasks.create_task(runtime.process.run())
+        while runtime.database.readiness():  # noqa: ASYNC110  # no one event tells
+            await asyncio.sleep(READY_LOOK_S)
+        await oversight.on_ready(runtime)
 
 
 def _calm_collector() -> None:
@@ -117,11 +158,13 @@ def _unexpected(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> Non
 def _watch_signals(stopping: asyncio.Event) -> None:
     """Set `stopping` at the first SIGTERM or SIGINT; a second one ends the process at once."""
     loop = asyncio.get_running_loop()
+    signalled = asyncio.Event()
 
     def stop() -> None:
-        if stopping.is_set():
+        if signalled.is_set():
             log.warning("a second signal: the node ends at once")
             os._exit(EXIT_INTERRUPTED)
+        signalled.set()
         stopping.set()
 
     for number in (signal.SIGTERM, signal.SIGINT):

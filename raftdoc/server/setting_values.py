@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from raftdoc.http.urls import parse_url
 from raftdoc.ids import NodeId
@@ -170,6 +170,18 @@ def one_of(*choices: str) -> Callable[[Any], str]:
 
 def count(least: int, most: int) -> Callable[[Any], int]:
     return _bounded(re.compile(r"(\d+)()"), {"": 1}, least, most, "a whole number")
+
+
+def count_or_auto(most: int) -> Callable[[Any], int | Literal["auto"]]:
+    number = count(1, most)
+
+    def parse(raw: Any) -> int | Literal["auto"]:
+        try:
+            return "auto" if raw == "auto" else number(raw)
+        except ValueError as error:
+            raise ValueError(f"auto, or {error}") from None
+
+    return parse
 
 
 def byte_count(least: int, most: int) -> Callable[[Any], int]:

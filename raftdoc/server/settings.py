@@ -173,6 +173,19 @@ class Settings:
         "name of the machine: replicas are kept on different hosts where possible",
         "the machine's host name",
     )
+    cores: int | Literal["auto"] = setting(
+        values.count_or_auto(limits.CORES_MAX),
+        1,
+        "auto|COUNT",
+        "number of processes that the node runs, each on one CPU core; auto is one for each core, up to 12, with at "
+        "least 512MiB of memory for each",
+    )
+    core_port_offset: int = setting(
+        values.count(1, 60_000),
+        100,
+        "COUNT",
+        "with `cores`: how far the processes' own ports begin above those of `http`, `peer` and `mongo`",
+    )
     replicas: int = setting(
         values.count(1, limits.REPLICAS_MAX),
         limits.REPLICAS,

@@ -31,7 +31,7 @@ from raftdoc.sharding.placement import awaited, catalog_voters, choose, choose_a
 from raftdoc.sharding.quorums import at_risk
 from raftdoc.sharding.rebalancing import Relocation, leaderships, relocations
 from raftdoc.sharding.steps import Change, Done, GiveUp, GroupState, HandOver, Step, Wait, next_step
-from raftdoc.sharding.view import GroupView, Load, Move, NodeState, NodeView, View
+from raftdoc.sharding.view import GroupView, Load, Move, NodeState, NodeView, View, count_nodes
 
 __all__ = [
     "Change",
@@ -53,6 +53,7 @@ __all__ = [
     "catalog_voters",
     "choose",
     "choose_all",
+    "count_nodes",
     "first_leader",
     "leaderships",
     "next_step",

@@ -6,6 +6,9 @@
 3. The replicas of a group are on different hosts if there are enough hosts.
 4. Nodes have about the same number of replicas, the same bytes, and the same work with them (`sharding.balance`).
 
+Here each process of a node with several cores counts as a node. But no two of them get replicas of the same group, or
+votes in the catalog, even if the group then has fewer replicas.
+
 What is only an improvement (3 and 4, for a group that is complete) happens one replica at a time. A node takes part in
 one such move at a time, whether it gives a replica away or gets it.
 """
@@ -16,9 +19,9 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
-from raftdoc.ids import GroupId, NodeId
+from raftdoc.ids import GroupId, NodeId, node_of
 from raftdoc.sharding.balance import Balance, of_replicas
-from raftdoc.sharding.view import GroupView, Load, Move, NodeView, View
+from raftdoc.sharding.view import GroupView, Load, Move, NodeView, View, apart_from, count_nodes
 
 CATALOG_VOTERS_MAX: Final = 5
 FAULT_TOLERANT_MIN: Final = 3
@@ -99,7 +102,7 @@ def catalog_voters(view: View, current: Collection[NodeId]) -> tuple[NodeId, ...
     `current` are the present voters; they stay where they may. Every other node follows the catalog without a vote.
     """
     members = view.members()
-    count = min(CATALOG_VOTERS_MAX, len(members))
+    count = min(CATALOG_VOTERS_MAX, count_nodes(node.id for node in members))
     if count == CATALOG_VOTERS_MAX - 1:
         count -= 1
     kept = [node.id for node in members if node.id in current]
@@ -112,7 +115,8 @@ def catalog_voters(view: View, current: Collection[NodeId]) -> tuple[NodeId, ...
     if len(voters) == FAULT_TOLERANT_MIN - 1:
         # Only the catalog can send a replica elsewhere if its new node dies, and two voters survive no failure.
         hosts = {node for group in view.groups for node in group.settled}
-        voters += sorted(hosts.intersection(current).difference(voters))[:1]
+        taken = set(map(node_of, voters))
+        voters += sorted(node for node in hosts.intersection(current) if node_of(node) not in taken)[:1]
     return tuple(sorted(voters))
 
 
@@ -140,12 +144,12 @@ def _fill(
     def lack(node: NodeView) -> tuple[bool, bool, bool]:
         return not node.has_room(load), node.id not in planned, node.is_full
 
-    chosen = list(kept)
-    candidates = [node for node in view.members() if node.is_alive and node.id not in chosen]
-    while candidates and len(chosen) < count:
+    # After a forced recovery, two processes of a node may both vote.
+    chosen = list({node_of(node): node for node in kept}.values())
+    candidates = [node for node in view.members() if node.is_alive]
+    while len(chosen) < count and (candidates := apart_from(candidates, chosen)):
         hosts = {view.nodes[node].host for node in chosen}
         best = min(candidates, key=lambda node: (lack(node), node.host in hosts, loads[node.id], node.id))
-        candidates.remove(best)
         chosen.append(best.id)
     return chosen
 
@@ -159,7 +163,7 @@ def _with_waiting(view: View, chosen: list[NodeId], present: Iterable[NodeId], c
     if len(chosen) >= count or not (absent := _absent(view, chosen)):
         return chosen
     may_return = any(node.is_suspect for node in view.members() if node.id in absent)
-    others = [view.nodes[node] for node in present if node in view.nodes and node not in chosen]
+    others = apart_from([view.nodes[node] for node in present if node in view.nodes], chosen)
     waiting = sorted(
         (not node.is_alive, node.id)
         for node in others
@@ -170,7 +174,7 @@ def _with_waiting(view: View, chosen: list[NodeId], present: Iterable[NodeId], c
 
 def _absent(view: View, chosen: Collection[NodeId]) -> list[NodeId]:
     """Return the other nodes that may get replicas later. `chosen` has every member that may get one now."""
-    return [node.id for node in view.nodes.values() if node.state in ("member", "joining") and node.id not in chosen]
+    return [node.id for node in apart_from(view.nodes.values(), chosen) if node.state in ("member", "joining")]
 
 
 def _shift(loads: dict[NodeId, int], before: Iterable[NodeId], after: Iterable[NodeId]) -> None:
@@ -201,7 +205,7 @@ def _spread(view: View, free: Sequence[NodeView], loads: Mapping[NodeId, int]) -
         if group.is_moving or len(set(hosts)) == len(hosts) or len(set(hosts)) >= host_count:
             continue
         crowded = [node for node in group.replicas if hosts.count(view.nodes[node].host) > 1 and node in ids]
-        others = [node for node in free if node.host not in hosts and node.has_room(group.load)]
+        others = [n for n in apart_from(free, group.replicas) if n.host not in hosts and n.has_room(group.load)]
         if crowded and others:
             old = max(crowded, key=lambda node: (node != group.leader, loads[node], node))
             return _exchange(group, old, min(others, key=lambda node: (loads[node.id], node.id)).id)
@@ -218,7 +222,13 @@ def _even_out(view: View, free: Sequence[NodeView]) -> Move | None:
             if node in groups_on and not group.is_moving:
                 groups_on[node].append(group)
     leads = Counter([group.leader for group in view.groups if group.leader is not None])
-    for old, new in balance.pairs(groups_on, leads):
+    processes: dict[NodeId, list[NodeId]] = {}
+    for member in groups_on:
+        processes.setdefault(node_of(member), []).append(member)
+    # Where every node has a replica of each group, replicas can only move within a node. The processes that differ most
+    # in the whole cluster may be of different nodes.
+    circles = [list(groups_on), *(own for own in processes.values() if 1 < len(own) < len(groups_on))]
+    for old, new in (pair for circle in circles for pair in balance.pairs(circle, leads)):
         best = _best(view, balance, groups_on[old], view.nodes[old], view.nodes[new])
         if best is not None:
             return _exchange(best, old, new)
@@ -242,8 +252,10 @@ def _best(view: View, balance: Balance, groups: Iterable[GroupView], old: NodeVi
 
 def _fits(view: View, group: GroupView, old: NodeView, new: NodeView) -> bool:
     """Return whether a replica of a group may go from one node to the other: there is room, and rule 3 allows it."""
-    others = {view.nodes[node].host for node in group.replicas if node != old.id}
-    return new.has_room(group.load) and (new.host not in others or old.host in others)
+    staying = [node for node in group.replicas if node != old.id]
+    hosts = {view.nodes[node].host for node in staying}
+    is_apart = bool(apart_from([new], staying))
+    return is_apart and new.has_room(group.load) and (new.host not in hosts or old.host in hosts)
 
 
 def _exchange(group: GroupView, old: NodeId, new: NodeId) -> Move:

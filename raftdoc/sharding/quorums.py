@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from raftdoc.ids import GroupId, NodeId
-from raftdoc.sharding.view import View
+from raftdoc.sharding.view import View, apart_from
 
 
 def at_risk(view: View, voters: Mapping[GroupId, Collection[NodeId]], leaving: NodeId) -> list[GroupId]:
@@ -22,11 +22,11 @@ def _survives(view: View, nodes: set[NodeId], leaving: NodeId) -> bool:
         return True
     left = nodes - {leaving}
     working = {node.id for node in view.nodes.values() if node.is_alive and not node.is_full}
-    heirs = {node.id for node in view.members() if node.id in working and node.id != leaving}
+    heirs = {node.id for node in apart_from(view.members(), left) if node.id in working and node.id != leaving}
     living_left, living = left & working, nodes & working
     if 2 * len(living) <= len(nodes):
         return False
-    if heirs - left:
+    if heirs:
         # Another node takes its place before it goes.
         return 2 * (len(living_left) + 1) > len(left) + 1
     return bool(left) and 2 * len(living_left) > len(left)

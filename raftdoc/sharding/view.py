@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final, Literal, NamedTuple, TypeAlias
 
-from raftdoc.ids import GroupId, NodeId
+from raftdoc.ids import GroupId, NodeId, node_of
 
 NodeState: TypeAlias = Literal["joining", "member", "draining", "leaving", "removed"]
 """joining: it gets the catalog's log and no replicas yet. draining: its replicas go elsewhere, it stays. leaving: the
@@ -106,6 +106,20 @@ class View(NamedTuple):
             for group in self.groups
         ]
         return self._replace(groups=tuple(groups))
+
+
+def apart_from(nodes: Iterable[NodeView], others: Iterable[NodeId]) -> list[NodeView]:
+    """Return those of `nodes` that may have a replica beside `others`.
+
+    The processes of one node share a disk and stop together, so at most one of them has a replica of a group.
+    """
+    taken = set(map(node_of, others))
+    return [node for node in nodes if node_of(node.id) not in taken]
+
+
+def count_nodes(members: Iterable[NodeId]) -> int:
+    """Return how many nodes run these processes."""
+    return len(set(map(node_of, members)))
 
 
 class Move(NamedTuple):

@@ -15,6 +15,7 @@
       state/                RocksDB
         owner.json          the identity again
       derived/              search indexes, which the node builds again if they are missing (`segments`)
+      cores/                the directories of the later processes of a node with several cores (`server.cores`)
 
 `store` is drawn when the directory is made. It tells a node that lost its data from the one that it was: such a
 node must not vote again under its old name.
@@ -398,6 +399,16 @@ class DataDirectory:
 def _newest_segment_in(path: Path) -> int:
     names = os.listdir(path) if path.exists() else []
     return max((parse_segment_name(name) or 0 for name in names), default=0)
+
+
+def has_had_log(path: Path) -> bool:
+    """Return whether the node of a directory has ever taken part in its cluster. This needs no lock.
+
+    Raises:
+        StateCorrupt: its record of starts is damaged.
+        DiskFailed, OSError: it cannot be read.
+    """
+    return bool((_read_at_start(path / "start.json") or {}).get("log_segment") or _newest_segment_in(path / "log"))
 
 
 def number_of_start(start: int) -> int:

@@ -27,18 +27,18 @@ EVENTS_MAX: Final = 256
 Format: TypeAlias = Literal["text", "json"]
 
 _PAIR: Final = re.compile(r"\s*\b(\w+)=(%[-0-9.]*[a-zA-Z])")
-_PLAIN: Final = re.compile(r"[\w.:/+@,%*-]+", re.ASCII)
+_PLAIN: Final = re.compile(r"[\w.:/+@,%*~-]+", re.ASCII)
 
 Fields: TypeAlias = list[tuple[str, object]]
 
 
-def configure(stream: TextIO, *, log_format: Format = "text", level: str = "info", node: str | None = None) -> None:
+def configure(stream: TextIO, *, log_format: Format = "text", level: str = "info", process: str | None = None) -> None:
     """Send the log of all of raftdoc to stream. A second call replaces the first.
 
-    `level` is one of debug, info, warning, error. If several nodes share a stream, `node` is written in every line.
+    `level` is one of debug, info, warning, error. If several processes share a stream, every line names `process`.
     """
     handler = LogOutput(stream)
-    handler.setFormatter(JsonFormatter(node) if log_format == "json" else TextFormatter(node))
+    handler.setFormatter(JsonFormatter(process) if log_format == "json" else TextFormatter(process))
     root = logging.getLogger(ROOT)
     root.handlers = [handler]
     root.setLevel(level.upper())
@@ -48,12 +48,12 @@ def configure(stream: TextIO, *, log_format: Format = "text", level: str = "info
 class TextFormatter(logging.Formatter):
     """One line per event: `time=... level=info logger=raft event="role changed" group=3`. A traceback follows it."""
 
-    def __init__(self, node: str | None = None) -> None:
+    def __init__(self, process: str | None = None) -> None:
         super().__init__()
-        self._node = node
+        self._process = process
 
     def format(self, record: logging.LogRecord) -> str:
-        line = " ".join(f"{key}={_quote(value)}" for key, value in _all_fields(record, self._node))
+        line = " ".join(f"{key}={_quote(value)}" for key, value in _all_fields(record, self._process))
         trace = _trace(self, record)
         return f"{line}\n{trace}" if trace else line
 
@@ -61,12 +61,12 @@ class TextFormatter(logging.Formatter):
 class JsonFormatter(logging.Formatter):
     """Writes one JSON object per line, with the same fields. A traceback is the member `trace`."""
 
-    def __init__(self, node: str | None = None) -> None:
+    def __init__(self, process: str | None = None) -> None:
         super().__init__()
-        self._node = node
+        self._process = process
 
     def format(self, record: logging.LogRecord) -> str:
-        members = dict(_all_fields(record, self._node))
+        members = dict(_all_fields(record, self._process))
         trace = _trace(self, record)
         if trace:
             members["trace"] = trace
@@ -104,11 +104,11 @@ class RepeatGate:
             del self._seen[event]
 
 
-def _all_fields(record: logging.LogRecord, node: str | None) -> Fields:
+def _all_fields(record: logging.LogRecord, process: str | None) -> Fields:
     time = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     fields: Fields = [("time", time), ("level", record.levelname.lower())]
-    if node is not None:
-        fields.append(("node", node))
+    if process is not None:
+        fields.append(("process", process))
     fields.append(("logger", record.name.removeprefix(f"{ROOT}.")))
     return fields + _event_fields(record)
 

@@ -12,6 +12,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
+from raftdoc.ids import node_of
 from raftdoc.tools.console import EXIT_BAD_NEWS, complain, show
 from raftdoc.tools.failures import outcome_lines
 
@@ -72,6 +73,43 @@ def change(control: Control, method: str, path: str, body: dict[str, Any] | None
     return 0 if wait_s is None else follow(control, response.json()["operation"], wait_s)
 
 
+def remove(control: Control, node: str, wait_s: int) -> int:
+    """Remove a node with all its processes, or one later process of a node."""
+    members = _processes(control, node)
+    if len(members) > 1:
+        # Otherwise the replicas of each would first move to the others.
+        for member in members:
+            if member["alive"] and member["state"] == "member" and (code := _drain(control, member["id"], undo=False)):
+                return code
+    for id in [member["id"] for member in members] or [node]:
+        if code := change(control, "DELETE", f"{MEMBERS}/{quote(id, safe='')}", wait_s=wait_s):
+            return code
+    return 0
+
+
+def drain(control: Control, node: str, wait_s: int, *, undo: bool) -> int:
+    """Drain a node with all its processes, or one later process of a node."""
+    ids = [member["id"] for member in _processes(control, node)] or [node]
+    for id in ids:
+        if code := _drain(control, id, undo=undo):
+            return code
+    for id in () if undo else ids:
+        if code := follow(control, f"drain-{id}", wait_s):
+            return code
+    return 0
+
+
+def _drain(control: Control, id: str, *, undo: bool) -> int:
+    return change(control, "POST", "/v1/cluster/drain", {"node": id, "undo": undo}, wait_s=None)
+
+
+def _processes(control: Control, node: str) -> list[dict[str, Any]]:
+    """Return the members that a node runs, its first process last. None if the cluster does not say."""
+    response = ask(control, "GET", MEMBERS)
+    members = response.json()["members"] if response.status == HTTPStatus.OK else []
+    return [each for each in reversed(members) if node_of(each["id"]) == node and each["state"] != "removed"]
+
+
 def refused(response: ControlResponse) -> int:
     problem = response.json()
     complain(f"{problem['code']}: {problem['detail']}", *outcome_lines(problem.get("outcome")))
@@ -87,7 +125,13 @@ def follow(control: Control, operation: str, wait_s: int) -> int:
 
     def is_over() -> bool:
         nonlocal fault
-        response = ask(control, "GET", f"/v1/operations/{quote(operation, safe='')}")
+        path = f"/v1/operations/{quote(operation, safe='')}"
+        try:
+            response = ask(control, "GET", path)
+        except NodeUnreachable:
+            # A process that is removed stops, and the others of its node go on answering on the same port.
+            time.sleep(POLL_S)
+            response = ask(control, "GET", path)
         progress = response.json()
         if progress.get("code") == "operation_not_found":
             fault = f"{operation} does not run any more: another request has undone it"

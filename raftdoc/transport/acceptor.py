@@ -52,8 +52,10 @@ class Acceptor:
         host, port = self.sockets[0].getsockname()[:2]
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
-    async def open(self, host: str, port: int, *, backlog: int) -> None:
-        """Listen on all addresses of host.
+    async def open(self, host: str, port: int, *, backlog: int, is_shared: bool = False) -> None:
+        """Listen on all addresses of host, beside those of earlier calls.
+
+        With `is_shared`, other processes of this user may listen there too. The system gives each connection to one.
 
         Raises:
             OSError: the node cannot listen on an address.
@@ -61,20 +63,21 @@ class Acceptor:
         # The getaddrinfo of uvloop drops the interface of an address such as fe80::1%eth0.
         infos = await asyncio.to_thread(socket.getaddrinfo, host, port, socket.AF_UNSPEC, socket.SOCK_STREAM)
         addresses = list(dict.fromkeys([(info[0], info[4]) for info in infos]))
+        opened: list[socket.socket] = []
         try:
             for number, (family, address) in enumerate(addresses, 1):
                 try:
-                    self.sockets.append(socket.create_server(address, family=family, backlog=backlog))
+                    opened.append(socket.create_server(address, family=family, backlog=backlog, reuse_port=is_shared))
                 except OSError as error:
                     # `localhost` can have an address of IPv6 on a system without IPv6.
-                    if error.errno != EAFNOSUPPORT or (number == len(addresses) and not self.sockets):
+                    if error.errno != EAFNOSUPPORT or (number == len(addresses) and not opened):
                         raise
         except OSError:
-            for listening in self.sockets:
+            for listening in opened:
                 listening.close()
-            self.sockets.clear()
             raise
-        for listening in self.sockets:
+        self.sockets += opened
+        for listening in opened:
             listening.setblocking(False)
             self._watch(listening)
 

@@ -93,13 +93,13 @@ class ClientListener(Generic[G]):
         """The port that it listens on, also where it was asked for any."""
         return int(self.sockets[0].getsockname()[1])
 
-    async def open(self, host: str, port: int) -> None:
-        """Listen.
+    async def open(self, host: str, port: int, *, is_shared: bool = False) -> None:
+        """Listen; see `Acceptor.open`.
 
         Raises:
             OSError: the address cannot be bound.
         """
-        await self._acceptor.open(host, port, backlog=BACKLOG)
+        await self._acceptor.open(host, port, backlog=BACKLOG, is_shared=is_shared)
         for listening in self.sockets:
             _probe_clients(listening)
 

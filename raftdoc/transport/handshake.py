@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftdoc.errors import InvalidSettings
-from raftdoc.ids import BootId, ClusterId, NodeId, StoreId
+from raftdoc.ids import BootId, ClusterId, NodeId, StoreId, node_of
 from raftdoc.transport.transport import Lane, Peer, Refusal, parse_address
 from raftdoc.wire.codec import SPOKEN, Body, Handshake, VersionMismatch, Versions, decode_handshake, encode_handshake
 from raftdoc.wire.frames import WireError
@@ -300,9 +300,9 @@ def _check_identity(local: Local, other: Hello | Challenge) -> None:
 
 
 def _check_certificate(certified: frozenset[str] | None, node: NodeId) -> None:
-    if certified is not None and node not in certified:
+    if certified is not None and (name := node_of(node)) not in certified:
         names = ", ".join(sorted(certified)) or "no host"
-        raise _refused(OTHER_CERTIFICATE, f"node {node} shows a certificate of {names}: it must have the name {node}")
+        raise _refused(OTHER_CERTIFICATE, f"node {node} shows a certificate of {names}: it must have the name {name}")
 
 
 def _check_address(address: str) -> None:

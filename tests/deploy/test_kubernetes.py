@@ -20,7 +20,7 @@ import pytest
 
 from raftdoc.api.operation import Audience
 from raftdoc.api.routes.table import OPERATIONS
-from raftdoc.limits import DRAIN_TIMEOUT_MS
+from raftdoc.limits import CORES_MAX, DRAIN_TIMEOUT_MS
 from raftdoc.server.settings import Settings
 from raftdoc.tls.certificates import read_certificates
 from raftdoc.tls.contexts import server_context
@@ -82,10 +82,14 @@ def nobody() -> Iterator[str]:
 def environment(pod: str) -> dict[str, str]:
     """Return the variables of a pod's container, as Kubernetes makes them: each may name those before it."""
     fields = {"metadata.name": pod, "metadata.namespace": "shop", "spec.nodeName": "machine-7"}
+    fields["requests.cpu"] = CONTAINER["resources"]["requests"]["cpu"]
     found: dict[str, str] = {}
     assert IDENTITY["env"] == CONTAINER["env"]
     for variable in CONTAINER["env"]:
-        value = variable["value"] if "value" in variable else fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+        value = variable.get("value")
+        if value is None:
+            (source,) = variable["valueFrom"].values()
+            value = fields[source.get("fieldPath") or source["resource"]]
         found[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda name: found[name[1]], value)
     return found
 
@@ -205,6 +209,14 @@ def test_a_pod_has_its_files_and_its_time() -> None:
         "http": node.http.port,
         "peer": node.peer.port,
     }
+
+
+def test_clients_reach_the_port_of_every_process() -> None:
+    node = settings_of({**environment("raftdoc-0"), "RAFTDOC_NODE": "raftdoc-0"})
+    first = node.http.port + node.core_port_offset
+    assert node.cores == 2
+    _, of_clients = OBJECTS["NetworkPolicy", "raftdoc"]["spec"]["ingress"]
+    assert {"port": first, "endPort": first + CORES_MAX - 1} in of_clients["ports"]
 
 
 def test_a_node_keeps_the_public_cas_for_its_backups() -> None:

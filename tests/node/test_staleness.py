@@ -61,6 +61,14 @@ def test_a_wall_clock_that_was_set_shows_it_before_anybody_is_asked_again() -> N
     assert staleness.wall_skew_ms(NOW_NS, right_ms - 60_000) == -60_000
 
 
+def test_the_clock_of_a_node_counts_once_however_many_processes_it_has() -> None:
+    staleness, right_ms, wrong_ms = Staleness(NodeId("n1~2")), 1_000_000, 1_060_000
+    for peer, wall_ms in (("n1", wrong_ms), ("n1~3", wrong_ms), ("n2", right_ms), ("n3", right_ms)):
+        staleness.heard(NodeId(peer), Pong(NOW_NS, wall_ms, ()), NOW_NS, NOW_NS)
+    skews_ms = [staleness.wall_skew_ms(NOW_NS, wrong_ms, peer) for peer in (None, NodeId("n1"), NodeId("n2~2"))]
+    assert skews_ms == [60_000, 60_000, 0]
+
+
 def test_the_others_see_whose_wall_clock_is_wrong() -> None:
     staleness, right_ms = Staleness(), 1_000_000
     staleness.heard(N2, Pong(NOW_NS, right_ms, ()), NOW_NS, NOW_NS)

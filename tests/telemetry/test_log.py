@@ -53,8 +53,8 @@ def test_text_lines(template: str, arguments: tuple[object, ...], line: str) -> 
     assert TextFormatter().format(record(template, *arguments)) == HEAD + line
 
 
-def test_a_node_that_shares_its_stream_is_named() -> None:
-    assert " node=n2 logger=raft " in TextFormatter("n2").format(record("started"))
+def test_a_process_that_shares_its_stream_is_named() -> None:
+    assert " process=n2 logger=raft " in TextFormatter("n2").format(record("started"))
 
 
 def test_json_lines_have_the_fields_as_members() -> None:
@@ -62,7 +62,7 @@ def test_json_lines_have_the_fields_as_members() -> None:
     assert json.loads(line) == {
         "time": "2023-11-14T22:13:20.250Z",
         "level": "info",
-        "node": "n2",
+        "process": "n2",
         "logger": "raft",
         "event": "role changed",
         "group": 3,

@@ -90,6 +90,9 @@ spec:
             # Replicas of a database are kept on different machines.
             - name: RAFTDOC_HOST
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            # A process for each core that the pod has requested. `auto` would count all cores of the machine.
+            - name: RAFTDOC_CORES
+              valueFrom: {resourceFieldRef: {containerName: raftdoc, resource: requests.cpu}}
             - name: RAFTDOC_CLUSTER_ID
               value: shop
             - name: RAFTDOC_DATA
@@ -164,8 +167,8 @@ spec:
             failureThreshold: 2
           # Without a limit for the processor: a node that is held back loses its leaderships.
           resources:
-            requests: {cpu: "1", memory: 1Gi}
-            limits: {memory: 2Gi}
+            requests: {cpu: "2", memory: 2Gi}
+            limits: {memory: 4Gi}
           securityContext: *locked
           volumeMounts:
             - {name: data, mountPath: /var/lib/raftdoc}
@@ -232,4 +235,5 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - from: [{podSelector: {matchLabels: {app: raftdoc}}}]
-    - ports: [{port: http}]
+    # The shared port, and those of the processes.
+    - ports: [{port: http}, {port: 8201, endPort: 8232}]

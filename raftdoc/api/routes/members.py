@@ -25,7 +25,7 @@ from raftdoc.api.routes.shapes import (
 from raftdoc.cluster.descriptions import JoiningNode, MembershipInfo, RebalancingStep
 from raftdoc.document import parse_name
 from raftdoc.errors import InvalidName, InvalidRequest, InvalidSettings, shown
-from raftdoc.ids import ClusterId, NodeId, StoreId
+from raftdoc.ids import PROCESS_MARK, ClusterId, NodeId, StoreId
 from raftdoc.levels import LEVEL_MIN
 from raftdoc.transport.transport import parse_address
 
@@ -241,7 +241,7 @@ def _joining(call: Call) -> JoiningNode:
             f"http must be a URL that begins with http:// or https://, not {shown(texts['http'])}", pointer="/http"
         )
     return JoiningNode(
-        id=_node(texts["id"], pointer="/id"),
+        id=_name(texts["id"], pointer="/id"),
         store_id=StoreId(texts["store_id"]),
         cluster_id=ClusterId(texts["cluster_id"]),
         http=texts["http"].rstrip("/"),
@@ -277,6 +277,11 @@ def _flag(body: dict[str, object], name: str) -> bool:
 
 
 def _node(text: str, pointer: str | None = None) -> NodeId:
+    """Return the id of a member: the name of a node, or that of one of its later processes."""
+    return NodeId(PROCESS_MARK.join([_name(part, pointer) for part in text.split(PROCESS_MARK, 1)]))
+
+
+def _name(text: str, pointer: str | None) -> NodeId:
     try:
         return NodeId(parse_name(text))
     except InvalidName as error:

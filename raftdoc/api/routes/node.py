@@ -89,7 +89,7 @@ class ThisNode:
         responses=(ResponseSpec(200, "The node is ready.", "Status"),),
     )
     def readyz(self, call: Call) -> Response:
-        missing = self._database.readiness()
+        missing = self._database.node_readiness()
         if missing:
             raise NotReady(tuple(missing))
         return json_response({"status": "ready"})

@@ -28,9 +28,10 @@ from raftdoc.errors import (
     OtherCluster,
     QuorumAtRisk,
     Unavailable,
+    UpgradeUnfinished,
     shown,
 )
-from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
+from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId, node_of
 from raftdoc.levels import LEVELS
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.routing.directory import Directory
@@ -51,6 +52,8 @@ Reaches = Callable[[str], Awaitable[bool]]
 KINDS: Final = ("join", "drain", "remove")
 KEPT_SINCE: Final = 2
 """The cluster version from which on the catalog knows which leaders were chosen."""
+PROCESSES_SINCE: Final = 3
+"""The cluster version from which on a node may have several processes."""
 KEEP_TIMEOUT_MS: Final = 2000
 ELECTION_LOOK_S: Final = 0.1
 
@@ -88,6 +91,7 @@ class Membership:
 
         Raises:
             OtherCluster, NodeTooOld, NodeIdUsed, NodeUnreachable, ChangePending, LimitReached: it is not let in.
+            UpgradeUnfinished: it is a later process of a node, which older releases would take for a node.
         """
         cluster_id = self._status.cluster_id
         if joining.cluster_id != cluster_id:
@@ -102,6 +106,8 @@ class Membership:
             raise NodeTooOld(
                 f"the cluster version is {level}: node {joining.id} has to run raftdoc {LEVELS[level].release} or later"
             )
+        if node_of(joining.id) != joining.id and level < PROCESSES_SINCE:
+            raise UpgradeUnfinished(PROCESSES_SINCE, level)
         if not await self._reaches(joining.peer):
             raise NodeUnreachable(
                 f"no connection was accepted at {joining.peer}, the address at which node {joining.id} says that its "
@@ -124,11 +130,17 @@ class Membership:
 
         Raises:
             NotFound: there is no such node.
+            InvalidRequest: it has later processes, which cannot run without it.
             QuorumAtRisk: a group would be left without a living majority.
             ChangePending: another node joins or leaves.
             NoLeader: a group that would be changed has no leader now.
         """
         await self._router.catalog_barrier(request)
+        if later := sorted(each for each in self._directory.nodes() if node_of(each) == node != each):
+            raise InvalidRequest(
+                f"node {node} also runs {', '.join(later)}: remove these first. `raftdoc cluster remove {node}` "
+                "removes all"
+            )
         if self._record(node).state not in ("leaving", "removed"):
             await self._check_quorums(node, request.deadline_ns)
         return await self._set_state(request, node, "leaving")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 from raftdoc import limits
 from raftdoc.cluster.descriptions import ClusterStatus, GroupStatus, MemberStatus, ReplicaStatus, UpgradeStatus
@@ -78,6 +78,8 @@ class Status:
         self.cluster_id = cluster_id
         self._is_connected = is_connected
         self._releases = releases
+        self.unready_processes: Sequence[str] = ()
+        """In a node with several cores: the processes that its supervisor waits for."""
         defaults = {RELEASED_NAMES.get(name, name.lower()): int(getattr(limits, name)) for name in SHOWN_LIMITS}
         self._limits = defaults | dict(limits_in_force)
 

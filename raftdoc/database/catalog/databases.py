@@ -18,7 +18,7 @@ from raftdoc.routing.leaders import Leaders
 from raftdoc.routing.outcomes import applied, not_applied, result_of
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
-from raftdoc.sharding import choose_all
+from raftdoc.sharding import choose_all, count_nodes
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
 from raftdoc.statemachine.outcome import Outcome
@@ -88,8 +88,8 @@ class Catalog:
         members = self._views.view().members()
         voters = self._node.replicas[CATALOG_GROUP].core.configuration.members()
         unregistered = [node for node in voters if node not in catalog.nodes]
-        needed = min(self._replica_count, len(members) + len(unregistered)) // 2 + 1
-        present = sum(member.is_alive for member in members)
+        needed = min(self._replica_count, count_nodes(member.id for member in members) + len(unregistered)) // 2 + 1
+        present = count_nodes(member.id for member in members if member.is_alive)
         if present < needed:
             return f"too few nodes can take a new database: {present} of {needed}. The others are down or drained"
         return ""

@@ -2,6 +2,8 @@
 
 Such a client sends its writes to one node, the primary: here that is the leader of the catalog. In truth any node takes
 any write. So a client that has not heard of a new leader yet, or writes to a secondary directly, does no harm.
+
+A node with several cores is one member: its first process stands for all.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from raftdoc.database.database import Database
 from raftdoc.gateway.protocol.failures import HOST_UNREACHABLE, NETWORK_TIMEOUT, ROLE_CHANGED, name_of
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.ids import NodeId, Term
+from raftdoc.ids import NodeId, Term, node_of
 
 ABOVE_OTHERS: Final = b"\x7f\xff\xff\xff"
 """The first bytes of an `electionId`. A client may remember one from another server at these addresses."""
@@ -54,7 +56,7 @@ class ReplicaSet:
         if me is None:
             # Clients wait until it is a member.
             return Role(is_writable=False, shown={"isreplicaset": True})
-        leader, term = self._database.catalog_leader()
+        leader, term = self._primary()
         is_primary = is_well and leader == self._database.node
         shown: Body = {
             "setName": self._name,
@@ -74,7 +76,7 @@ class ReplicaSet:
 
     def status(self) -> Body:
         """Return the members as this node sees them. Each group has its own log, so there are no optimes."""
-        leader, term = self._database.catalog_leader()
+        leader, term = self._primary()
         alive = {member.id for member in self._database.cluster_status().members if member.alive}
         members, my_state = [], STARTING
         for number, (node, host) in enumerate(self._hosts().items()):
@@ -94,7 +96,7 @@ class ReplicaSet:
     def state(self) -> object:
         """Return a value that changes with the primary and with the members."""
         hosts = self._hosts()
-        return hosts, self._database.catalog_leader() if self._database.node in hosts else None
+        return hosts, self._primary() if self._database.node in hosts else None
 
     def redirect(self, command: Body, failure: Body, version: Body) -> Body:
         """Return the answer to a failed command, with a number that sends its next attempt to the primary.
@@ -108,13 +110,17 @@ class ReplicaSet:
             return {**failure, "code": ROLE_CHANGED, "codeName": name_of(ROLE_CHANGED), "topologyVersion": version}
         return failure
 
+    def _primary(self) -> tuple[NodeId | None, Term]:
+        leader, term = self._database.catalog_leader()
+        return None if leader is None else node_of(leader), term
+
     def _hosts(self) -> dict[NodeId, str]:
         """Return the addresses of the members, in the order of their names."""
         nodes = sorted(self._database.nodes().items())
         return {
             node: self._addresses.get(node) or self._address(record.http)
             for node, record in nodes
-            if record.state != "joining"
+            if record.state != "joining" and node == node_of(node)
         }
 
     def _address(self, http: str) -> str:

@@ -12,8 +12,10 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-from raftdoc.limits import CERTIFICATE_WARNING_DAYS
+from raftdoc.errors import Fatal
+from raftdoc.limits import CERTIFICATE_WARNING_DAYS, CORES_MAX
 from raftdoc.program import own_command
+from raftdoc.server.cores.processes import find
 from raftdoc.storage.folders import check_links, write_private_file
 from raftdoc.tls.store import Store
 from raftdoc.tools.console import program
@@ -24,6 +26,7 @@ SECRET = "secret"
 CERTIFICATES = "certs"
 CERTIFICATE_DAYS = 365
 NODES_OF_NEW = 3
+CORE_PORT_OFFSET = 100
 NODE_NAME: Final = re.compile(r"n([1-9][0-9]{0,3})")
 DRAIN_TIMEOUT_MS = 1000
 """Short, because when all nodes stop at once, no node can take over a leadership."""
@@ -48,6 +51,7 @@ class NodeDirectory(NamedTuple):
     data: Path
     has_tls: bool = False
     mongo_port: int | None = None
+    cores: int = 1
 
     @property
     def url(self) -> str:
@@ -107,6 +111,11 @@ class DevDirectory(NamedTuple):
             if self.replica_set is not None:
                 options["--mongo-replica-set"] = self.replica_set
                 options["--mongo-advertise"] = ",".join(map("=".join, self._mongo_addresses().items()))
+        if node.cores > 1:
+            options["--cores"] = str(node.cores)
+            # The ports of the nodes follow each other, and so do the ranges of their processes.
+            step = CORES_MAX - 1
+            options["--core-port-offset"] = str(CORE_PORT_OFFSET + (_number(node.name) - 1) * step)
         if others:
             # The cluster remembers the ports of its last run.
             options["--dial"] = others
@@ -152,11 +161,13 @@ def open_directory(
     mongo_port: int | None = None,
     replica_set: str | None = None,
     isolation: str | None = None,
+    cores: int | None = None,
 ) -> DevDirectory:
     """Return the cluster in this directory. A missing directory is created, with a new identity.
 
     `node_count`: None, the nodes that there are; three of a new cluster. With `has_tls` the directory also has a CA
-    and certificates, which are renewed before they expire. `mongo_port` is that of the first node.
+    and certificates, which are renewed before they expire. `mongo_port` is that of the first node. `cores`: None, as
+    many processes as each node had.
 
     Raises:
         CannotStart: the directory holds another kind of cluster, or cannot be used.
@@ -183,12 +194,21 @@ def open_directory(
             data.resolve() / name,
             has_tls,
             None if mongo_port is None else mongo_port + _number(name) - 1,
+            cores or _process_count(data / name),
         )
         for name in names
     )
     next_number = max(map(_number, founders | members | removed)) + 1
     certificates = _certificates(data.resolve(), [*names, f"n{next_number}"]) if has_tls else None
     return DevDirectory(data.resolve(), identity.cluster_id, nodes, next_number, certificates, replica_set, isolation)
+
+
+def _process_count(data: Path) -> int:
+    """Return how many processes a node had; 1 where that cannot be read: its start will say why."""
+    try:
+        return 1 + len(find(data).joined)
+    except Fatal:
+        return 1
 
 
 def _certificates(data: Path, names: list[str]) -> Store:
@@ -229,7 +249,6 @@ def _members(data: Path) -> tuple[set[str], set[str]]:
 
 def _states(path: Path) -> dict[str, str]:
     """Return the nodes that a stopped node knows; none where it cannot be read: its start will say why."""
-    from raftdoc.errors import Fatal
     from raftdoc.tools.recovery.stopped_node import open_stopped
 
     try:

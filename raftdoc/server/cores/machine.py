@@ -1,0 +1,37 @@
+"""How many processes a node runs with `cores = "auto"`."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from raftdoc.limits import MIB
+from raftdoc.server.memory import cgroup_folders, text_of
+
+AUTO_MAX: Final = 12
+"""Five such nodes fit into a cluster (CLUSTER_NODES_MAX). Each process also pays for every other that it talks to."""
+PROCESS_BYTES_MIN: Final = 512 * MIB
+
+
+def auto_count(core_count: int, memory_bytes: int) -> int:
+    """Return how many processes fit these cores and this memory."""
+    return max(1, min(core_count, memory_bytes // PROCESS_BYTES_MIN, AUTO_MAX))
+
+
+def usable_cores(root: Path = Path("/")) -> int:
+    """Return how many cores this process may keep busy. `root` is where /proc and /sys are."""
+    allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return max(1, min([allowed, *map(math.floor, _quotas(root))]))
+
+
+def _quotas(root: Path) -> Iterator[float]:
+    """Yield the CPU limits of the cgroup of the process and of those above it, in cores."""
+    for folder in cgroup_folders(root, "cpu"):
+        quota, _, period = text_of(folder / "cpu.max").partition(" ")
+        if not quota:
+            quota, period = text_of(folder / "cpu.cfs_quota_us"), text_of(folder / "cpu.cfs_period_us")
+        if quota.isdecimal() and period.isdecimal():
+            yield int(quota) / int(period)

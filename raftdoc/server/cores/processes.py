@@ -1,0 +1,122 @@
+"""Which processes a node runs, and where their data is.
+
+    DATA/               the first process, `n1`
+      cores/2/          `n1~2`: a data directory like any other
+      cores/3/removed   the cluster has removed `n1~3`, and its name cannot be used again
+      cores/3.2/        `n1~3.2`, which has taken its number and its ports
+
+A process that has joined the cluster may have the only copy of a shard. So it runs until the cluster has removed it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from itertools import count, islice
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from raftdoc.errors import DiskFailed, InvalidSettings, WrongStore
+from raftdoc.ids import PROCESS_MARK, NodeId
+from raftdoc.storage.data_directory import has_had_log, write_record
+from raftdoc.storage.folders import link_fault
+
+FOLDER: Final = "cores"
+REMOVED: Final = "removed"
+_NAME: Final = re.compile(r"([2-9]|[1-9][0-9]+)(?:\.([2-9]|[1-9][0-9]+))?")
+
+
+class Process(NamedTuple):
+    number: int
+    """From 1 on. It decides the ports."""
+    life: int = 1
+    """Counts the processes that have had this number."""
+
+    @property
+    def is_first(self) -> bool:
+        return self.number == 1
+
+    def id(self, node: NodeId) -> NodeId:
+        return node if self.is_first else NodeId(f"{node}{PROCESS_MARK}{self._name}")
+
+    def folder(self, data: Path) -> Path:
+        return data if self.is_first else data / FOLDER / self._name
+
+    @property
+    def _name(self) -> str:
+        return str(self.number) if self.life == 1 else f"{self.number}.{self.life}"
+
+
+FIRST: Final = Process(1)
+
+
+class Found(NamedTuple):
+    """The later processes in a data directory."""
+
+    joined: Collection[Process] = ()
+    removed: Collection[Process] = ()
+
+
+def find(data: Path) -> Found:
+    """Return the later processes that have joined the cluster, and those that it has removed.
+
+    Raises:
+        WrongStore: there are some, but the data of the first process is gone.
+        DiskFailed, StateCorrupt: a folder cannot be read.
+    """
+    joined, removed = [], []
+    try:
+        folders = sorted((data / FOLDER).iterdir()) if (data / FOLDER).is_dir() else []
+        for folder in (data / FOLDER, *folders):
+            if fault := link_fault(folder):
+                raise DiskFailed(f"{fault}. Mount that volume, then start the node again")
+            if name := _NAME.fullmatch(folder.name):
+                process = Process(int(name[1]), int(name[2] or 1))
+                if is_removed(folder):
+                    removed.append(process)
+                elif has_had_log(folder):
+                    joined.append(process)
+    except OSError as error:
+        raise DiskFailed(f"the data directory {data} cannot be used: {error}") from error
+    if joined and not (data / "identity.json").exists():
+        # Safety: the first process would found another cluster.
+        raise WrongStore(f"{data} has data in {FOLDER}/ but no identity.json: mount the right volumes")
+    return Found(joined, removed)
+
+
+def choose(node: NodeId, found: Found, wanted_count: int, *, is_auto: bool = False) -> list[Process]:
+    """Return the processes to run, by number. With `is_auto` they are more than wanted, if more have joined.
+
+    Raises:
+        InvalidSettings: more have joined than the operator wants.
+    """
+    running = [FIRST, *sorted(found.joined)]
+    if len(running) > wanted_count and not is_auto:
+        surplus = [process.id(node) for process in running[wanted_count:]]
+        raise InvalidSettings(
+            f"cores is {wanted_count}, but node {node} has the data of {len(running)} processes. Start it with "
+            f"--cores {len(running)}. To use fewer, then run `raftdoc cluster remove` for {', '.join(surplus)}, which "
+            "moves their replicas, and start it again"
+        )
+    free = (number for number in count(2) if all(process.number != number for process in running))
+    new = [
+        Process(number, 1 + max((old.life for old in found.removed if old.number == number), default=0))
+        for number in islice(free, max(0, wanted_count - len(running)))
+    ]
+    return sorted(running + new)
+
+
+def is_removed(folder: Path) -> bool:
+    return (folder / REMOVED).exists()
+
+
+def mark_removed(folder: Path, reason: str) -> None:
+    """Note that the cluster has removed the process of this folder. Durable on return.
+
+    Raises:
+        DiskFailed: it cannot be written.
+    """
+    try:
+        write_record(folder / REMOVED, {"reason": reason})
+    except OSError as error:
+        raise DiskFailed(f"{reason}, but that cannot be noted in {folder}: {error}") from error

@@ -1,0 +1,84 @@
+"""The settings of each process of a node: its name, its own ports, and its share of memory and disk. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+from raftdoc.errors import InvalidSettings
+from raftdoc.http.urls import parse_url
+from raftdoc.limits import MIB
+from raftdoc.server.cores.processes import Process
+from raftdoc.server.setting_values import Address, address
+from raftdoc.server.settings import Settings
+
+PORT_MAX: Final = 65535
+SHARED_OUT: Final = {
+    "memory_bytes_max": 1,
+    "block_cache_bytes": 16 * MIB,
+    "log_cache_bytes": 8 * MIB,
+    "search_build_bytes": 64 * MIB,
+    "log_bytes_max": 128 * MIB,
+    "spill_bytes_max": 1,
+}
+"""The settings that the processes divide, and the least that each gets, unless the setting itself is lower."""
+
+
+def settings_for(process: Process, node: Settings, process_count: int, *, has_joined: bool = True) -> Settings:
+    """Return the settings of one process. `node.memory_bytes_max` must be set."""
+    assert node.memory_bytes_max is not None
+    id, step = process.id(node.node), node.core_port_offset + process.number - 1
+    shares: dict[str, Any] = {
+        name: max(total // process_count, min(total, least))
+        for name, least in SHARED_OUT.items()
+        for total in [getattr(node, name)]
+    }
+    own = replace(node, http=_moved(node.http, step), http_advertise=_own_url(node, step), **shares)
+    if process.is_first:
+        return own
+    peer_advertise = str(_moved(address(node.peer_advertise), step))
+    # A driver's cursors and transactions span its connections, so processes cannot share a port for drivers. A replica
+    # set shows one member for each node.
+    mongo = None if node.mongo is None or node.mongo_replica_set else _moved(node.mongo, step)
+    audit = node.audit_file
+    return replace(
+        own,
+        node=id,
+        data=process.folder(node.data),
+        peer=_moved(node.peer, step),
+        peer_advertise=peer_advertise,
+        # The others would remember the data directory of a process that may never join.
+        peers={**(node.peers if has_joined else {}), id: peer_advertise},
+        dial={**node.dial, node.node: node.peer_advertise} if has_joined else {},
+        join=node.http_advertise,
+        mongo=mongo,
+        audit_file=audit and audit.with_stem(audit.stem + id.removeprefix(node.node)),
+    )
+
+
+def check_ports(node: Settings, processes: Sequence[Process]) -> None:
+    """Raise InvalidSettings if the ports of the processes overlap, or are too high."""
+    addresses = [node.http]
+    for process in processes:
+        own = settings_for(process, node, len(processes))
+        addresses += [each for each in (own.http, own.peer, own.mongo) if each is not None]
+    for each, uses in Counter(addresses).items():
+        if uses > 1 or each.port > PORT_MAX:
+            fault = "twice" if uses > 1 else f"although no port is above {PORT_MAX}"
+            raise InvalidSettings(
+                f"{len(processes)} processes would use {each} {fault}: choose other ports, or another core_port_offset"
+            )
+
+
+def _moved(of_node: Address, step: int) -> Address:
+    return Address(of_node.host, of_node.port + step)
+
+
+def _own_url(node: Settings, step: int) -> str:
+    url = parse_url(node.http_advertise)
+    if url.prefix or url.port != node.http.port:
+        # A proxy or a mapped port leads to the shared port, and to no other.
+        return node.http_advertise
+    return f"{'https' if url.is_tls else 'http'}://{Address(url.host, url.port + step)}"

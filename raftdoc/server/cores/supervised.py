@@ -1,0 +1,219 @@
+"""A process of a node with several cores: it reports to its supervisor, joins through the first, and ends with it."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import json
+import logging
+import os
+import signal
+import socket
+import sys
+from collections.abc import Callable
+from contextlib import closing, suppress
+from dataclasses import replace
+from typing import Final
+
+from raftdoc.cluster.descriptions import JoiningNode
+from raftdoc.database.database import Database
+from raftdoc.errors import (
+    NOT_NOW,
+    JoinRefused,
+    LimitReached,
+    MembershipRefused,
+    NodeIdUsed,
+    NodeRemoved,
+    UpgradeUnfinished,
+)
+from raftdoc.ids import NodeId, StoreId
+from raftdoc.levels import LEVEL_MAX
+from raftdoc.limits import NS_PER_S
+from raftdoc.routing.requests import Request
+from raftdoc.server import server
+from raftdoc.server.config import Layer, settings_of
+from raftdoc.server.cores import link
+from raftdoc.server.cores.link import News, Report, Start, Verdict
+from raftdoc.server.cores.processes import Process, mark_removed
+from raftdoc.server.cores.shares import settings_for
+from raftdoc.server.crash import EXIT_INTERRUPTED
+from raftdoc.server.joining import JoinedCluster
+from raftdoc.server.memory import default_bytes_max
+from raftdoc.server.runtime import Runtime
+from raftdoc.storage.data_directory import has_had_log
+from raftdoc.telemetry.log import configure
+
+log = logging.getLogger("raftdoc.server")
+
+PR_SET_PDEATHSIG: Final = 1
+LOOK_S: Final = 0.1
+ADMISSION_S_MAX: Final = 5
+OK: Final = "ok"
+FINAL: Final = frozenset({OK, NodeRemoved.code, JoinRefused.code})
+"""The verdicts that do not change."""
+
+
+def run() -> int:
+    """Run the process that the supervisor describes on the standard input; return the exit code.
+
+    Raises:
+        Fatal: as `server.run`.
+    """
+    if sys.platform == "linux":
+        # This also ends a process that hangs. Elsewhere, and if the supervisor is gone already, the link tells.
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    connection = _take_standard_input()
+    # Unbuffered, because the news follow.
+    with connection.makefile("rb", buffering=0) as stream:
+        line = stream.readline()
+    if not line.endswith(b"\n"):
+        return EXIT_INTERRUPTED
+    supervised = Supervised(Start(**json.loads(line)), connection)
+    settings = supervised.settings
+    configure(sys.stderr, log_format=settings.log_format, level=settings.log_level, process=settings.node)
+    try:
+        return server.run(settings, supervised)
+    except NodeRemoved as error:
+        if supervised.is_first:
+            raise
+        mark_removed(settings.data, error.detail)
+        return 0
+
+
+def _take_standard_input() -> socket.socket:
+    """Return the link, which the processes that this one starts must not inherit."""
+    connection = socket.socket(fileno=os.dup(0))
+    with open(os.devnull, "rb") as nothing:
+        os.dup2(nothing.fileno(), 0)
+    return connection
+
+
+class Supervised:
+    """The `server.Oversight` of such a process."""
+
+    def __init__(self, start: Start, connection: socket.socket) -> None:
+        node = settings_of([Layer(*layer) for layer in start.layers])
+        if node.memory_bytes_max is None:
+            node = replace(node, memory_bytes_max=default_bytes_max())
+        process = Process(start.number, start.life)
+        self.is_first = process.is_first
+        self.settings = settings_for(
+            process, node, start.process_count, has_joined=has_had_log(process.folder(node.data))
+        )
+        if node.audit_file is not None and node.audit_file.is_symlink():
+            # Such as /dev/stdout. It is never rotated, so all can append to it.
+            self.settings = replace(self.settings, audit_file=node.audit_file)
+        self._node = node
+        self._connection = connection
+        self._report = Report()
+        self._reports: dict[str, Report] = {}
+        self._changed = asyncio.Event()
+
+    async def attend(self, runtime: Runtime, stop: Callable[[], None]) -> None:
+        """Report, and follow the news, until cancelled. End the process at once if the supervisor is gone."""
+        # The link stays open until the process has ended.
+        reader, writer = await asyncio.open_connection(sock=self._connection.dup(), limit=link.LINE_BYTES_MAX)
+        status = runtime.database.components.status
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._send_reports(writer))
+            with suppress(ConnectionError):
+                while (line := await reader.readline()).endswith(b"\n"):
+                    news = News(**json.loads(line))
+                    self._reports = {id: link.report_of(members) for id, members in news.reports.items()}
+                    status.unready_processes = news.unready
+                    if news.is_stopping:
+                        stop()
+            # As safe as `kill -9`, and the next supervisor finds the data directory free.
+            os._exit(EXIT_INTERRUPTED)
+
+    async def start(self, runtime: Runtime) -> None:
+        runtime.database.components.status.unready_processes = [self.settings.node]
+        await runtime.start(None if self.is_first else self._join)
+        if self.is_first:
+            # So the node answers on its port as early as one with a single process, also if only to say what it lacks.
+            await runtime.share_http(self._node.http)
+
+    async def on_ready(self, runtime: Runtime) -> None:
+        if not self.is_first:
+            await runtime.share_http(self._node.http)
+        self._say(self._report._replace(is_ready=True))
+        while self.is_first:
+            await self._admit_others(runtime.database)
+            await asyncio.sleep(LOOK_S)
+
+    def on_stop(self) -> None:
+        self._say(self._report._replace(is_ready=False))
+
+    def _say(self, report: Report) -> None:
+        self._report = report
+        self._changed.set()
+
+    async def _send_reports(self, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(ConnectionError):
+            while True:
+                self._changed.clear()
+                writer.write(link.encode(self._report))
+                await writer.drain()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(link.REPORT_INTERVAL_S):
+                        await self._changed.wait()
+
+    # Joining ----------------------------------------------------------------------------------------
+
+    async def _join(self, store_id: StoreId) -> JoinedCluster:
+        """Wait until the first process has added this one. Unlike HTTP, this way needs no certificate and no secret.
+
+        Raises:
+            JoinRefused, NodeRemoved: it never will.
+        """
+        me, shown = self.settings, ""
+        joining = JoiningNode(
+            me.node, store_id, me.cluster_id, me.http_advertise, me.peer_advertise, me.host, LEVEL_MAX
+        )
+        self._say(Report(application=joining._asdict()))
+        while True:
+            await asyncio.sleep(LOOK_S)
+            members = self._reports.get(self._node.node, Report()).verdicts.get(store_id)
+            if members is None:
+                continue
+            verdict = Verdict(**members)
+            if verdict.code == OK:
+                self._say(Report())
+                return JoinedCluster({NodeId(id): peer for id, peer in verdict.addresses.items()}, verdict.level)
+            if verdict.code in FINAL:
+                raise (NodeRemoved if verdict.code == NodeRemoved.code else JoinRefused)(verdict.detail)
+            if verdict.code != shown:
+                log.info("this process waits to join reason=%s", verdict.detail)
+                shown = verdict.code
+
+    async def _admit_others(self, database: Database) -> None:
+        """Ask the cluster to add each process that has applied, and report what it says."""
+        applications = [JoiningNode(**each.application) for each in self._reports.values() if each.application]
+        verdicts = {}
+        for joining in applications:
+            known = self._report.verdicts.get(joining.store_id)
+            is_final = known is not None and known["code"] in FINAL
+            verdicts[joining.store_id] = known if known and is_final else (await _admit(database, joining))._asdict()
+        if verdicts != self._report.verdicts:
+            self._say(self._report._replace(verdicts=verdicts))
+        if any(verdict["code"] == UpgradeUnfinished.code for verdict in verdicts.values()):
+            await asyncio.sleep(link.REPORT_INTERVAL_S)
+
+
+async def _admit(database: Database, joining: JoiningNode) -> Verdict:
+    try:
+        await database.add_member(Request(database.now_ns() + ADMISSION_S_MAX * NS_PER_S), joining)
+    except NodeIdUsed:
+        if joining.id not in database.nodes():
+            return Verdict(NodeRemoved.code, f"the catalog says that {joining.id} was removed")
+        return Verdict(
+            JoinRefused.code,
+            f"process {joining.id} has lost its data directory. Mount the right volume; if it is lost for good, run "
+            f"`raftdoc cluster remove {joining.id}`, then start the node again",
+        )
+    except LimitReached as error:
+        return Verdict(JoinRefused.code, f"{error.detail}. Each process counts as a node: lower the setting cores")
+    except (*NOT_NOW, MembershipRefused, UpgradeUnfinished) as error:
+        return Verdict(error.code, error.detail)
+    addresses: dict[str, str] = {id: record.peer for id, record in database.nodes().items()}
+    return Verdict(OK, level=database.level, addresses=addresses)

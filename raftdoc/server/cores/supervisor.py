@@ -1,0 +1,261 @@
+"""The supervisor of a node with several cores. It serves no request, and holds no data.
+
+    SIGTERM, SIGINT   every process drains and stops; at a second signal they are killed
+    SIGHUP            every process reloads its certificates
+    SIGUSR2           the processes are replaced one by one, by the release that is installed now
+
+It starts a process again that ends or hangs. It stops the whole node if a process needs a person.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import signal
+import socket
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from raftdoc.ids import NodeId
+from raftdoc.program import own_command
+from raftdoc.server import systemd
+from raftdoc.server.config import Layer
+from raftdoc.server.cores import link, processes
+from raftdoc.server.cores.link import News, Report, Start
+from raftdoc.server.cores.machine import auto_count, usable_cores
+from raftdoc.server.cores.processes import Process
+from raftdoc.server.cores.restarts import Restarts
+from raftdoc.server.cores.shares import check_ports
+from raftdoc.server.crash import EXIT_BUG, EXIT_INTERRUPTED, listening, refuse_optimised_python
+from raftdoc.server.memory import default_bytes_max
+from raftdoc.server.settings import Settings
+from raftdoc.storage.data_directory import has_had_log
+
+log = logging.getLogger("raftdoc.server")
+
+SILENT_LOOKS_UNREADY: Final = 5
+SILENT_LOOKS_MAX: Final = 60
+"""After this many intervals without a report, a process hangs. It still gets its share of new connections.
+
+Counted instead of timed, because the supervisor may have been paused together with the process."""
+
+
+def supervise(settings: Settings, layers: Sequence[Layer]) -> int:
+    """Run the processes of a node until a signal stops them; return the exit code.
+
+    Raises:
+        Fatal: no process was started.
+    """
+    refuse_optimised_python()
+    memory_bytes = settings.memory_bytes_max or default_bytes_max()
+    wanted_count = auto_count(usable_cores(), memory_bytes) if settings.cores == "auto" else settings.cores
+    found = processes.find(settings.data)
+    chosen = processes.choose(settings.node, found, wanted_count, is_auto=settings.cores == "auto")
+    check_ports(replace(settings, memory_bytes_max=memory_bytes), chosen)
+    _check_shared_port(settings)
+    return asyncio.run(Supervisor(settings, layers, chosen).run())
+
+
+def _check_shared_port(settings: Settings) -> None:
+    """Refuse a port that is in use. The processes would share it with another node, and get half of its clients."""
+    with listening("http", settings.http):
+        family, _, _, _, address = socket.getaddrinfo(*settings.http, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind(address)
+
+
+@dataclass(slots=True)
+class _Child:
+    """One process, over all its starts."""
+
+    process: Process
+    running: asyncio.subprocess.Process | None = None
+    writer: asyncio.StreamWriter | None = None
+    report: Report | None = None
+    """None: it has not opened its data yet. That takes as long as its log needs."""
+    silent_looks: int = 0
+    is_leaving: bool = False
+    """It is being replaced. Its last reports may still say that it is ready."""
+    restarts: Restarts = field(default_factory=Restarts)
+
+    @property
+    def current(self) -> Report:
+        """Its newest report, or an empty one if that may no longer hold."""
+        is_stale = self.is_leaving or self.silent_looks >= SILENT_LOOKS_UNREADY
+        return Report() if self.report is None or is_stale else self.report
+
+    def signal(self, number: signal.Signals) -> None:
+        if self.running is not None:
+            with suppress(ProcessLookupError):
+                self.running.send_signal(number)
+
+
+class Supervisor:
+    def __init__(self, settings: Settings, layers: Sequence[Layer], chosen: Sequence[Process]) -> None:
+        self._settings = settings
+        self._layers = layers
+        self._children = {process.id(settings.node): _Child(process) for process in chosen}
+        self._process_count = len(chosen)
+        self._news = News({}, [*self._children], is_stopping=False)
+        self._outdated: list[NodeId] = []
+        """The processes that are still to be replaced."""
+        self._may_create = asyncio.Event()
+        """The first process has accepted the data directory, or the node stops."""
+        self._stopping = asyncio.Event()
+        self._was_ready = False
+        self._signal_count = 0
+        self._code = 0
+
+    async def run(self) -> int:
+        """Return the exit code when all processes have ended: that of the first one that failed for good, else 0."""
+        loop = asyncio.get_running_loop()
+        loop.add_signal_handler(signal.SIGTERM, self._on_stop_signal)
+        loop.add_signal_handler(signal.SIGINT, self._on_stop_signal)
+        loop.add_signal_handler(signal.SIGHUP, self._reload)
+        loop.add_signal_handler(signal.SIGUSR2, self._replace_all)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._watch_silence())
+            for id, child in self._children.items():
+                tasks.create_task(self._keep(id, child))
+        log.info("all processes have ended code=%d", self._code)
+        return self._code
+
+    # One process ------------------------------------------------------------------------------------
+
+    async def _keep(self, id: NodeId, child: _Child) -> None:
+        """Keep a process running until the node stops, or the cluster removes the process."""
+        folder = child.process.folder(self._settings.data)
+        if not child.process.is_first and not has_had_log(folder):
+            # With wrong settings, it would create its folder for another node or cluster.
+            await self._may_create.wait()
+        while not self._stopping.is_set():
+            began_s = time.monotonic()
+            code = await self._run_once(id, child)
+            if not child.process.is_first and processes.is_removed(folder):
+                log.info("the cluster has removed a process process=%s", id)
+                del self._children[id]
+                self._tell()
+                return
+            pause_s = None if self._stopping.is_set() else child.restarts.pause_s(code, time.monotonic() - began_s)
+            if pause_s is None:
+                self._end_with(id, code)
+                return
+            log.log(logging.WARNING if code else logging.INFO, "a process starts again process=%s code=%d", id, code)
+            self._tell()
+            await self._pause(pause_s)
+
+    async def _run_once(self, id: NodeId, child: _Child) -> int:
+        """Start a process, and pass its reports on until it ends. Return its exit code, or minus its signal."""
+        ours, theirs = socket.socketpair()
+        with theirs:
+            try:
+                # A session of its own: Ctrl-C in a terminal reaches only the supervisor.
+                running = await asyncio.create_subprocess_exec(
+                    *own_command(), "serve", "--process", id, stdin=theirs, start_new_session=True
+                )
+            except OSError as error:
+                log.error("a process cannot be started process=%s reason=%s", id, error)
+                ours.close()
+                return EXIT_BUG
+        log.info("process started process=%s pid=%d", id, running.pid)
+        reader, writer = await asyncio.open_connection(sock=ours, limit=link.LINE_BYTES_MAX)
+        writer.write(link.encode(Start([*self._layers], *child.process, self._process_count)) + link.encode(self._news))
+        child.running, child.writer = running, writer
+        with suppress(ConnectionError):
+            while (line := await reader.readline()).endswith(b"\n"):
+                child.report, child.silent_looks = link.report_of(json.loads(line)), 0
+                if child.process.is_first:
+                    self._may_create.set()
+                self._tell()
+        child.writer = child.report = None
+        writer.close()
+        code = await running.wait()
+        child.running, child.silent_looks, child.is_leaving = None, 0, False
+        return code
+
+    def _end_with(self, id: NodeId, code: int) -> None:
+        """Stop the node, because a process has ended for good."""
+        # A service manager may signal all processes, also one that is too young to handle that.
+        if code not in (0, -signal.SIGTERM) or not self._stopping.is_set():
+            log.error("a process has failed, and the node stops process=%s code=%d", id, code)
+            self._code = self._code or (code if code > 0 else EXIT_BUG)
+        self._stop()
+
+    async def _watch_silence(self) -> None:
+        while not self._stopping.is_set():
+            await self._pause(link.REPORT_INTERVAL_S)
+            for id, child in self._children.items():
+                child.silent_looks += child.report is not None
+                if child.silent_looks == SILENT_LOOKS_MAX:
+                    log.error("a process hangs, and is killed process=%s", id)
+                    child.signal(signal.SIGKILL)
+            self._tell()
+
+    async def _pause(self, pause_s: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(pause_s):
+                await self._stopping.wait()
+
+    # All processes ----------------------------------------------------------------------------------
+
+    def _tell(self) -> None:
+        """Act on the newest reports, and tell every process what has changed."""
+        self._replace_next()
+        reports = self._reports()
+        members = {id: report._asdict() for id, report in reports.items()}
+        news = News(members, link.unready(reports), self._stopping.is_set())
+        if news == self._news:
+            return
+        self._news = news
+        for child in self._children.values():
+            if child.writer is not None and not child.writer.is_closing():
+                child.writer.write(link.encode(news))
+        if not (self._was_ready or news.unready or news.is_stopping):
+            self._was_ready = True
+            log.info("node is ready http=%s processes=%d", self._settings.http, len(self._children))
+            systemd.notify(systemd.READY)
+
+    def _reports(self) -> dict[str, Report]:
+        return {id: child.current for id, child in self._children.items()}
+
+    def _replace_all(self) -> None:
+        log.info("the processes are replaced one by one")
+        self._outdated = [*self._children]
+        self._tell()
+
+    def _replace_next(self) -> None:
+        """Stop the next outdated process while all are ready. It is started again like any that has ended."""
+        if not self._outdated or self._stopping.is_set() or link.unready(self._reports()):
+            return
+        child = self._children.get(self._outdated.pop())
+        if child is not None:
+            child.signal(signal.SIGTERM)
+            child.is_leaving = True
+
+    def _reload(self) -> None:
+        for child in self._children.values():
+            # A process that has not reported yet would end by this signal.
+            if child.report is not None:
+                child.signal(signal.SIGHUP)
+
+    def _on_stop_signal(self) -> None:
+        self._signal_count += 1
+        if self._signal_count > 1:
+            log.warning("a second signal: the node ends at once")
+            self._code = EXIT_INTERRUPTED
+            for child in self._children.values():
+                child.signal(signal.SIGKILL)
+        self._stop()
+
+    def _stop(self) -> None:
+        # No signal: a process that has had one from a service manager would take it for the second, and not drain.
+        if not self._stopping.is_set():
+            systemd.notify(systemd.STOPPING)
+        self._stopping.set()
+        self._may_create.set()
+        self._tell()

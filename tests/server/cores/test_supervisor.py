@@ -1,0 +1,149 @@
+"""A node with several cores, as real processes."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pymongo
+import pytest
+
+from raftdoc import Client
+from raftdoc.client import control
+from raftdoc.program import own_command
+from raftdoc.server.crash import EXIT_ADDRESS, EXIT_SETTINGS
+from tests.cli.dev_process import STOP_TIMEOUT_S, free_port, is_alive, wait_until
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+
+IDS = [f"k{number}" for number in range(40)]
+
+
+class Node:
+    """`raftdoc serve` on one data directory, with a socket in the place of systemd."""
+
+    def __init__(self, folder: Path, stack: ExitStack) -> None:
+        self.port = free_port(8)
+        self.url = f"http://127.0.0.1:{self.port}"
+        self.data, self._log = folder / "data", folder / "log"
+        self._stack = stack
+        self.systemd = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
+        self.systemd.bind(f"\0raftdoc-test-{self.port}")
+        self.systemd.settimeout(STOP_TIMEOUT_S)
+
+    def spawn(self, cores: int | str, *flags: str) -> subprocess.Popen[bytes]:
+        command = [*own_command(), "serve", "--node", "n1", "--cluster-id", "c", "--data", str(self.data)]
+        command += ["--http", f"127.0.0.1:{self.port}", "--peer", f"127.0.0.1:{self.port - 1000}"]
+        command += ["--mongo", f"127.0.0.1:{self.port + 4}", "--cores", str(cores), "--core-port-offset", "1", *flags]
+        with self._log.open("ab") as log:
+            environment = {**os.environ, "NOTIFY_SOCKET": f"@raftdoc-test-{self.port}"}
+            process = subprocess.Popen(command, stderr=log, env=environment)
+        self._stack.callback(process.wait)
+        self._stack.callback(process.kill)
+        return process
+
+    def start(self, cores: int | str) -> subprocess.Popen[bytes]:
+        process = self.spawn(cores)
+        assert self.systemd.recv(100) == b"READY=1"
+        return process
+
+    def stop(self, process: subprocess.Popen[bytes]) -> None:
+        process.terminate()
+        assert (self.systemd.recv(100), process.wait(STOP_TIMEOUT_S)) == (b"STOPPING=1", 0)
+
+    @property
+    def log(self) -> str:
+        return self._log.read_text()
+
+    def pids(self) -> dict[str, int]:
+        return {id: int(pid) for id, pid in re.findall(r'"process started" process=(\S+) pid=(\d+)', self.log)}
+
+    def is_ready(self) -> bool:
+        with suppress(control.NodeUnreachable):
+            return control.call("GET", f"{self.url}/readyz").status == 200
+        return False
+
+    def replica_counts(self) -> dict[str, int]:
+        members = control.call("GET", f"{self.url}/v1/cluster/members").json()["members"]
+        return {each["id"]: len(each["groups"]) for each in members if each["state"] == "member"}
+
+    def command(self, *words: str) -> None:
+        done = subprocess.run([*own_command(), *words, "--url", self.url], check=False, capture_output=True)
+        assert done.returncode == 0, done.stderr
+
+    def fill(self) -> None:
+        with Client([self.url]) as client:
+            client.create_database("shop", {"parts": 4}).collection("c").insert_many([{"_id": id} for id in IDS])
+
+    def has_all(self) -> bool:
+        with Client([self.url]) as client:
+            documents = client.database("shop").collection("c")
+            return all(documents.get(id) for id in IDS)
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Node]:
+    with ExitStack() as stack:
+        yield Node(tmp_path, stack)
+
+
+def test_a_node_gets_more_cores_and_fewer_and_keeps_its_data(node: Node) -> None:
+    single = node.start(1)
+    node.fill()
+    node.stop(single)
+
+    supervisor = node.start(2)
+    node.command("cluster", "rebalance")
+    assert sorted(node.replica_counts().values()) == [2, 3]
+    assert node.has_all()
+    assert control.call("DELETE", f"{node.url}/v1/cluster/members/n1").status == 400
+    with pymongo.MongoClient[dict[str, str]]([f"127.0.0.1:{node.port + offset}" for offset in (4, 6)]) as driver:
+        assert sorted(each["_id"] for each in driver.shop.c.find(batch_size=3)) == sorted(IDS)
+        wait_until(lambda: len(driver.nodes) == 2, "a router in each process")
+    node.stop(supervisor)
+
+    assert node.spawn(1).wait(STOP_TIMEOUT_S) == EXIT_SETTINGS
+    assert "has the data of 2 processes" in node.log
+
+    supervisor = node.start(2)
+    node.command("cluster", "remove", "n1~2")
+    wait_until(lambda: "the cluster has removed a process" in node.log and node.is_ready(), "a node of one process")
+    node.stop(supervisor)
+
+    node.start(1)
+    assert node.replica_counts() == {"n1": 5}
+    assert node.has_all()
+
+
+def test_processes_are_started_again_and_end_with_their_supervisor(node: Node) -> None:
+    supervisor = node.start(2)
+    node.fill()
+    answering = {control.call("GET", f"{node.url}/").json()["node"] for _ in range(40)}
+    assert answering == {"n1", "n1~2"}
+    assert node.spawn(2, "--data", str(node.data.with_name("other"))).wait(STOP_TIMEOUT_S) == EXIT_ADDRESS
+
+    before = node.pids()
+    os.kill(before["n1~2"], signal.SIGKILL)
+    wait_until(lambda: node.pids()["n1~2"] != before["n1~2"] and node.is_ready(), "another process")
+    assert node.has_all()
+
+    before = node.pids()
+    supervisor.send_signal(signal.SIGHUP)
+    supervisor.send_signal(signal.SIGUSR2)
+    wait_until(lambda: {*node.pids().values()}.isdisjoint(before.values()) and node.is_ready(), "new processes")
+    assert node.has_all()
+
+    os.kill(node.pids()["n1~2"], signal.SIGSTOP)
+    supervisor.kill()
+    wait_until(lambda: not any(map(is_alive, node.pids().values())), "the end of all processes")
+
+    shutil.rmtree(node.data / "cores")
+    assert node.spawn(2).wait(STOP_TIMEOUT_S) == EXIT_SETTINGS
+    assert "process n1~2 has lost its data directory" in node.log
