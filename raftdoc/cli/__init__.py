@@ -10,8 +10,8 @@
     stored_files       `raftdoc files`
     recover            `raftdoc cluster recover`
 
-`backup`, `bench`, `cert`, `cluster`, `dev`, `diagnostics`, `inspect`, `serve`, `shell`, `simulate`, `status` and
-`watch` are named after their subcommands. Each subcommand has an `add_parser`. Its module imports the server, the
+`backup`, `bench`, `cert`, `cluster`, `dev`, `diagnostics`, `init`, `inspect`, `serve`, `shell`, `simulate`, `status`
+and `watch` are named after their subcommands. Each subcommand has an `add_parser`. Its module imports the server, the
 client and the larger tools only when it runs, so that `--help` is fast.
 
 A subcommand returns the exit code. 0: done. 1: done, but with bad news (a group without a leader, a state that

@@ -7,6 +7,7 @@
     setting_values  parses their values
     config          reads them from the file, the environment and the flags
     joining         asks a running cluster to accept this node
+    first_user      creates the first user of a new cluster
     certificates    loads and reloads certificates
     backups         runs the scheduled backups
     crash           ends a node that cannot trust its state; the exit codes

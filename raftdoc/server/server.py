@@ -21,6 +21,7 @@ from raftdoc.errors import Fatal
 from raftdoc.server import systemd
 from raftdoc.server.crash import EXIT_INTERRUPTED, crash, refuse_optimised_python, watch_threads
 from raftdoc.server.descriptors import claim_descriptors
+from raftdoc.server.first_user import create_first_user, read_first_user
 from raftdoc.server.memory import MemoryMonitor
 from raftdoc.server.runtime import Runtime
 from raftdoc.server.settings import Settings
@@ -119,6 +120,7 @@ def _first(errors: BaseExceptionGroup[Fatal]) -> BaseException:
 
 async def _live(runtime: Runtime, settings: Settings, oversight: Oversight) -> None:
     """Start the node, then run its background tasks until cancelled."""
+    first_user = None if settings.first_user_file is None else read_first_user(settings.first_user_file)
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(runtime.renew_certificates())
         await oversight.start(runtime)
@@ -136,6 +138,8 @@ async def _live(runtime: Runtime, settings: Settings, oversight: Oversight) -> N
         tasks.create_task(runtime.process.run())
         while runtime.database.readiness():  # noqa: ASYNC110  # no one event tells
             await asyncio.sleep(READY_LOOK_S)
+        if first_user is not None:
+            await create_first_user(runtime.database, first_user)
         await oversight.on_ready(runtime)
 
 

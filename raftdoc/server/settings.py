@@ -255,6 +255,13 @@ class Settings:
         "URL,...",
         "origins of web pages that may use this node from a browser, such as https://app.example.com; * means all",
     )
+    first_user_file: Path | None = setting(
+        values.path,
+        None,
+        "FILE",
+        "user that the node creates with the role root, if the cluster has no users at its start; `raftdoc init` "
+        "writes this file",
+    )
     access_grace_ms: int = setting(
         values.milliseconds(1000, 24 * 3600 * 1000),
         limits.ACCESS_GRACE_MS,

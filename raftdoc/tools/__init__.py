@@ -6,6 +6,7 @@
     bench              the load generator
     shell              the interactive shell
     dev                a cluster on one machine
+    init               writes the files of a production cluster
     membership         starts changes to the members of a cluster, and follows them
     collations         suspends the indexes with a collation, and builds them again
     status             formats the status of a cluster

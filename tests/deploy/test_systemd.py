@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tomllib
 from configparser import ConfigParser
+from importlib.resources import files
 from pathlib import Path
 
 import pytest
@@ -40,6 +41,10 @@ def test_the_settings_are_valid_and_the_data_is_where_the_unit_allows_it(unit: C
     values = tomllib.loads((DEPLOY / "systemd" / "n1.toml").read_text(encoding="utf-8"))
     settings = parse_settings([Layer("n1.toml", values)])
     assert str(settings.data) == "/var/lib/" + unit["Service"]["StateDirectory"].replace("%i", settings.node)
+
+
+def test_init_writes_the_same_unit() -> None:
+    assert files("raftdoc.tools.init").joinpath(UNIT.name).read_bytes() == UNIT.read_bytes()
 
 
 def test_a_node_starts_again_unless_it_needs_a_person(unit: ConfigParser) -> None:

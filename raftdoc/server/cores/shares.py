@@ -54,6 +54,7 @@ def settings_for(process: Process, node: Settings, process_count: int, *, has_jo
         dial={**node.dial, node.node: node.peer_advertise} if has_joined else {},
         join=node.http_advertise,
         mongo=mongo,
+        first_user_file=None,
         audit_file=audit and audit.with_stem(audit.stem + id.removeprefix(node.node)),
     )
 

@@ -19,7 +19,7 @@ from raftdoc import Client
 from raftdoc.client import control
 from raftdoc.program import own_command
 from raftdoc.server.crash import EXIT_ADDRESS, EXIT_SETTINGS
-from tests.cli.dev_process import STOP_TIMEOUT_S, free_port, is_alive, wait_until
+from tests.cli.dev_process import STOP_TIMEOUT_S, DevProcess, free_port, is_alive, wait_until
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
@@ -147,3 +147,14 @@ def test_processes_are_started_again_and_end_with_their_supervisor(node: Node) -
     shutil.rmtree(node.data / "cores")
     assert node.spawn(2).wait(STOP_TIMEOUT_S) == EXIT_SETTINGS
     assert "process n1~2 has lost its data directory" in node.log
+
+
+def test_dev_runs_as_many_processes_as_before_and_a_replica_set_shows_one_member(tmp_path: Path) -> None:
+    port = free_port(2)
+    flags = ["--data", str(tmp_path), "--mongo", str(port + 1), "--replica-set", "rs"]
+    for more in (["--cores", "2"], []):
+        with DevProcess(*flags, *more, node_count=1, port=port).until_ready() as dev:
+            members = control.call("GET", f"{dev.urls[0]}/v1/cluster").json()["members"]
+            assert [(each["id"], each["alive"]) for each in members] == [("n1", True), ("n1~2", True)]
+            with pymongo.MongoClient[dict[str, object]](f"mongodb://127.0.0.1:{port + 1}/?replicaSet=rs") as driver:
+                assert driver.admin.command("hello")["hosts"] == [f"127.0.0.1:{port + 1}"]

@@ -1,0 +1,117 @@
+"""`raftdoc init`: writes the files of a production cluster."""
+
+from __future__ import annotations
+
+import argparse
+import secrets
+from pathlib import Path
+from typing import Final
+
+from raftdoc.cli.commands import Subparsers, add_command, named_path, whole_number
+from raftdoc.tools.console import EXIT_BAD_NEWS, complain, program
+
+DESCRIPTION = """\
+Writes a folder for each host: settings, a certificate, the cluster's secret, a unit for systemd, the first user, a key
+for backups, and a script that installs them. Then it prints what to copy where. It contacts no machine, and overwrites
+nothing. Name each host as clients and the other nodes reach it.
+
+  raftdoc init db1.example.com db2.example.com db3.example.com
+  raftdoc init --add db4.example.com
+"""
+DEFAULT_FOLDER: Final = Path("raftdoc-cluster")
+OF_NEW_CLUSTER: Final = {
+    "cluster_id": None,
+    "user": "admin",
+    "port": 8101,
+    "peer_port": 7101,
+    "mongo": None,
+    "cores": "auto",
+    "backup_folder": "/mnt/backups",
+}
+"""The options that hold for all nodes, with their defaults."""
+MONGO_PORT: Final = 27017
+
+
+def add_parser(commands: Subparsers) -> None:
+    parser = add_command(
+        commands, "init", run, summary="write the files of a production cluster", description=DESCRIPTION
+    )
+    port = whole_number(1024, 65535)
+    parser.add_argument("hosts", nargs="*", metavar="HOST", help="name or IP address of each machine of a new cluster")
+    parser.add_argument(
+        "--dir",
+        type=named_path,
+        default=DEFAULT_FOLDER,
+        metavar="DIR",
+        help=f"folder of all files (./{DEFAULT_FOLDER})",
+    )
+    new = parser.add_argument_group("a new cluster")
+    new.add_argument("--cluster-id", metavar="NAME", help="name of the cluster (a random one)")
+    new.add_argument(
+        "--user", metavar="NAME", help="the first user, who gets the role root and a random password (admin)"
+    )
+    new.add_argument("--port", type=port, metavar="PORT", help="HTTPS port of every node (8101)")
+    new.add_argument("--peer-port", type=port, metavar="PORT", help="port on which the nodes reach each other (7101)")
+    new.add_argument(
+        "--mongo",
+        type=port,
+        nargs="?",
+        const=MONGO_PORT,
+        metavar="PORT",
+        help=f"speak MongoDB's protocol too ({MONGO_PORT})",
+    )
+    new.add_argument("--cores", metavar="auto|COUNT", help="number of processes of each node (auto)")
+    new.add_argument(
+        "--backup-folder", metavar="DIR", help="where every machine has the share for backups (/mnt/backups)"
+    )
+    later = parser.add_argument_group("one more node")
+    later.add_argument("--add", metavar="HOST", help="write the files of a node that joins the cluster in --dir")
+    later.add_argument("--join", metavar="HOST", help="a running node through which it joins (the first)")
+
+
+def run(arguments: argparse.Namespace) -> int:
+    given = {name: value for name in OF_NEW_CLUSTER if (value := getattr(arguments, name)) is not None}
+    if arguments.add is None and (not arguments.hosts or arguments.join):
+        arguments.command_parser.error(
+            "name the hosts of a new cluster, or one more with --add; --join belongs to --add"
+        )
+    if arguments.add is not None and (arguments.hosts or given):
+        arguments.command_parser.error("--add takes one host, and the other settings from the cluster in --dir")
+    try:
+        if arguments.add is None:
+            _found(arguments.dir, arguments.hosts, argparse.Namespace(**OF_NEW_CLUSTER | given))
+        else:
+            _add(arguments.dir, arguments.add, arguments.join)
+    except (ValueError, OSError) as error:
+        complain(str(error))
+        return EXIT_BAD_NEWS
+    return 0
+
+
+def _found(folder: Path, hosts: list[str], options: argparse.Namespace) -> None:
+    from raftdoc.cli.access.passwords import generated
+    from raftdoc.tools.init.folder import write_cluster
+    from raftdoc.tools.init.plan import Plan, checked_folder, first_nodes
+    from raftdoc.tools.init.texts import founding_steps
+
+    plan = Plan(
+        cluster_id=options.cluster_id or f"raftdoc-{secrets.token_hex(4)}",
+        nodes=first_nodes(hosts),
+        user=options.user,
+        http_port=options.port,
+        peer_port=options.peer_port,
+        mongo_port=options.mongo,
+        cores=int(options.cores) if options.cores.isdecimal() else options.cores,
+        backup_folder=checked_folder(options.backup_folder),
+    )
+    write_cluster(folder, plan, generated())
+    print(founding_steps(plan, folder, program()))
+    if len(hosts) < 3:
+        complain("a cluster of fewer than three nodes stops when one fails")
+
+
+def _add(folder: Path, host: str, join: str | None) -> None:
+    from raftdoc.tools.init.folder import add_node
+    from raftdoc.tools.init.texts import joining_steps
+
+    print(joining_steps(add_node(folder, host, join), folder, program()))

@@ -1,0 +1,64 @@
+"""The setting `first_user_file`: a new cluster locks itself, without a command on one of its machines."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from raftdoc.access.passwords import PasswordKeys, parse_keys, shown_keys
+from raftdoc.auth.accounts import UserChange, parse_user_name
+from raftdoc.database.database import Database
+from raftdoc.errors import NOT_NOW, InvalidRequest, InvalidSettings, PreconditionFailed, UpgradeUnfinished
+from raftdoc.limits import NS_PER_S
+from raftdoc.routing.requests import Request
+
+log = logging.getLogger("raftdoc.server")
+
+ATTEMPT_S_MAX: Final = 10
+ASK_AGAIN_S: Final = 0.5
+
+
+class FirstUser(NamedTuple):
+    name: str
+    keys: PasswordKeys
+
+    def __str__(self) -> str:
+        """Return the line of its file. The keys can check a password, but nobody can log in with them."""
+        return f"{self.name} {shown_keys(self.keys)}"
+
+
+def read_first_user(file: Path) -> FirstUser:
+    """Return the user in a file.
+
+    Raises:
+        InvalidSettings: it cannot be read, or has no user. The message does not have its content.
+    """
+    try:
+        name, keys = file.read_text(encoding="utf-8").split()
+        return FirstUser(parse_user_name(name), parse_keys(keys))
+    except OSError as error:
+        raise InvalidSettings(f"first_user_file {file} cannot be read: {error.strerror}") from None
+    except (ValueError, InvalidRequest):
+        raise InvalidSettings(f"first_user_file {file} must be a file that `raftdoc init` has written") from None
+
+
+async def create_first_user(database: Database, user: FirstUser) -> None:
+    """Return when the cluster has a user: this one, with the role root, unless it has had others."""
+    while True:
+        request = Request(database.now_ns() + ATTEMPT_S_MAX * NS_PER_S)
+        try:
+            if not await database.accounts.users(request):
+                change = UserChange(keys=user.keys, roles=("root",))
+                await database.accounts.set_user(request, user.name, change, must_exist=False, must_be_new=True)
+                log.info("the first user locks the cluster user=%s", user.name)
+            return
+        except PreconditionFailed:
+            return  # Another node was faster.
+        except UpgradeUnfinished as error:
+            log.warning("the first user cannot be created at this start reason=%s", error.detail)
+            return
+        except NOT_NOW as error:
+            log.debug("the first user cannot be created yet reason=%s", error)
+        await asyncio.sleep(ASK_AGAIN_S)

@@ -1,0 +1,133 @@
+"""The folder that `raftdoc init` writes. Only its owner can read it.
+
+cluster.json    the plan, for nodes that are added later
+certs/          the CA and all certificates, as `raftdoc cert` keeps them
+secret  backup.key  password
+n1/             all that one machine needs, with `install.sh`. It has neither the CA's key nor the password
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+import shutil
+import tempfile
+import time
+import tomllib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from raftdoc.access.passwords import SALT_BYTES, derive_keys
+from raftdoc.auth.accounts import parse_user_name
+from raftdoc.errors import InvalidName, InvalidSettings
+from raftdoc.server.config import Layer, parse_settings
+from raftdoc.server.cores.machine import AUTO_MAX
+from raftdoc.server.cores.processes import Process
+from raftdoc.server.cores.shares import check_ports
+from raftdoc.server.first_user import FirstUser
+from raftdoc.storage.folder_lock import alone_in
+from raftdoc.storage.folders import make_folder, sync_folder, write_private_file
+from raftdoc.tls.store import Store
+from raftdoc.tools.backup.encryption import make_key
+from raftdoc.tools.init import texts
+from raftdoc.tools.init.plan import Node, Plan, Refused, with_node
+
+PLAN: Final = "cluster.json"
+CA_DAYS: Final = 3650
+CERTIFICATE_DAYS: Final = 365
+
+
+def write_cluster(folder: Path, plan: Plan, password: str) -> None:
+    """Write the folder of a new cluster, whole or not at all.
+
+    Raises:
+        ValueError: the folder is not empty, or the plan does not give valid settings or certificates.
+        OSError: it cannot be written.
+    """
+    _check(plan)
+    with _new_folder(folder, "--add HOST adds a node to its cluster, and --dir chooses another") as new:
+        Store(new / texts.CERTIFICATES).make_ca(f"raftdoc {plan.cluster_id}"[:64], now_s=time.time(), days=CA_DAYS)
+        write_private_file(new / texts.SECRET, secrets.token_hex(32) + "\n")
+        write_private_file(new / texts.PASSWORD, password + "\n")
+        make_key(new / texts.BACKUP_KEY)
+        user = FirstUser(plan.user, derive_keys(password, secrets.token_bytes(SALT_BYTES)))
+        for node in plan.nodes:
+            _write_node(new, plan, node, user)
+        _write_plan(new, plan)
+
+
+def add_node(folder: Path, host: str, join: str | None) -> Plan:
+    """Write the folder of one more node; return the plan with it. Raises as `write_cluster`."""
+    with alone_in(folder):
+        plan = with_node(_read_plan(folder), host, join)
+        _write_node(folder, plan, plan.nodes[-1], None)
+        _write_plan(folder, plan)
+    return plan
+
+
+def _check(plan: Plan) -> None:
+    """Refuse what a node would refuse at its start."""
+    try:
+        parse_user_name(plan.user)
+        values = tomllib.loads(texts.settings_text(plan, plan.nodes[0]))
+        settings = replace(parse_settings([Layer("raftdoc init", values)]), memory_bytes_max=0)
+        count = AUTO_MAX if settings.cores == "auto" else settings.cores
+        check_ports(settings, [Process(number) for number in range(1, count + 1)])
+    except InvalidName as error:
+        raise Refused(error.detail) from None
+    except InvalidSettings as error:
+        raise Refused("; ".join(error.faults)) from None
+
+
+def _write_node(folder: Path, plan: Plan, node: Node, user: FirstUser | None) -> None:
+    store = Store(folder / texts.CERTIFICATES)
+    with _new_folder(folder / node.name, "move it away") as new:
+        # Read first: a certificate that was issued in vain would keep its name from the next attempt.
+        private = {name: (folder / name).read_text(encoding="utf-8") for name in (texts.SECRET, texts.BACKUP_KEY)}
+        store.issue_for_node(node.name, (node.host,), now_s=time.time(), days=CERTIFICATE_DAYS)
+        for file in (store.ca, store.certificate(node.name), store.key(node.name)):
+            private[file.name] = file.read_text(encoding="utf-8")
+        if user is not None:
+            private[texts.FIRST_USER] = f"{user}\n"
+        others = {
+            f"{node.name}.toml": texts.settings_text(plan, node),
+            texts.UNIT: texts.unit_text(plan),
+            texts.INSTALLER: texts.installer_text(node, [*private]),
+        }
+        for name, text in (private | others).items():
+            write_private_file(new / name, text)
+
+
+@contextmanager
+def _new_folder(folder: Path, remedy: str) -> Iterator[Path]:
+    """Yield a private folder, which gets this name when the caller has filled it."""
+    if folder.is_symlink() or (folder.exists() and (not folder.is_dir() or any(folder.iterdir()))):
+        raise Refused(f"{folder} exists, and is not overwritten: {remedy}")
+    folder = folder.absolute()
+    make_folder(folder.parent)
+    new = Path(tempfile.mkdtemp(dir=folder.parent, prefix=f".{folder.name}."))
+    try:
+        yield new
+        # This replaces an empty folder, and no other.
+        new.rename(folder)
+    finally:
+        shutil.rmtree(new, ignore_errors=True)
+    sync_folder(folder.parent)
+
+
+def _write_plan(folder: Path, plan: Plan) -> None:
+    members = plan._asdict() | {"nodes": [node._asdict() for node in plan.nodes]}
+    write_private_file(folder / PLAN, json.dumps(members, indent=2) + "\n")
+
+
+def _read_plan(folder: Path) -> Plan:
+    try:
+        members = json.loads((folder / PLAN).read_bytes())
+        return Plan(**members | {"nodes": tuple(Node(**node) for node in members["nodes"])})
+    except FileNotFoundError:
+        raise Refused(f"{folder} has no {PLAN}: --dir must be the folder that `raftdoc init` has written") from None
+    except (ValueError, KeyError, TypeError) as error:
+        raise Refused(f"{folder / PLAN} is damaged: {error}") from None

@@ -1,0 +1,80 @@
+"""A cluster as `raftdoc init` sets it up. Pure."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from raftdoc.server.setting_values import Address
+
+_HOST_NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,251}[A-Za-z0-9])?")
+_FOLDER: Final = re.compile(r"(/[A-Za-z0-9_.-]+)+")
+
+
+class Refused(ValueError):
+    """Nothing was written; the message says why, and what helps."""
+
+
+class Node(NamedTuple):
+    name: str
+    host: str
+    join: str = ""
+    """The host through which it joins. Empty: it is one of the first nodes."""
+
+
+class Plan(NamedTuple):
+    cluster_id: str
+    nodes: tuple[Node, ...]
+    user: str
+    http_port: int
+    peer_port: int
+    mongo_port: int | None
+    cores: int | str
+    backup_folder: str
+
+    def url(self, host: str) -> str:
+        return f"https://{Address(host, self.http_port)}"
+
+
+def first_nodes(hosts: Sequence[str]) -> tuple[Node, ...]:
+    """Return the nodes that found a cluster on these hosts.
+
+    Raises:
+        Refused: a host is not valid, or is there twice.
+    """
+    if twice := next((host for host in hosts if [each.lower() for each in hosts].count(host.lower()) > 1), None):
+        raise Refused(f"{twice} is named twice: each node needs a machine of its own")
+    return tuple(Node(f"n{number}", checked_host(host)) for number, host in enumerate(hosts, 1))
+
+
+def with_node(plan: Plan, host: str, join: str | None) -> Plan:
+    """Return the plan with one more node. Its host may be that of an earlier node, which it is to replace.
+
+    Raises:
+        Refused: a host is not valid, or there is no other through which the node can join.
+    """
+    others = [node.host for node in plan.nodes if node.host != host]
+    if not others or (join is not None and join not in others):
+        raise Refused(f"a new node joins through the host of another node: {', '.join(others) or 'there is none'}")
+    return plan._replace(nodes=(*plan.nodes, Node(f"n{len(plan.nodes) + 1}", checked_host(host), join or others[0])))
+
+
+def checked_host(host: str) -> str:
+    try:
+        is_valid = "%" not in host and not ipaddress.ip_address(host).is_unspecified
+    except ValueError:
+        is_valid = _HOST_NAME.fullmatch(host) is not None
+    if not is_valid:
+        raise Refused(f"a host must be the name or the IP address of a machine, without a port, not {host!r}")
+    return host
+
+
+def checked_folder(folder: str) -> str:
+    """Return a path that a unit of systemd and a shell take as it is."""
+    if not _FOLDER.fullmatch(folder.rstrip("/")):
+        raise Refused(
+            f"the backup folder must be an absolute path of letters, digits, '_', '.' and '-', not {folder!r}"
+        )
+    return folder.rstrip("/")

@@ -1,0 +1,168 @@
+"""`raftdoc init` writes the files of a cluster that works, keeps its secrets private, and overwrites nothing."""
+
+from __future__ import annotations
+
+import os
+import stat
+import subprocess
+import tomllib
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+from raftdoc import Client, ClientOptions
+from raftdoc.access.passwords import fits
+from raftdoc.cli.main import main
+from raftdoc.client import control
+from raftdoc.errors import InvalidSettings
+from raftdoc.program import own_command
+from raftdoc.server.config import Layer, parse_settings
+from raftdoc.server.first_user import read_first_user
+from raftdoc.server.settings import Settings
+from raftdoc.tls.contexts import client_context
+
+from .dev_process import free_port, wait_until
+
+HOSTS = ("db1.example.com", "10.0.0.2", "2001:db8::3")
+
+
+def init(folder: Path, *arguments: str) -> int:
+    return main(["init", "--dir", str(folder), *arguments])
+
+
+def settings(folder: Path, node: str) -> Settings:
+    return parse_settings([Layer(node, tomllib.loads((folder / node / f"{node}.toml").read_text()))])
+
+
+def contents(folder: Path) -> dict[Path, bytes]:
+    return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
+
+
+def install(folder: Path, node: str, root: Path) -> subprocess.CompletedProcess[str]:
+    """Run the installer of a node below `root`. The programs that need a superuser only say that they were called."""
+    programs = root / "opt/raftdoc/bin"
+    programs.mkdir(parents=True, exist_ok=True)
+    for name in ("raftdoc", "useradd", "chown", "systemctl"):
+        (programs / name).write_text(f'#!/bin/sh\necho {name} "$@"\n')
+        (programs / name).chmod(0o755)
+    environment = {"DESTDIR": str(root), "PATH": f"{programs}:{os.environ['PATH']}"}
+    script = str(folder / node / "install.sh")
+    return subprocess.run(["sh", script], env=environment, capture_output=True, text=True, check=False)
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    assert init(tmp_path / "cluster", *HOSTS, "--mongo") == 0
+    return tmp_path / "cluster"
+
+
+def test_every_node_gets_valid_settings_and_the_files_that_they_name(folder: Path) -> None:
+    assert init(folder, "--add", "db4") == 0
+    for node in ("n1", "n2", "n3", "n4"):
+        own = settings(folder, node)
+        named = [own.secret_file, own.tls_cert, own.tls_key, own.tls_ca, own.backup_key_file, own.first_user_file]
+        assert all((folder / node / file.name).exists() for file in named if file is not None)
+    assert settings(folder, "n3").peers == {"n1": f"{HOSTS[0]}:7101", "n2": "10.0.0.2:7101", "n3": "[2001:db8::3]:7101"}
+    assert settings(folder, "n4").join == "https://db1.example.com:8101"
+    assert (folder / "n4/secret").read_text() == (folder / "n1/secret").read_text()
+
+
+def test_secrets_are_private_and_no_node_gets_the_password_or_the_key_of_the_ca(folder: Path) -> None:
+    private = [file for file in contents(folder) if file.suffix != ".crt"]
+    assert {stat.S_IMODE(file.stat().st_mode) for file in private} == {0o600}
+    assert stat.S_IMODE(folder.stat().st_mode) == 0o700
+    password, of_node = (folder / "password").read_text().strip(), b"".join(contents(folder / "n1").values())
+    assert password.encode() not in of_node
+    assert (folder / "certs/ca.key").read_bytes() not in of_node
+    assert fits(password, read_first_user(folder / "n1/first-user").keys)
+    with pytest.raises(InvalidSettings, match="must be a file that `raftdoc init` has written"):
+        read_first_user(folder / "password")
+
+
+def test_nothing_is_overwritten(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (folder / "n4").mkdir()
+    (folder / "n4/notes").touch()
+    before = contents(folder)
+    assert (init(folder, *HOSTS), init(folder, "--add", "db4")) == (1, 1)
+    assert capsys.readouterr().err.count("is not overwritten") == 2
+    assert contents(folder) == before
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["db1", "DB1"], "named twice"),
+        (["db1:8101"], "without a port"),
+        (["db1", "--peer-port", "8101"], "twice"),
+        (["db1", "--cores", "all"], "must be auto, or"),
+        (["db1", "--user", "a b"], "the name of a user"),
+        (["db1", "--backup-folder", "backups"], "absolute path"),
+        (["db1", "db..2"], "db..2"),
+        (["--add", "db4"], "has no cluster.json"),
+    ],
+)
+def test_wrong_input_writes_nothing(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], message: str
+) -> None:
+    assert init(tmp_path / "cluster", *arguments) == 1
+    assert message in capsys.readouterr().err
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_the_installer_can_be_repeated_but_replaces_no_other_file(folder: Path, tmp_path: Path) -> None:
+    for _ in range(2):
+        assert "systemctl enable --now --no-block raftdoc@n1" in install(folder, "n1", tmp_path).stdout
+    secret = tmp_path / "etc/raftdoc/secret"
+    assert stat.S_IMODE(secret.stat().st_mode) == 0o600
+    assert "ReadWritePaths=-/mnt/backups\n" in (tmp_path / "etc/systemd/system/raftdoc@.service").read_text()
+    secret.write_text("of another cluster")
+    assert "exists and differs" in install(folder, "n1", tmp_path).stderr
+    assert secret.read_text() == "of another cluster"
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(600)
+def test_the_files_make_a_locked_cluster_on_all_cores_that_replaces_a_lost_machine(tmp_path: Path) -> None:
+    folder, port, hosts = tmp_path / "cluster", free_port(3), [f"127.0.0.{number}" for number in range(11, 15)]
+    assert init(folder, *hosts[:3], "--cores", "2", "--port", str(port), "--peer-port", str(port - 1000)) == 0
+    urls, ca = [f"https://{host}:{port}" for host in hosts], folder / "certs/ca.crt"
+    ids = [f"k{number}" for number in range(20)]
+
+    def status(url: str) -> int | None:
+        with suppress(control.NodeUnreachable):
+            return control.call("GET", url, tls=client_context(ca)).status
+        return None
+
+    def start(node: str) -> subprocess.Popen[bytes]:
+        root = tmp_path / node
+        assert install(folder, node, root).returncode == 0
+        config = root / f"etc/raftdoc/{node}.toml"
+        config.write_text(config.read_text().replace('= "/', f'= "{root}/'))
+        process = subprocess.Popen([*own_command(), "serve", "--config", str(config), "--core-port-offset", "1"])
+        stack.callback(process.wait)
+        stack.callback(process.kill)
+        return process
+
+    def replicas() -> list[list[str]]:
+        return [sorted(id.partition("~")[0] for id in ids) for ids in client.database("shop").info().part_replicas]
+
+    with ExitStack() as stack:
+        nodes = [start(f"n{number}") for number in (1, 2, 3)]
+        wait_until(lambda: all(status(f"{url}/readyz") == 200 for url in urls[:3]), "three ready nodes")
+        assert status(f"{urls[0]}/v1/dbs") == 401
+        password = (folder / "password").read_text().strip()
+        client = stack.enter_context(Client(urls[:2], ClientOptions(tls_ca=ca), user="admin", password=password))
+        documents = client.create_database("shop", {"parts": 2}).collection("c")
+        documents.insert_many([{"_id": id} for id in ids])
+        assert replicas() == [["n1", "n2", "n3"]] * 2
+
+        nodes[2].kill()
+        assert all(documents.get(id) for id in ids)
+        assert init(folder, "--add", hosts[3]) == 0
+        start("n4")
+        wait_until(lambda: status(f"{urls[3]}/readyz") == 200, "a fourth node")
+        reach = ["--url", urls[0], "--tls-ca", str(ca), "--secret-file", str(folder / "secret")]
+        assert main(["cluster", "replace", "n3", "n4", *reach]) == 0
+        wait_until(lambda: replicas() == [["n1", "n2", "n4"]] * 2, "the replicas on the fourth node")
+        assert all(documents.get(id) for id in ids)
