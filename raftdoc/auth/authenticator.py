@@ -221,6 +221,10 @@ class Authenticator:
         """Return a secret by which a process of this node gets in everywhere, even if all users are locked out."""
         return sign(CLUSTER, Claims(CLUSTER_USER, self._wall_ms() + valid_ms), self._proof_key())
 
+    def own_request(self, timeout_ms: int) -> Request:
+        """Return a request of the node itself, which a locked cluster accepts too."""
+        return Request(self._now_ns() + timeout_ms * NS_PER_MS, caller=self._callers.own())
+
     def _proof_key(self) -> bytes:
         return self._secret or self._directory.catalog.cursor_key or b""
 

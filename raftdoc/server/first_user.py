@@ -11,12 +11,10 @@ from raftdoc.access.passwords import PasswordKeys, parse_keys, shown_keys
 from raftdoc.auth.accounts import UserChange, parse_user_name
 from raftdoc.database.database import Database
 from raftdoc.errors import NOT_NOW, InvalidRequest, InvalidSettings, PreconditionFailed, UpgradeUnfinished
-from raftdoc.limits import NS_PER_S
-from raftdoc.routing.requests import Request
 
 log = logging.getLogger("raftdoc.server")
 
-ATTEMPT_S_MAX: Final = 10
+ATTEMPT_MS_MAX: Final = 10_000
 ASK_AGAIN_S: Final = 0.5
 
 
@@ -47,7 +45,7 @@ def read_first_user(file: Path) -> FirstUser:
 async def create_first_user(database: Database, user: FirstUser) -> None:
     """Return when the cluster has a user: this one, with the role root, unless it has had others."""
     while True:
-        request = Request(database.now_ns() + ATTEMPT_S_MAX * NS_PER_S)
+        request = database.access.own_request(ATTEMPT_MS_MAX)
         try:
             if not await database.accounts.users(request):
                 change = UserChange(keys=user.keys, roles=("root",))

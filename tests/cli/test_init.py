@@ -145,7 +145,7 @@ def test_the_files_make_a_locked_cluster_on_all_cores_that_replaces_a_lost_machi
         return process
 
     def replicas() -> list[list[str]]:
-        return [sorted(id.partition("~")[0] for id in ids) for ids in client.database("shop").info().part_replicas]
+        return [sorted(id.partition("~")[0] for id in ids) for ids in client.databases()[0].part_replicas]
 
     with ExitStack() as stack:
         nodes = [start(f"n{number}") for number in (1, 2, 3)]

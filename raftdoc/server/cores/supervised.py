@@ -28,8 +28,6 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX
-from raftdoc.limits import NS_PER_S
-from raftdoc.routing.requests import Request
 from raftdoc.server import server
 from raftdoc.server.config import Layer, settings_of
 from raftdoc.server.cores import link
@@ -47,7 +45,7 @@ log = logging.getLogger("raftdoc.server")
 
 PR_SET_PDEATHSIG: Final = 1
 LOOK_S: Final = 0.1
-ADMISSION_S_MAX: Final = 5
+ADMISSION_MS_MAX: Final = 5000
 OK: Final = "ok"
 FINAL: Final = frozenset({OK, NodeRemoved.code, JoinRefused.code})
 """The verdicts that do not change."""
@@ -202,7 +200,7 @@ class Supervised:
 
 async def _admit(database: Database, joining: JoiningNode) -> Verdict:
     try:
-        await database.add_member(Request(database.now_ns() + ADMISSION_S_MAX * NS_PER_S), joining)
+        await database.add_member(database.access.own_request(ADMISSION_MS_MAX), joining)
     except NodeIdUsed:
         if joining.id not in database.nodes():
             return Verdict(NodeRemoved.code, f"the catalog says that {joining.id} was removed")

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from raftdoc.server.setting_values import Address
 
-_HOST_NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,251}[A-Za-z0-9])?")
+_HOST_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]{0,62}(\.[A-Za-z0-9][A-Za-z0-9-]{0,62})*")
 _FOLDER: Final = re.compile(r"(/[A-Za-z0-9_.-]+)+")
 
 
