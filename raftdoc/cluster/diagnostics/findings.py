@@ -22,7 +22,7 @@ from raftdoc.limits import (
     REPLICAS,
     WALL_CLOCK_SKEW_MS_MAX,
 )
-from raftdoc.sharding import NodeState
+from raftdoc.sharding import NodeState, count_nodes
 
 Severity = Literal["critical", "warning", "notice"]
 SEVERITIES: Final[tuple[Severity, ...]] = ("critical", "warning", "notice")
@@ -247,7 +247,8 @@ def _survivors(cluster: Cluster) -> tuple[NodeId, ...]:
     """Return the voters of the catalog, if they continue without a majority of the members, as after a recovery."""
     voters = next((group.replicas for group in cluster.groups if group.id == CATALOG_GROUP), ())
     is_led = any(CATALOG_GROUP in report.leads for report in cluster.reports.values())
-    return voters if is_led and 2 * max(len(voters), len(cluster.reports)) <= len(cluster.members) else ()
+    node_count = count_nodes(member.id for member in cluster.members)
+    return voters if is_led and 2 * max(len(voters), count_nodes(cluster.reports)) <= node_count else ()
 
 
 def _out_of_reach(cluster: Cluster) -> list[NodeId]:
@@ -271,7 +272,7 @@ def _node_alone(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _node_gone(cluster: Cluster) -> Iterator[Finding]:
-    is_majority = 2 * len(cluster.reports) > len(cluster.members)
+    is_majority = 2 * count_nodes(cluster.reports) > count_nodes(member.id for member in cluster.members)
     survivors = _survivors(cluster)
     for member in cluster.members:
         if member.id not in cluster.reports and member.state != "joining":
