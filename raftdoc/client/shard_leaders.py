@@ -12,7 +12,13 @@ from collections.abc import Set
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
-from xxhash import xxh3_64_intdigest
+try:
+    from xxhash import xxh3_64_intdigest
+except ModuleNotFoundError:
+    # The client can be installed without the packages of a node. Its requests then take the hop.
+    HAS_HASH = False
+else:
+    HAS_HASH = True
 
 SLICE_BITS: Final = 8
 SLICES_MAX: Final = 1 << 16
@@ -48,7 +54,7 @@ def slice_of(path: str) -> tuple[str, int] | None:
     """
     collection, is_document, end = path.rpartition("/docs/")
     id, _, query = end.partition("?")
-    if not is_document or collection.endswith("/collections"):
+    if not (HAS_HASH and is_document) or collection.endswith("/collections"):
         return None
     if not query:
         key = b"\x30" + unquote_to_bytes(id) + b"\x00"

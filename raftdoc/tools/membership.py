@@ -31,7 +31,7 @@ def await_member(control: Control, node: str, wait_s: int, *, must_answer: bool 
     shown: list[str] = []
 
     def is_over() -> bool:
-        response = ask(control, "GET", f"{MEMBERS}/{quote(node, safe='')}")
+        response = ask(control, "GET", _path_of(node))
         if response.status >= HTTPStatus.BAD_REQUEST and response.status != HTTPStatus.NOT_FOUND:
             # The cluster may be electing a leader.
             if shown[-1:] != [NO_ANSWER]:
@@ -75,27 +75,39 @@ def change(control: Control, method: str, path: str, body: dict[str, Any] | None
 
 def remove(control: Control, node: str, wait_s: int) -> int:
     """Remove a node with all its processes, or one later process of a node."""
-    members = _processes(control, node)
-    if len(members) > 1:
-        # Otherwise the replicas of each would first move to the others.
-        for member in members:
-            if member["alive"] and member["state"] == "member" and (code := _drain(control, member["id"], undo=False)):
-                return code
-    for id in [member["id"] for member in members] or [node]:
-        if code := change(control, "DELETE", f"{MEMBERS}/{quote(id, safe='')}", wait_s=wait_s):
+    response = ask(control, "DELETE", _path_of(node))
+    if response.status < HTTPStatus.BAD_REQUEST:
+        return follow(control, response.json()["operation"], wait_s)
+    # The cluster refuses to remove the first process of a node before the others.
+    is_early = response.status == HTTPStatus.BAD_REQUEST
+    members = _processes(ask(control, "GET", MEMBERS), node) if is_early else []
+    if len(members) < 2:
+        return refused(response)
+    # Otherwise the replicas of each would first move to the others.
+    for member in members:
+        if member["alive"] and member["state"] == "member" and (code := _drain(control, member["id"], undo=False)):
+            return code
+    for member in reversed(members):
+        if code := change(control, "DELETE", _path_of(member["id"]), wait_s=wait_s):
             return code
     return 0
 
 
 def drain(control: Control, node: str, wait_s: int, *, undo: bool) -> int:
     """Drain a node with all its processes, or one later process of a node."""
-    ids = [member["id"] for member in _processes(control, node)] or [node]
-    for id in ids:
+    if code := _drain(control, node, undo=undo):
+        return code
+    listed = ask(control, "GET", MEMBERS)
+    later = [member["id"] for member in _processes(listed, node)[1:]]
+    for id in later:
         if code := _drain(control, id, undo=undo):
             return code
-    for id in () if undo else ids:
+    for id in () if undo else (node, *later):
         if code := follow(control, f"drain-{id}", wait_s):
             return code
+    if listed.status != HTTPStatus.OK:
+        complain(f"it is not known whether {node} has more processes: run the command again")
+        return refused(listed)
     return 0
 
 
@@ -103,11 +115,14 @@ def _drain(control: Control, id: str, *, undo: bool) -> int:
     return change(control, "POST", "/v1/cluster/drain", {"node": id, "undo": undo}, wait_s=None)
 
 
-def _processes(control: Control, node: str) -> list[dict[str, Any]]:
-    """Return the members that a node runs, its first process last. None if the cluster does not say."""
-    response = ask(control, "GET", MEMBERS)
-    members = response.json()["members"] if response.status == HTTPStatus.OK else []
-    return [each for each in reversed(members) if node_of(each["id"]) == node and each["state"] != "removed"]
+def _processes(listed: ControlResponse, node: str) -> list[dict[str, Any]]:
+    """Return the members that a node runs, beginning with its first process. Empty if the cluster has not said."""
+    members = listed.json()["members"] if listed.status == HTTPStatus.OK else []
+    return [each for each in members if node_of(each["id"]) == node and each["state"] != "removed"]
+
+
+def _path_of(member: str) -> str:
+    return f"{MEMBERS}/{quote(member, safe='')}"
 
 
 def refused(response: ControlResponse) -> int:

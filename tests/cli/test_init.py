@@ -166,3 +166,6 @@ def test_the_files_make_a_locked_cluster_on_all_cores_that_replaces_a_lost_machi
         assert main(["cluster", "replace", "n3", "n4", *reach]) == 0
         wait_until(lambda: replicas() == [["n1", "n2", "n4"]] * 2, "the replicas on the fourth node")
         assert all(documents.get(id) for id in ids)
+
+        assert main(["cluster", "drain", "n4", *reach]) == 0
+        assert replicas() == [["n1", "n2"]] * 2

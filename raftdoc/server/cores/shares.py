@@ -26,44 +26,44 @@ SHARED_OUT: Final = {
 """The settings that the processes divide, and the least that each gets, unless the setting itself is lower."""
 
 
-def settings_for(process: Process, node: Settings, process_count: int, *, has_joined: bool = True) -> Settings:
-    """Return the settings of one process. `node.memory_bytes_max` must be set."""
-    assert node.memory_bytes_max is not None
-    id, step = process.id(node.node), node.core_port_offset + process.number - 1
+def settings_for(process: Process, settings: Settings, process_count: int, *, has_joined: bool = True) -> Settings:
+    """Return the settings of one process, from those of its node. These must have `memory_bytes_max`."""
+    assert settings.memory_bytes_max is not None
+    id, step = process.id(settings.node), settings.core_port_offset + process.number - 1
     shares: dict[str, Any] = {
         name: max(total // process_count, min(total, least))
         for name, least in SHARED_OUT.items()
-        for total in [getattr(node, name)]
+        for total in [getattr(settings, name)]
     }
-    own = replace(node, http=_moved(node.http, step), http_advertise=_own_url(node, step), **shares)
+    own = replace(settings, http=_moved(settings.http, step), http_advertise=_own_url(settings, step), **shares)
     if process.is_first:
         return own
-    peer_advertise = str(_moved(address(node.peer_advertise), step))
+    peer_advertise = str(_moved(address(settings.peer_advertise), step))
     # A driver's cursors and transactions span its connections, so processes cannot share a port for drivers. A replica
     # set shows one member for each node.
-    mongo = None if node.mongo is None or node.mongo_replica_set else _moved(node.mongo, step)
-    audit = node.audit_file
+    mongo = None if settings.mongo is None or settings.mongo_replica_set else _moved(settings.mongo, step)
+    audit = settings.audit_file
     return replace(
         own,
         node=id,
-        data=process.folder(node.data),
-        peer=_moved(node.peer, step),
+        data=process.folder(settings.data),
+        peer=_moved(settings.peer, step),
         peer_advertise=peer_advertise,
         # The others would remember the data directory of a process that may never join.
-        peers={**(node.peers if has_joined else {}), id: peer_advertise},
-        dial={**node.dial, node.node: node.peer_advertise} if has_joined else {},
-        join=node.http_advertise,
+        peers={**(settings.peers if has_joined else {}), id: peer_advertise},
+        dial={**settings.dial, settings.node: settings.peer_advertise} if has_joined else {},
+        join=settings.http_advertise,
         mongo=mongo,
         first_user_file=None,
-        audit_file=audit and audit.with_stem(audit.stem + id.removeprefix(node.node)),
+        audit_file=audit and audit.with_stem(audit.stem + id.removeprefix(settings.node)),
     )
 
 
-def check_ports(node: Settings, processes: Sequence[Process]) -> None:
+def check_ports(settings: Settings, processes: Sequence[Process]) -> None:
     """Raise InvalidSettings if the ports of the processes overlap, or are too high."""
-    addresses = [node.http]
+    addresses = [settings.http]
     for process in processes:
-        own = settings_for(process, node, len(processes))
+        own = settings_for(process, settings, len(processes))
         addresses += [each for each in (own.http, own.peer, own.mongo) if each is not None]
     for each, uses in Counter(addresses).items():
         if uses > 1 or each.port > PORT_MAX:
@@ -77,9 +77,9 @@ def _moved(of_node: Address, step: int) -> Address:
     return Address(of_node.host, of_node.port + step)
 
 
-def _own_url(node: Settings, step: int) -> str:
-    url = parse_url(node.http_advertise)
-    if url.prefix or url.port != node.http.port:
+def _own_url(settings: Settings, step: int) -> str:
+    url = parse_url(settings.http_advertise)
+    if url.prefix or url.port != settings.http.port:
         # A proxy or a mapped port leads to the shared port, and to no other.
-        return node.http_advertise
+        return settings.http_advertise
     return f"{'https' if url.is_tls else 'http'}://{Address(url.host, url.port + step)}"

@@ -10,7 +10,7 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Final
@@ -55,7 +55,7 @@ def run() -> int:
     """Run the process that the supervisor describes on the standard input; return the exit code.
 
     Raises:
-        Fatal: as `server.run`.
+        Fatal: as for a node that is one process.
     """
     if sys.platform == "linux":
         # This also ends a process that hangs. Elsewhere, and if the supervisor is gone already, the link tells.
@@ -87,7 +87,7 @@ def _take_standard_input() -> socket.socket:
 
 
 class Supervised:
-    """The `server.Oversight` of such a process."""
+    """The `Oversight` of such a process."""
 
     def __init__(self, start: Start, connection: socket.socket) -> None:
         node = settings_of([Layer(*layer) for layer in start.layers])
@@ -187,7 +187,7 @@ class Supervised:
     async def _admit_others(self, database: Database) -> None:
         """Ask the cluster to add each process that has applied, and report what it says."""
         applications = [JoiningNode(**each.application) for each in self._reports.values() if each.application]
-        verdicts = {}
+        verdicts: dict[str, Mapping[str, object]] = {}
         for joining in applications:
             known = self._report.verdicts.get(joining.store_id)
             is_final = known is not None and known["code"] in FINAL

@@ -156,7 +156,7 @@ class Supervisor:
             try:
                 # A session of its own: Ctrl-C in a terminal reaches only the supervisor.
                 running = await asyncio.create_subprocess_exec(
-                    *own_command(), "serve", "--process", id, stdin=theirs, start_new_session=True
+                    *own_command(), "serve", "--process", id, stdin=theirs.fileno(), start_new_session=True
                 )
             except OSError as error:
                 log.error("a process cannot be started process=%s reason=%s", id, error)
