@@ -122,6 +122,7 @@ def test_the_installer_can_be_repeated_but_replaces_no_other_file(folder: Path, 
 
 
 @pytest.mark.long
+@pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_the_files_make_a_locked_cluster_on_all_cores_that_replaces_a_lost_machine(tmp_path: Path) -> None:
     folder, port, hosts = tmp_path / "cluster", free_port(3), [f"127.0.0.{number}" for number in range(11, 15)]

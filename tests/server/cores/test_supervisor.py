@@ -21,7 +21,7 @@ from raftdoc.program import own_command
 from raftdoc.server.crash import EXIT_ADDRESS, EXIT_SETTINGS
 from tests.cli.dev_process import STOP_TIMEOUT_S, DevProcess, free_port, is_alive, wait_until
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(600)]
 
 IDS = [f"k{number}" for number in range(40)]
 
