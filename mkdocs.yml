@@ -23,6 +23,7 @@ nav:
       - guide/start.md
       - guide/concepts.md
       - guide/python.md
+      - guide/tables.md
       - guide/from-mongodb.md
       - guide/transactions.md
       - guide/search.md

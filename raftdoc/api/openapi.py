@@ -10,6 +10,7 @@ import raftdoc
 from raftdoc import limits
 from raftdoc.api.operation import (
     ANY,
+    ARROW,
     EVENTS,
     JSON,
     NDJSON,
@@ -381,7 +382,7 @@ def _response(response: ResponseSpec, operation: Operation) -> dict[str, Any]:
         described["content"] = {
             media: _lines(response.line or response.schema, media)
             if media in (NDJSON, EVENTS)
-            else {"schema": ref(response.schema)}
+            else {"schema": ref("Bytes" if media == ARROW else response.schema)}
             for media in response.media
         }
     return described

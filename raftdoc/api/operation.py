@@ -12,6 +12,7 @@ from raftdoc.levels import LEVEL_MIN
 
 JSON: Final = "application/json"
 NDJSON: Final = "application/x-ndjson"
+ARROW: Final = "application/vnd.apache.arrow.stream"
 EVENTS: Final = "text/event-stream"
 PLAIN_TEXT: Final = "text/plain"
 ANY: Final = "*/*"

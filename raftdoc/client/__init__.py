@@ -10,6 +10,7 @@ What a program uses:
     database         `AsyncDatabase`
     collection       `AsyncCollection`
     cursor           the documents of a query, page by page
+    tables           the same documents for Arrow, pandas and Polars
     transaction      optimistic transactions
     watch            change feeds
     files            uploads and downloads
@@ -28,6 +29,7 @@ From a method to a request, and back:
     batches          lets concurrent calls share a request
     bulk             splits a bulk write into requests
     held_writes      the buffered writes of a transaction
+    ranges           splits a query into ranges of ids
     index_build      waits until an index is ready
     text_search      a search for words as a find
     vector_search    a search for near vectors as a pipeline

@@ -31,13 +31,14 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, over
 from raftdoc.client.client import AsyncClient, AsyncClientView
 from raftdoc.client.collection import AsyncCollection, Filter
 from raftdoc.client.copies import copied
-from raftdoc.client.cursor import AsyncCursor, Collation, Sort, has_last_page
+from raftdoc.client.cursor import AsyncCursor, AsyncPipelineCursor, Collation, Sort, has_last_page
 from raftdoc.client.database import AsyncDatabase
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.exchange import Projection
 from raftdoc.client.files import AsyncDownload, Body, Content, FileInfo
 from raftdoc.client.options import CallOptions, ClientOptions, Session
 from raftdoc.client.pymongo_names import PymongoNames
+from raftdoc.client.tables import AsyncTables
 from raftdoc.client.text_search import search_arguments
 from raftdoc.client.transaction import AsyncTransaction, AsyncTransactionCollection, Isolation
 from raftdoc.client.values import Document, DocumentT
@@ -230,8 +231,57 @@ def _at_hand(value: object) -> object:
     return list(map(copied, value)) if isinstance(value, Iterable) and not isinstance(value, Sized) else value
 
 
-class Cursor(PymongoNames, Generic[DocumentT]):
+class Tables:
+    """A base of cursors: their documents as a table; see `AsyncTables`."""
+
+    _portal: Portal
+    _inner: AsyncTables
+    _table: Any = None
+
+    def to_arrow(self, schema: Any = None) -> Any:
+        """Return all documents as a `pyarrow.Table`; see `AsyncTables.to_arrow`."""
+        return self._portal.run(self._inner.to_arrow(schema))
+
+    def to_pandas(self, schema: Any = None) -> Any:
+        """Return all documents as a `pandas.DataFrame`; see `AsyncTables.to_pandas`."""
+        return self._portal.run(self._inner.to_pandas(schema))
+
+    def to_polars(self, schema: Any = None) -> Any:
+        """Return all documents as a `polars.DataFrame`; see `AsyncTables.to_arrow`."""
+        return self._portal.run(self._inner.to_polars(schema))
+
+    def __arrow_c_stream__(self, requested_schema: object = None) -> object:
+        """Return the documents for DuckDB and others. The first call reads them, and later ones get the same."""
+        # Safety: DuckDB asks once for the schema, and again for the rows. A second read might have other types.
+        if self._table is None:
+            self._table = self.to_arrow()
+        return self._table.__arrow_c_stream__(requested_schema)
+
+
+class PipelineCursor(Tables):
+    """The result of a pipeline; see `AsyncPipelineCursor`."""
+
+    _inner: AsyncPipelineCursor
+
+    def __init__(self, portal: Portal, inner: AsyncPipelineCursor) -> None:
+        self._portal = portal
+        self._inner = inner
+
+    def __iter__(self) -> Iterator[Document]:
+        for page in self.pages():
+            yield from page
+
+    def pages(self) -> Iterator[list[Document]]:
+        """Yield the documents in one list for each response."""
+        return _each_page(self._portal, self._inner.pages())
+
+    to_list = _blocking(AsyncPipelineCursor.to_list)
+
+
+class Cursor(PymongoNames, Tables, Generic[DocumentT]):
     """The documents of a query; see `AsyncCursor`."""
+
+    _inner: AsyncCursor[DocumentT]
 
     def __init__(self, portal: Portal, inner: AsyncCursor[DocumentT]) -> None:
         self._portal = portal
@@ -257,6 +307,10 @@ class Cursor(PymongoNames, Generic[DocumentT]):
     def hint(self, index: str) -> Cursor[DocumentT]:
         """Return a cursor that uses the index with this name."""
         return Cursor(self._portal, self._inner.hint(index))
+
+    def split(self, count: int) -> list[Cursor[DocumentT]]:
+        """Return at most `count` cursors over ranges of ids, for parallel tasks; see `AsyncCursor.split`."""
+        return [Cursor(self._portal, each) for each in self._portal.run(self._inner.split(count))]
 
     def __iter__(self) -> Iterator[DocumentT]:
         for page in self.pages():
@@ -398,6 +452,10 @@ class Collection(PymongoNames, Generic[DocumentT]):
         request.
         """
         return _each_page(self._portal, self._inner.aggregate_pages(pipeline, **options))
+
+    def aggregate_cursor(self, /, pipeline: Sequence[Mapping[str, Any]], **options: Any) -> PipelineCursor:
+        """Return a cursor over the result of a pipeline, as for `to_pandas`. This sends no request until it is read."""
+        return PipelineCursor(self._portal, self._inner.aggregate_cursor(pipeline, **options))
 
     def watch(
         self, filter: Filter | None = None, *, snapshot: bool = False, resume_after: str | None = None

@@ -17,12 +17,12 @@ from raftdoc.client.copies import copied
 from raftdoc.client.cursor import (
     PAGE_DOCUMENTS,
     AsyncCursor,
+    AsyncPipelineCursor,
     Collation,
     QueryOptions,
     Sort,
     check_count,
     optional_sort,
-    pipeline_pages,
 )
 from raftdoc.client.errors import BulkWriteError, InvalidUse, NotFound, RaftdocError, missing_is_answer
 from raftdoc.client.exchange import (
@@ -706,8 +706,12 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         """Return the result of a pipeline page by page, if it is too large for a list. The first read sends the
         request.
         """
-        body = {"pipeline": list_of(pipeline, "a pipeline must be a list of stages"), **options}
-        return pipeline_pages(self._caller, self.database, self._path, self._options, body)
+        return self.aggregate_cursor(pipeline, **options).pages()
+
+    def aggregate_cursor(self, /, pipeline: Sequence[Mapping[str, Any]], **options: Any) -> AsyncPipelineCursor:
+        """Return a cursor over the result of a pipeline, as for `to_pandas`. This sends no request until it is read."""
+        body = copied({"pipeline": list_of(pipeline, "a pipeline must be a list of stages"), **options})
+        return AsyncPipelineCursor(self._caller, self.database, self._path, self._options, body)
 
     async def get_many(self, ids: Iterable[DocumentId]) -> list[DocumentT]:
         """Return the documents with these ids that exist, in the order of the ids."""

@@ -12,8 +12,10 @@ from raftdoc.client.caller import Caller
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.options import CallOptions
 from raftdoc.client.pymongo_names import PymongoNames
+from raftdoc.client.ranges import SAMPLES_PER_RANGE, id_ranges
+from raftdoc.client.tables import AsyncTables
 from raftdoc.client.typed import read_typed
-from raftdoc.client.values import DocumentT, encode
+from raftdoc.client.values import Document, DocumentT, encode
 
 PAGE_DOCUMENTS: Final = 1000
 PAGE_DOCUMENTS_MAX: Final = 10_000
@@ -91,8 +93,8 @@ class QueryOptions:
         return {name: value for name, value in members.items() if value is not None}
 
 
-class AsyncCursor(PymongoNames, Generic[DocumentT]):
-    """The result of a query. Read it once, with `async for`, `pages`, `to_list` or `first`.
+class AsyncCursor(PymongoNames, AsyncTables, Generic[DocumentT]):
+    """The result of a query. Read it once, with `async for`, `pages`, `to_list`, `first` or `to_arrow`.
 
     Each page is a separate read, from any node, and may see the writes since the previous page. So a document can come
     twice, or be left out, if one of its sort fields changes between two pages.
@@ -156,6 +158,28 @@ class AsyncCursor(PymongoNames, Generic[DocumentT]):
         )
         return response.object()
 
+    async def split(self, count: int) -> list[AsyncCursor[DocumentT]]:
+        """Return at most `count` cursors over ranges of ids, of about equal size. Each document is in exactly one.
+
+        A cursor can be pickled, so each task of Dask, Ray, Spark or `multiprocessing` can read one.
+
+        Raises:
+            InvalidUse: the cursor has a sort, a limit or a skip.
+        """
+        check_count("count", count)
+        query = self._query
+        if query.sort or query.limit or query.skip or not count:
+            raise InvalidUse("split needs a count of at least 1, and a cursor without a sort, a limit or a skip")
+        stages = [{"$project": {"_id": 1}}, {"$sample": {"size": count * SAMPLES_PER_RANGE}}, {"$sort": {"_id": 1}}]
+        body = {"pipeline": [{"$match": query.filter}, *stages], "collation": query.collation}
+        sample = AsyncPipelineCursor(self._begin_read(), self._database, self._path, self._options, body)
+        ids = [document.get("_id") async for page in sample._json_pages() for document in page]
+        # The sample may lack the rare ids of another type. Without a filter, these two need no scan.
+        ends = [self._with(filter={}, projection={"_id": 1}, sort={"_id": way}, limit=1, hint=None) for way in (1, -1)]
+        extremes = [document.get("_id") for end in ends async for page in end._json_pages() for document in page]
+        ranges = id_ranges(ids, extremes, count)
+        return [self._with(filter={"$and": [query.filter, each]} if query.filter else each) for each in ranges]
+
     async def __aiter__(self) -> AsyncIterator[DocumentT]:
         async for page in self.pages():
             for document in page:
@@ -163,6 +187,10 @@ class AsyncCursor(PymongoNames, Generic[DocumentT]):
 
     async def pages(self) -> AsyncIterator[list[DocumentT]]:
         """Yield the documents in one list for each response."""
+        async for page in self._json_pages():
+            yield read_typed(page) if self._options.typed else page
+
+    async def _json_pages(self) -> AsyncIterator[list[Any]]:
         if self._is_started:
             raise InvalidUse("a cursor can be read only once: call find again")
         self._is_started = True
@@ -202,7 +230,7 @@ class AsyncCursor(PymongoNames, Generic[DocumentT]):
 
     async def _page(
         self, caller: Caller, query: bytes, limit: int, skip: int, cursor: str | None, left: int | None
-    ) -> tuple[list[DocumentT], str | None]:
+    ) -> tuple[list[Any], str | None]:
         """Return the documents of a page, and the position of the next page, or None after the last.
 
         `left`: the documents on this and all later pages. A node that has to sort does that once for all of them.
@@ -219,7 +247,7 @@ class AsyncCursor(PymongoNames, Generic[DocumentT]):
         )
         page = response.object()
         self.stats.append(page.get("stats", {}))
-        return _read_page(response, page, cursor, self._options)
+        return _read_page(response, page, cursor)
 
     def _with(self, **changes: Any) -> AsyncCursor[DocumentT]:
         if self._is_started:
@@ -230,31 +258,49 @@ class AsyncCursor(PymongoNames, Generic[DocumentT]):
         return cursor
 
 
-async def pipeline_pages(
-    caller: Caller, database: str, path: str, options: CallOptions, body: dict[str, Any]
-) -> AsyncIterator[list[Any]]:
-    """Yield the result of a pipeline in lists, as they come from the node that has computed it."""
-    asked = encode({"limit": PAGE_DOCUMENTS_MAX, **body}, typed=options.typed)
-    cursor: str | None = None
-    while True:
-        sent = asked if cursor is None else b'%b,"cursor":%b}' % (asked[:-1], encode(cursor))
-        response = await caller.call("POST", f"{path}/aggregate", options, database=database, body=sent)
-        documents, cursor = _read_page(response, response.object(), cursor, options)
-        if documents:
-            yield documents
-        if cursor is None:
-            return
+class AsyncPipelineCursor(AsyncTables):
+    """The result of a pipeline, of any size. Each read runs the pipeline, and gets the result page by page."""
+
+    def __init__(self, caller: Caller, database: str, path: str, options: CallOptions, body: dict[str, Any]) -> None:
+        self._caller = caller
+        self._database = database
+        self._path = f"{path}/aggregate"
+        self._options = options
+        self._body = body
+
+    async def to_list(self) -> list[Document]:
+        """Return all documents."""
+        return [document async for page in self.pages() for document in page]
+
+    async def __aiter__(self) -> AsyncIterator[Document]:
+        async for page in self.pages():
+            for document in page:
+                yield document
+
+    async def pages(self) -> AsyncIterator[list[Document]]:
+        """Yield the documents in one list for each response."""
+        async for page in self._json_pages():
+            yield read_typed(page) if self._options.typed else page
+
+    async def _json_pages(self) -> AsyncIterator[list[Any]]:
+        asked = encode({"limit": PAGE_DOCUMENTS_MAX, **self._body}, typed=self._options.typed)
+        cursor: str | None = None
+        while True:
+            sent = asked if cursor is None else b'%b,"cursor":%b}' % (asked[:-1], encode(cursor))
+            response = await self._caller.call("POST", self._path, self._options, database=self._database, body=sent)
+            documents, cursor = _read_page(response, response.object(), cursor)
+            if documents:
+                yield documents
+            if cursor is None:
+                return
 
 
-def _read_page(
-    response: Response, page: dict[str, Any], cursor: str | None, options: CallOptions
-) -> tuple[list[Any], str | None]:
+def _read_page(response: Response, page: dict[str, Any], cursor: str | None) -> tuple[list[Any], str | None]:
     """Return the documents of the page behind `cursor`, and its own cursor."""
     following = page.get("cursor")
     if following is not None and (not isinstance(following, str) or following == cursor):
         raise response.invalid(f"the answer's cursor leads nowhere: {following!r:.60}")
-    documents = response.checked(page, "documents", list)
-    return read_typed(documents) if options.typed else documents, following
+    return response.checked(page, "documents", list), following
 
 
 def has_last_page(cursor: AsyncCursor[Any]) -> bool:

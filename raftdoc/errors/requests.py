@@ -194,8 +194,8 @@ class NotAcceptable(InvalidRequest):
     code = "not_acceptable"
     title = "The resource has no representation that the request accepts"
 
-    def __init__(self, available: tuple[str, ...]) -> None:
-        super().__init__(f"Accept must allow one of {', '.join(available)}")
+    def __init__(self, available: tuple[str, ...], reason: str = "") -> None:
+        super().__init__(f"Accept must allow one of {', '.join(available)}" + (reason and f": {reason}"))
         self.available = available
 
 

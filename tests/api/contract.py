@@ -110,6 +110,8 @@ class Contract:
             for line in body.splitlines():
                 if line.strip():
                     self._validate(json.loads(line), described["x-line"])
+        elif media == "application/vnd.apache.arrow.stream":
+            assert body.endswith(b"\xff\xff\xff\xff\0\0\0\0"), "the stream has no end"
         else:
             self._validate(json.loads(body) if media.endswith("json") else body.decode(), described["schema"])
 

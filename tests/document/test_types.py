@@ -9,6 +9,7 @@ import bson
 import orjson
 import pytest
 
+from raftdoc.arrow.kinds import kind_of
 from raftdoc.client import typed
 from raftdoc.document import compare, decode_key, encode_key
 from raftdoc.document.order import rank_of, sort_key
@@ -17,7 +18,6 @@ from raftdoc.errors import InvalidDocument
 from raftdoc.gateway.codec import values as bson_values
 from raftdoc.query.values.type_names import TYPE_NUMBERS, type_name
 from raftdoc.tags import TAGS
-from raftdoc.tools.transfer.files.column_types import kind_of
 
 EXAMPLES: dict[str, Any] = {
     "minKey": {"$minKey": 1},

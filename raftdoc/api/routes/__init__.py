@@ -37,6 +37,7 @@ What they share:
     ndjson            reads the lines of a bulk or a batch
     bulk_lines        parses one write of a bulk, a batch or a transaction
     generated_ids     ids for documents that have none
+    arrow_streams     a result as Arrow
     page_cursors      the contents of a cursor
     query_parameters  a query in the parameters of a URL
 

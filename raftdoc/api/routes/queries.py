@@ -1,4 +1,4 @@
-"""Reading many documents: the list of a collection, and the queries over it; a page as JSON, or NDJSON line by line."""
+"""Reading many documents: the list of a collection, and the queries over it; as JSON, NDJSON or Arrow."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ import orjson
 
 from raftdoc import limits
 from raftdoc.api.operation import (
+    ARROW,
     COLLECTION,
     JSON,
     NDJSON,
@@ -29,8 +30,8 @@ from raftdoc.api.protocol.bodies import parse_object
 from raftdoc.api.protocol.errors import describe
 from raftdoc.api.protocol.exchange import JSON_FIELD, NDJSON_FIELD, Call, Reply, Response, Streamed
 from raftdoc.api.protocol.names import checked_collection, checked_database, checked_namespace
-from raftdoc.api.protocol.request_fields import accepted_media
 from raftdoc.api.protocol.responses import replay_fields
+from raftdoc.api.routes.arrow_streams import MEDIA, ArrowStreams, result_media
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.generated_ids import derived_line_id
 from raftdoc.api.routes.page_cursors import Continuation, decode_continuation, rows_expected, rows_wanted
@@ -67,7 +68,6 @@ from raftdoc.statemachine.outcome import Outcome
 JsonObject: TypeAlias = dict[str, Any]
 Q = TypeVar("Q")
 T = TypeVar("T")
-MEDIA: Final = (JSON, NDJSON)
 DECIDING: Final = ("filter", "sort", "projection", "hint")
 COSTS: Final = ("docs_examined", "keys_examined", "index")
 WITH_READ_SET: Final = frozenset({"find", "aggregate"})
@@ -84,9 +84,7 @@ def _query(id: str, name: str, summary: str, request: str, answer: str, *, strea
         needs=READ,
         body=Body.READ,
         request=request,
-        responses=(
-            ResponseSpec(200, "The result.", answer, media=(JSON, NDJSON) if streams else (JSON,), line="PageLine"),
-        ),
+        responses=(ResponseSpec(200, "The result.", answer, media=MEDIA if streams else (JSON,), line="PageLine"),),
         errors=(409,),
     )
 
@@ -260,6 +258,7 @@ class Queries:
         self._retention_ms = dependencies.settings.idempotency_retention_ms
         self._read_pending = partial(read_pending, bytes_max=dependencies.settings.document_bytes_max)
         self._parser = dependencies.parser
+        self._arrow = ArrowStreams(dependencies)
 
     @Operation(
         id="list_documents",
@@ -269,7 +268,7 @@ class Queries:
         access=Access.READ,
         needs=READ,
         query=("filter", "search", "sort", "fields", "limit", "cursor", "skip"),
-        responses=(ResponseSpec(200, "One page.", "Page", media=(JSON, NDJSON), line="PageLine"),),
+        responses=(ResponseSpec(200, "One page.", "Page", media=MEDIA, line="PageLine"),),
         errors=(409,),
     )
     async def list(self, call: Call) -> Reply:
@@ -342,7 +341,7 @@ class Queries:
                 200,
                 "The result; nothing if it was written.",
                 "Page",
-                media=(JSON, NDJSON),
+                media=MEDIA,
                 headers=REPLAY,
                 line="PageLine",
             ),
@@ -351,6 +350,8 @@ class Queries:
     )
     async def aggregate(self, call: Call) -> Reply:
         database, collection = checked_namespace(call.parameters)
+        # Safety: a pipeline that writes must be refused before it has written.
+        media = result_media(call)
         request, output, limit, cursor = await self._parse(call, partial(self._aggregation, database, collection))
         if output is not None:
             if limit is not None:
@@ -367,8 +368,10 @@ class Queries:
             return await self._page_of_pipeline(call, request, limit, cursor)
         first = await self._run(call, request, answers.aggregate_work, Paging(NO_LIMIT, self._database.page_bytes_max))
         if first.rest is None:
-            return self._whole(call, first)
-        if accepted_media(call.fields, MEDIA) == NDJSON:
+            return await self._whole(call, first)
+        if media == ARROW:
+            return await self._arrow.of(call, self._all_pages(call, first), self._end(call, None, first.stats))
+        if media == NDJSON:
             return Streamed(200, NDJSON_FIELD, self._long_lines(call, first))
         return Streamed(200, JSON_FIELD, self._long_json(call, first))
 
@@ -385,7 +388,7 @@ class Queries:
             bookmark = self._continuation(scope, cursor).bookmark
             assert bookmark is not None, "the scope is that of a pipeline"
             page = await self._database.results.page(call.request, bookmark, paging)
-        return self._whole(call, page, self._cursor(scope, page))
+        return await self._whole(call, page, self._cursor(scope, page))
 
     async def _long_lines(self, call: Call, first: FindAnswer) -> AsyncIterator[bytes]:
         """Yield a whole result as `_lines` does."""
@@ -457,7 +460,7 @@ class Queries:
         if written is None:
             new_id = partial(self._new_id, call, output)
             written = await outputs.write(call.request, output, pipeline, new_id=new_id, bytes_max=bytes_max)
-        reply = self._whole(call, FindAnswer([], None, stats))
+        reply = await self._whole(call, FindAnswer([], None, stats))
         outcome = Outcome("ok", replayed=written.replayed, time_ms=written.time_ms)
         return reply._replace(fields=reply.fields + replay_fields(call, outcome, self._retention_ms))
 
@@ -472,7 +475,7 @@ class Queries:
     @_query("get_documents", "get-many", "Get documents by their ids.", "GetManyRequest", "Page", streams=True)
     async def get_many(self, call: Call) -> Reply:
         request = await self._request(call, requests.parse_get_many)
-        return self._whole(call, await self._run(call, request, answers.get_many_work))
+        return await self._whole(call, await self._run(call, request, answers.get_many_work))
 
     # Pages ----------------------------------------------------------------------------------------
 
@@ -480,8 +483,11 @@ class Queries:
         scope = self._scope(call, request.body, request.pending)
         query = requests.with_page_bytes(request.query, self._database.page_bytes_max)
         begin = Continuation() if request.cursor is None else self._continuation(scope, request.cursor)
+        media = result_media(call)
         page = await self._page(call, request, query, begin, query.limit)
-        if accepted_media(call.fields, MEDIA) == NDJSON:
+        if media == ARROW:
+            return await self._whole(call, page, self._cursor(scope, page))
+        if media == NDJSON:
             return Streamed(200, NDJSON_FIELD, self._lines(call, request, query, scope, page))
         return self._json(call, page, self._cursor(scope, page))
 
@@ -537,8 +543,11 @@ class Queries:
         stats = Stats(documents_examined, keys_examined, page.stats.index_name)
         yield self._trailer(call, count, self._cursor(scope, page), stats)
 
-    def _whole(self, call: Call, answer: FindAnswer, cursor: str | None = None) -> Reply:
-        if accepted_media(call.fields, MEDIA) == NDJSON:
+    async def _whole(self, call: Call, answer: FindAnswer, cursor: str | None = None) -> Reply:
+        media = result_media(call)
+        if media == ARROW:
+            return await self._arrow.of_page(call, answer.documents, self._end(call, cursor, answer.stats))
+        if media == NDJSON:
             return Streamed(200, NDJSON_FIELD, self._all_lines(call, answer, cursor))
         return self._json(call, answer, cursor)
 
@@ -557,7 +566,10 @@ class Queries:
         return Response(200, JSON_FIELD, orjson.dumps({**answer.members, **self._about(call, answer.stats)}))
 
     def _trailer(self, call: Call, count: int, cursor: str | None, stats: Stats) -> bytes:
-        return orjson.dumps({"$end": {"count": count, "cursor": cursor, **self._about(call, stats)}}) + b"\n"
+        return orjson.dumps({"$end": {"count": count, **self._end(call, cursor, stats)}}) + b"\n"
+
+    def _end(self, call: Call, cursor: str | None, stats: Stats) -> JsonObject:
+        return {"cursor": cursor, **self._about(call, stats)}
 
     def _about(self, call: Call, stats: Stats) -> JsonObject:
         """Return the members that follow a result."""

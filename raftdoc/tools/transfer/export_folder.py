@@ -18,6 +18,7 @@ from multiprocessing import get_context, parent_process
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from raftdoc.arrow.kinds import NULL, Kind, merged
 from raftdoc.client.blocking import Client
 from raftdoc.client.errors import Conflict
 from raftdoc.client.options import CallOptions, ClientOptions
@@ -25,7 +26,6 @@ from raftdoc.document.later_types import TYPES_LEVEL
 from raftdoc.levels import LEVEL_MIN
 from raftdoc.tools.progress import Progress
 from raftdoc.tools.transfer.export_file import find_fields, looked_for, tell_missing
-from raftdoc.tools.transfer.files.column_types import NULL, Kind, merged
 from raftdoc.tools.transfer.files.columnar import check_installed, store, write_stored
 
 RANGE_DOCUMENTS: Final = 100_000

@@ -20,7 +20,6 @@
     outputs         writing: a file appears under its name when it is complete
     table_output    CSV and TSV: a column for each path
     columnar        Parquet, with the extra `parquet`
-    column_types    the types of the exported columns, as they follow from all documents
     bad_file        the errors for files that cannot be read, and the records that the readers yield
 
 Two rules hold everywhere. A file becomes documents only if there is one way to read it: if there are two, the user is
@@ -30,5 +29,5 @@ so that a fault is named by its line in the file, before anything is sent.
 Where it is decided:
 - which format an import reads: `reading._kind_of`
 - whether a single JSON object is a document: `json_documents.read_json`
-- which type a column gets in an import: `column_readers.readers_of`; in an export: `column_types.kind_of`
+- which type a column gets in an import: `column_readers.readers_of`; in an export: `arrow.kinds`
 """

@@ -6,10 +6,8 @@ types; `write_stored` makes the columns.
 
 from __future__ import annotations
 
-import datetime
 import io
 import tempfile
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -19,18 +17,12 @@ from typing import IO, TYPE_CHECKING, Any, Final
 import orjson
 import zstandard
 
+from raftdoc.arrow.batches import batch_of
+from raftdoc.arrow.kinds import JSON, NAMES_MAX, NULL, Kind, kind_of, merged, within_levels
+from raftdoc.arrow.library import REMEDY
+from raftdoc.arrow.rows import Unreadable, check_readable, plain, rows_of
+from raftdoc.arrow.schemas import schema_of
 from raftdoc.tools.transfer.files.bad_file import BadFile, Record
-from raftdoc.tools.transfer.files.column_types import (
-    JSON,
-    NAMES_MAX,
-    NULL,
-    Kind,
-    arrow_type,
-    cell_of,
-    for_parquet,
-    kind_of,
-    merged,
-)
 from raftdoc.tools.transfer.files.json_documents import record_of
 from raftdoc.tools.transfer.files.notes import Notes
 from raftdoc.tools.transfer.files.sources import filling
@@ -41,10 +33,9 @@ if TYPE_CHECKING:
 ROWS_OF_GROUP: Final = 50_000
 BYTES_OF_GROUP: Final = 64 * 1024 * 1024
 """The size of a row group, measured as JSON. A group is in memory several times while it is written or read."""
-EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-NOT_A_TIME: Final = -(2**63)
-"""NaT of pandas, in a column that cannot have nulls."""
-NOT_INSTALLED: Final = "Parquet needs an extra: in a clone of raftdoc, run pip install '.[parquet]'"
+LEVELS_MAX: Final = 100
+"""The deepest schema of a file: pyarrow writes a deeper one, but does not read it."""
+NOT_INSTALLED: Final = f"Parquet needs an extra: {REMEDY}"
 
 
 def check_installed() -> None:
@@ -126,14 +117,12 @@ def write_stored(stored: IO[bytes], kind: Kind, file: IO[bytes]) -> None:
 
     if kind == JSON:
         raise BadFile(f"the documents have more than {NAMES_MAX} fields: choose some with --fields")
-    kind = for_parquet(kind)
-    # Readers refuse a table without columns, and every document has an `_id`.
-    members = kind.members or (("_id", Kind("text")),)
-    schema = pyarrow.schema([(name, arrow_type(member)) for name, member in members])
+    kind = within_levels(kind, LEVELS_MAX)
+    schema = schema_of(kind)
     lines = _stored_lines(stored)
     with pyarrow.parquet.ParquetWriter(file, schema, compression="zstd", write_page_checksum=True) as writer:
-        while rows := [cell_of(document, kind) for document in _next_group(lines)]:
-            writer.write_table(pyarrow.Table.from_pylist(rows, schema))
+        while documents := list(_next_group(lines)):
+            writer.write_batch(batch_of(documents, kind))
 
 
 def read_parquet(file: io.BufferedReader, notes: Notes, *, ignore_blanks: bool) -> Iterator[Record]:
@@ -153,45 +142,22 @@ def read_parquet(file: io.BufferedReader, notes: Notes, *, ignore_blanks: bool) 
         data = file if file.seekable() else io.BytesIO(file.read())
         # Older programs write times of 96 bits. In nanoseconds, those after 2262 would become others.
         table = pyarrow.parquet.ParquetFile(data, coerce_int96_timestamp_unit="us", page_checksum_verification=True)
-        names = table.schema_arrow.names
-        twice = [name for name, count in Counter(names).items() if count > 1]
-        if twice:
-            raise BadFile(f"the Parquet file has several columns with the name {twice[0]!r}, and a document has one")
-        schema = pyarrow.schema([field.with_type(_for_python(field.type)) for field in table.schema_arrow])
-        changed = {old.name: old.type for old, new in zip(table.schema_arrow, schema, strict=True) if old != new}
+        check_readable(table.schema_arrow, "the Parquet file")
         _check_groups(table.metadata)
         ranges = dict(_fitting_ranges(table.schema_arrow, table.metadata.num_rows, notes))
         # No batch goes beyond its group, which has few rows if they are large.
         groups = (_batches(table, group) for group in range(table.num_row_groups))
         for batch in chain.from_iterable(groups):
-            columns = [_values(batch[field.name], field, changed.get(field.name)) for field in schema]
-            for values in zip(*columns, strict=True):
-                row = dict(zip(names, values, strict=True))
+            for row in rows_of(batch):
                 row.update({name: each[number] for name, each in ranges.items()})
                 number += 1
                 yield record_of(_encoded(row, number, ignore_blanks=ignore_blanks), number, notes)
     except BadFile:
         raise
+    except Unreadable as error:
+        raise BadFile(str(error)) from None
     except (pyarrow.ArrowException, OSError, ValueError, OverflowError) as error:
         raise BadFile(f"the Parquet file cannot be read after row {number}: {error}") from None
-
-
-def _values(column: pyarrow.Array, field: pyarrow.Field, stored: pyarrow.DataType | None) -> Iterator[Any]:
-    """Yield the values of a column. `stored` is its type in the file, if `field` has another one.
-
-    Raises:
-        ValueError: Python cannot hold one of them.
-    """
-    try:
-        if stored is None:
-            yield from column.to_pylist()
-        else:
-            for value in column.cast(field.type, safe=False).to_pylist():
-                yield _with_dates(value, stored)
-    except OverflowError:
-        raise ValueError(
-            f"the column {field.name!r} has a date or a duration that is out of range: the years must be from 1 to 9999"
-        ) from None
 
 
 def _check_groups(metadata: pyarrow.parquet.FileMetaData) -> None:
@@ -237,97 +203,6 @@ def _named_ranges(schema: pyarrow.Schema) -> Iterator[tuple[str, range]]:
                 yield str(index["name"]), range(index["start"], index["stop"], index["step"])
 
 
-def _for_python(kind: pyarrow.DataType) -> pyarrow.DataType:
-    """Return a type that Python can hold: its times have microseconds, and the years 1 to 9999.
-
-    So a moment is a number, and so is a time of day, whose days the library would drop.
-
-    Raises:
-        BadFile: the library cannot convert the type.
-    """
-    import pyarrow
-    from pyarrow import types
-
-    if types.is_timestamp(kind) or types.is_time64(kind):
-        return pyarrow.int64()
-    if types.is_time32(kind):
-        return pyarrow.int32()
-    if types.is_duration(kind) and kind.unit == "ns":
-        return pyarrow.duration("us")
-    if types.is_null(kind):
-        # Within a list, the library loses values of this type when it casts them to the same type.
-        return pyarrow.bool_()
-    if types.is_map(kind):
-        key, item = _for_python(kind.key_type), _for_python(kind.item_type)
-        return kind if (key, item) == (kind.key_type, kind.item_type) else pyarrow.map_(key, item)
-    if isinstance(kind, pyarrow.ListType | pyarrow.LargeListType | pyarrow.FixedSizeListType):
-        element = _for_python(kind.value_type)
-        return kind if element == kind.value_type else pyarrow.large_list(kind.value_field.with_type(element))
-    if types.is_struct(kind):
-        return pyarrow.struct([field.with_type(_for_python(field.type)) for field in kind])
-    if isinstance(kind, pyarrow.BaseExtensionType):
-        storage = _for_python(kind.storage_type)
-        return kind if storage == kind.storage_type else storage
-    if isinstance(kind, pyarrow.ListViewType | pyarrow.LargeListViewType) and _has_lossy_time(kind):
-        # The library's cast of a view can give an invalid array.
-        raise BadFile(f"a column of the type {kind} cannot be read exactly: write it as a plain list")
-    return kind
-
-
-def _has_lossy_time(kind: pyarrow.DataType) -> bool:
-    """Return whether a type has times of day or nanoseconds, which Python gets whole only as numbers."""
-    from pyarrow import types
-
-    kind = getattr(kind, "storage_type", kind)
-    inner = (kind.field(number).type for number in range(kind.num_fields))
-    return types.is_time(kind) or getattr(kind, "unit", None) == "ns" or any(map(_has_lossy_time, inner))
-
-
-def _with_dates(value: Any, kind: pyarrow.DataType) -> Any:
-    """Return a value with dates in place of the numbers that `_for_python` made of this type."""
-    import pyarrow
-
-    if value is None:
-        return None
-    if isinstance(kind, pyarrow.BaseExtensionType) and _for_python(kind) != kind:
-        kind = kind.storage_type
-    if isinstance(kind, pyarrow.TimestampType | pyarrow.Time64Type) and kind.unit in ("us", "ns"):
-        return _fine_time(value, kind.unit, is_moment=isinstance(kind, pyarrow.TimestampType))
-    if isinstance(kind, pyarrow.Time32Type):
-        return _fine_time(value * (1000 if kind.unit == "ms" else 1_000_000), "us", is_moment=False)
-    if isinstance(kind, pyarrow.TimestampType) and kind.unit == "ms":
-        try:
-            return _date(EPOCH + datetime.timedelta(milliseconds=value))
-        except OverflowError:
-            return {"$date": {"$numberLong": str(value)}}
-    if isinstance(kind, pyarrow.MapType):
-        return [(_with_dates(key, kind.key_type), _with_dates(item, kind.item_type)) for key, item in value]
-    if isinstance(kind, pyarrow.ListType | pyarrow.LargeListType | pyarrow.FixedSizeListType):
-        return [_with_dates(element, kind.value_type) for element in value]
-    if isinstance(kind, pyarrow.StructType):
-        return {field.name: _with_dates(value[field.name], field.type) for field in kind}
-    return value
-
-
-def _fine_time(number: int, unit: str, *, is_moment: bool) -> dict[str, str] | str | None:
-    """Return the moment or the time of day for a number of microseconds or nanoseconds."""
-    if number == NOT_A_TIME:
-        return None
-    microseconds, nanoseconds = divmod(number, 1000 if unit == "ns" else 1)
-    since = datetime.timedelta(microseconds=microseconds)
-    if is_moment:
-        return _date(EPOCH + since, nanoseconds)
-    # fastparquet writes a duration as a time of day.
-    return str(since if since.days else (EPOCH + since).time())
-
-
-def _date(moment: datetime.datetime, nanoseconds: int = 0) -> dict[str, str]:
-    """Return a moment as documents have it: with milliseconds, or with as many digits as it needs."""
-    is_fine = nanoseconds or moment.microsecond % 1000
-    text = moment.astimezone(datetime.UTC).isoformat(timespec="microseconds" if is_fine else "milliseconds")
-    return {"$date": text.removesuffix("+00:00") + (f"{nanoseconds:03}Z" if nanoseconds else "Z")}
-
-
 def _encoded(row: dict[str, Any], number: int, *, ignore_blanks: bool) -> bytes:
     """Return a row as a document.
 
@@ -338,24 +213,6 @@ def _encoded(row: dict[str, Any], number: int, *, ignore_blanks: bool) -> bytes:
     from raftdoc.client.values import encode
 
     try:
-        return encode(_plain(row, ignore_blanks=ignore_blanks))
+        return encode(plain(row, ignore_blanks=ignore_blanks))
     except InvalidUse as error:
         raise BadFile(f"row {number}: {error}") from None
-
-
-def _plain(value: Any, *, ignore_blanks: bool) -> Any:
-    """Return a value with the types that documents can have. What names no zone is taken for UTC."""
-    match value:
-        case dict():
-            members = {name: _plain(each, ignore_blanks=ignore_blanks) for name, each in value.items()}
-            return {name: each for name, each in members.items() if each is not None} if ignore_blanks else members
-        case list() | tuple():
-            return [_plain(each, ignore_blanks=ignore_blanks) for each in value]
-        case datetime.datetime():
-            return _date(value if value.tzinfo is not None else value.replace(tzinfo=datetime.UTC))
-        case datetime.date():
-            return datetime.datetime.combine(value, datetime.time(), datetime.UTC)
-        case datetime.time() | datetime.timedelta():
-            return str(value)
-        case _:
-            return value

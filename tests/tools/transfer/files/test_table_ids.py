@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftdoc.tools.transfer.files.column_types import kind_of, merged
+from raftdoc.arrow.kinds import kind_of, merged
 from raftdoc.tools.transfer.files.json_documents import record_of
 from raftdoc.tools.transfer.files.notes import Notes
 from raftdoc.tools.transfer.import_ids import _remedy

@@ -1,0 +1,144 @@
+"""A result as an Arrow stream.
+
+The schema comes first, and the last document may change it. So the result goes to a temporary file while its types are
+found. A thread converts it, one small block at a time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from contextlib import aclosing
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import orjson
+
+from raftdoc.api.operation import ARROW, JSON, NDJSON
+from raftdoc.api.protocol.exchange import Call, Streamed
+from raftdoc.api.protocol.request_fields import accepted_media
+from raftdoc.api.routes.dependencies import Dependencies
+from raftdoc.arrow import kinds, library
+from raftdoc.arrow.batches import STREAM_END, stream_piece, stream_start
+from raftdoc.arrow.schemas import LEVELS_MAX
+from raftdoc.errors import NotAcceptable
+from raftdoc.limits import KIB
+from raftdoc.query.spill import SpillFile
+from raftdoc.threads import finished
+
+T = TypeVar("T")
+MEDIA: Final = (JSON, NDJSON, ARROW)
+BLOCK_BYTES: Final = 256 * KIB
+"""The JSON of one record batch. The libraries hold the GIL while they work on it."""
+WIDTH_MAX: Final = 10_000
+"""The most columns, including those within objects."""
+CELLS_MAX: Final = 1 << 24
+"""The most cells of one batch. An object takes one in every column, however few members it has."""
+TOO_WIDE: Final = (
+    f"the documents have too many different fields for Arrow ({kinds.NAMES_MAX}, or {WIDTH_MAX} with those of inner "
+    "objects, and fewer beside many small objects); choose some with a projection"
+)
+
+
+def result_media(call: Call) -> str:
+    """Return the media type in which a call gets documents.
+
+    Raises:
+        NotAcceptable: the node has none that the call accepts.
+    """
+    media = accepted_media(call.fields, MEDIA)
+    if media != ARROW or library.is_installed():
+        return media
+    try:
+        return accepted_media(call.fields, (JSON, NDJSON))
+    except NotAcceptable as error:
+        raise NotAcceptable(error.available, f"for Arrow, the node needs pyarrow; {library.REMEDY}") from None
+
+
+class ArrowStreams:
+    def __init__(self, dependencies: Dependencies) -> None:
+        self._database = dependencies.database
+        self._parser = dependencies.parser
+
+    async def of_page(self, call: Call, documents: Sequence[bytes], about: dict[str, Any]) -> Streamed:
+        async def pages() -> AsyncGenerator[Sequence[bytes], None]:
+            yield documents
+
+        return await self.of(call, pages(), about)
+
+    async def of(self, call: Call, pages: AsyncGenerator[Sequence[bytes], None], about: dict[str, Any]) -> Streamed:
+        """Return the response with all documents of the pages. `about` goes into the metadata of the schema.
+
+        Raises:
+            NotAcceptable: the documents have too many fields.
+            RaftdocError: a page cannot be read, or there is no room for the result.
+        """
+        pieces = self._pieces(call, pages, about)
+        # Errors come before this empty piece, while the response has no status yet.
+        await anext(pieces)
+        return Streamed(200, f"Content-Type: {ARROW}\r\n", pieces)
+
+    async def _pieces(
+        self, call: Call, pages: AsyncGenerator[Sequence[bytes], None], about: dict[str, Any]
+    ) -> AsyncGenerator[bytes, None]:
+        with self._database.spilling() as spill:
+            result = _Result(spill.create())
+            async with aclosing(pages):
+                async for page in pages:
+                    for documents in _blocks(page):
+                        call.request.check_not_cancelled()
+                        await self._in_thread(partial(result.add, documents))
+            start = await self._in_thread(partial(result.start, about))
+            yield b""
+            yield start
+            for number in range(result.block_count):
+                call.request.check_not_cancelled()
+                piece = await self._in_thread(partial(result.piece, number))
+                call.is_resting = True
+                yield piece
+                call.is_resting = False
+            yield STREAM_END
+
+    async def _in_thread(self, work: Callable[[], T]) -> T:
+        # Safety: the file must stay open until the thread is done with it.
+        return await finished(asyncio.ensure_future(self._parser.run_in_turn(work)))
+
+
+class _Result:
+    """The documents of a result in a file, and their type."""
+
+    def __init__(self, file: SpillFile) -> None:
+        self._file = file
+        self._kind = kinds.NULL
+        self._count = self._objects_max = self.block_count = 0
+
+    def add(self, documents: Sequence[bytes]) -> None:
+        block = b"[%b]" % b",".join(documents)
+        self._kind = kinds.merged(self._kind, kinds.common_kind(orjson.loads(block)))
+        self._objects_max = max(self._objects_max, _object_count(block))
+        width = kinds.width_of(self._kind)
+        if self._kind == kinds.JSON or width > WIDTH_MAX or width * self._objects_max > CELLS_MAX:
+            raise NotAcceptable((JSON, NDJSON), TOO_WIDE)
+        self._count += len(documents)
+        self.block_count = self._file.append(block) + 1
+
+    def start(self, about: dict[str, Any]) -> bytes:
+        self._kind = kinds.within_levels(self._kind, LEVELS_MAX)
+        return stream_start(self._kind, {b"raftdoc": orjson.dumps({"count": self._count, **about})})
+
+    def piece(self, number: int) -> bytes:
+        return stream_piece(orjson.loads(self._file.read(number)), self._kind)
+
+
+def _object_count(block: bytes) -> int:
+    """Return at least the number of cells in a column of objects: a null in their place takes one too."""
+    return block.count(b"{") + block.count(b"null")
+
+
+def _blocks(documents: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
+    start = byte_count = 0
+    for stop, document in enumerate(documents, 1):
+        byte_count += len(document)
+        if byte_count >= BLOCK_BYTES or stop == len(documents):
+            yield documents[start:stop]
+            start, byte_count = stop, 0

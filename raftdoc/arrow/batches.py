@@ -1,0 +1,70 @@
+"""Documents as record batches, and as the messages of an Arrow stream."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Sequence
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, Final
+
+import orjson
+
+from raftdoc.arrow.dates import nanoseconds_of
+from raftdoc.arrow.kinds import Kind
+from raftdoc.arrow.schemas import columns_of, is_long_decimal, schema_of
+from raftdoc.tags import BINARY_TAG, DATE_TAG, DECIMAL_TAG, DOUBLE_TAG, LONG_TAG, OBJECT_ID_TAG
+
+if TYPE_CHECKING:
+    import pyarrow
+
+STREAM_END: Final = b"\xff\xff\xff\xff\0\0\0\0"
+
+
+def stream_start(kind: Kind, metadata: dict[bytes, bytes]) -> bytes:
+    return bytes(schema_of(kind).with_metadata(metadata).serialize())
+
+
+def stream_piece(documents: Sequence[dict[str, Any]], kind: Kind) -> bytes:
+    return bytes(batch_of(documents, kind).serialize())
+
+
+def batch_of(documents: Sequence[dict[str, Any]], kind: Kind) -> pyarrow.RecordBatch:
+    """Return documents as columns of this type, which must hold them all."""
+    import pyarrow
+
+    schema = schema_of(kind)
+    columns = [
+        pyarrow.array(_cells([document.get(name) for document in documents], member), field.type)
+        for (name, member), field in zip(columns_of(kind), schema, strict=True)
+    ]
+    return pyarrow.RecordBatch.from_arrays(columns, schema=schema)
+
+
+def _cells(values: list[Any], kind: Kind) -> list[Any]:
+    is_plain = kind.name not in ("json", "list") and dict not in set(map(type, values))
+    return values if is_plain else [_cell(value, kind) for value in values]
+
+
+def _cell(value: Any, kind: Kind) -> Any:
+    """Return a value as the library takes it for this type."""
+    if value is None:
+        return None
+    match kind.name:
+        case "json":
+            return orjson.dumps(value).decode()
+        case "list":
+            return _cells(value, kind.members[0][1])
+        case _ if not isinstance(value, dict):
+            return value
+        case "object":
+            return {name: _cell(value.get(name), member) for name, member in kind.members}
+        case "date":
+            return nanoseconds_of(value[DATE_TAG]) // 10 ** (9 - kind.digits[1])
+        case "binary":
+            return base64.b64decode(value[BINARY_TAG]["base64"])
+        case "decimal":
+            return value[DECIMAL_TAG] if is_long_decimal(kind) else Decimal(value[DECIMAL_TAG])
+        case "objectId" | "text":
+            return value[OBJECT_ID_TAG]
+        case _:
+            return int(value[LONG_TAG]) if LONG_TAG in value else float(value[DOUBLE_TAG])

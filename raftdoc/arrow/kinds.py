@@ -1,0 +1,180 @@
+"""The types of columns, as they follow from all documents.
+
+A field that has values of several types, or objects with ever other names, becomes text with JSON in it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from decimal import Decimal
+from itertools import chain
+from types import NoneType
+from typing import Any, Final, NamedTuple
+
+from raftdoc.arrow.dates import digits_of, nanoseconds_of
+from raftdoc.tags import BINARY_TAG, DATE_TAG, DECIMAL_TAG, DOUBLE_TAG, LONG_TAG, OBJECT_ID_TAG, TAGS
+
+NAMES_MAX: Final = 1000
+"""The most names in one object. With more, they are values and not fields."""
+EXACT_INTEGER_MAX: Final = 2**53
+"""Above it a double loses digits."""
+DECIMAL_DIGITS_MAX: Final = 38
+DATE_DIGITS_MAX: Final = 18
+
+
+class Kind(NamedTuple):
+    """The type of a column, as far as the documents have shown it."""
+
+    name: str
+    """null, boolean, integer, long, double, text, objectId, date, decimal, binary, object, list or json."""
+    members: tuple[tuple[str, Kind], ...] = ()
+    """The members of an object, by name. A list has one member without a name."""
+    digits: tuple[int, int] = (0, 0)
+    """The digits of a decimal, or of the seconds of a date, before and after the point."""
+    subtype: int = 0
+    """Of binary data."""
+
+
+NULL: Final = Kind("null")
+JSON: Final = Kind("json")
+INTEGER: Final = Kind("integer")
+LONG: Final = Kind("long")
+DOUBLE: Final = Kind("double")
+TEXT: Final = Kind("text")
+OBJECT_ID: Final = Kind("objectId")
+_PLAIN: Final = {NoneType: NULL, bool: Kind("boolean"), float: DOUBLE, str: TEXT}
+
+
+def common_kind(documents: Sequence[dict[str, Any]]) -> Kind:
+    """Return the type of documents. It goes field by field, because most fields have plain values of one type."""
+    names = dict.fromkeys(chain.from_iterable(documents))
+    if len(names) > NAMES_MAX:
+        return JSON
+    members = [(name, _of_all([each.get(name) for each in documents], is_in_id=name == "_id")) for name in names]
+    return Kind("object", tuple(members)) if documents else NULL
+
+
+def _of_all(values: list[Any], *, is_in_id: bool = False) -> Kind:
+    types = set(map(type, values)) - {NoneType}
+    if types == {int}:
+        return kind_of(max(map(abs, filter(None, values)), default=0))
+    kinds = [_PLAIN[each] for each in types] if types <= _PLAIN.keys() else dict.fromkeys(map(kind_of, values))
+    whole = NULL
+    for kind in kinds:
+        whole = merged(whole, kind, is_in_id=is_in_id)
+    return whole
+
+
+def kind_of(value: Any) -> Kind:
+    """Return the type of one value."""
+    if (kind := _PLAIN.get(type(value))) is not None:
+        return kind
+    match value:
+        case int():
+            return INTEGER if abs(value) <= EXACT_INTEGER_MAX else LONG
+        case list():
+            return Kind("list", (("", _of_all(value)),))
+        case dict():
+            if len(value) == 1 and (tag := next(iter(value))) in TAGS:
+                return _tagged(tag, value[tag])
+            is_object = 0 < len(value) <= NAMES_MAX
+            return Kind("object", tuple((name, kind_of(each)) for name, each in value.items())) if is_object else JSON
+    raise AssertionError(value)
+
+
+def _tagged(tag: str, content: Any) -> Kind:
+    """Return the type of a tagged scalar. It is JSON if Arrow has none."""
+    try:
+        if tag == DATE_TAG:
+            return _date(digits_of(nanoseconds_of(content)))
+        if tag == DECIMAL_TAG:
+            return _decimal(content)
+        if tag == BINARY_TAG:
+            return Kind("binary", subtype=int(content["subType"], 16))
+        if tag == LONG_TAG:
+            return kind_of(int(content))
+    except ValueError:
+        # Python has no year 0.
+        return JSON
+    return OBJECT_ID if tag == OBJECT_ID_TAG else DOUBLE if tag == DOUBLE_TAG else JSON
+
+
+def _date(digits: tuple[int, int]) -> Kind:
+    return Kind("date", digits=digits) if sum(digits) <= DATE_DIGITS_MAX else JSON
+
+
+def _decimal(text: str) -> Kind:
+    number = Decimal(text)
+    if not number.is_finite():
+        return JSON
+    _, digits, exponent = number.as_tuple()
+    assert isinstance(exponent, int), text
+    return Kind("decimal", digits=(max(len(digits) + exponent, 0), max(-exponent, 0)))
+
+
+def merged(one: Kind, other: Kind, *, is_in_id: bool = False) -> Kind:
+    """Return the type that holds the values of both without a change."""
+    if other in (one, NULL):
+        return one
+    if one == NULL:
+        return other
+    if one.name != other.name:
+        numbers = {one.name, other.name}
+        return LONG if numbers == {"integer", "long"} else DOUBLE if numbers == {"integer", "double"} else JSON
+    if one.name == "binary":
+        return JSON
+    if one.name in ("decimal", "date"):
+        whole, fraction = (max(pair) for pair in zip(one.digits, other.digits, strict=True))
+        return _date((whole, fraction)) if one.name == "date" else Kind("decimal", digits=(whole, fraction))
+    members, added = dict(one.members), dict(other.members)
+    for name, kind in added.items():
+        members[name] = merged(members.get(name, NULL), kind, is_in_id=is_in_id or name == "_id")
+    if is_in_id and [name for name in members if name in added] != [*added]:
+        # Columns have one order, and in another order the members make another id.
+        names = _interleaved([name for name, _ in one.members], [*added])
+        if [name for name in names if name in added] != [*added]:
+            return JSON
+        members = {name: members[name] for name in names}
+    return Kind(one.name, tuple(members.items())) if len(members) <= NAMES_MAX else JSON
+
+
+def _interleaved(known: list[str], added: list[str]) -> list[str]:
+    """Return the known names in their order, with each new one before the name that follows it in `added`."""
+    names, place = [*known], len(known)
+    for name in reversed(added):
+        if name in names:
+            place = names.index(name)
+        else:
+            names.insert(place, name)
+    return names
+
+
+def within_levels(kind: Kind, levels_max: int) -> Kind:
+    """Return the type of documents in which the columns that are too deep for a format are text."""
+    members = [(name, member if _levels(member) < levels_max else JSON) for name, member in kind.members]
+    return kind._replace(members=tuple(members))
+
+
+def _levels(kind: Kind) -> int:
+    """Return the levels that a type takes in the schema of a Parquet file. Arrow needs no more."""
+    return (2 if kind.name == "list" else 1) + max([_levels(member) for _, member in kind.members], default=0)
+
+
+def width_of(kind: Kind) -> int:
+    """Return the number of columns of a type, including those within objects."""
+    return sum([width_of(member) for _, member in kind.members]) or 1
+
+
+def misfit(found: Kind, wanted: Kind, path: str = "") -> str | None:
+    """Return the path of values that columns of the wanted type cannot hold without a loss, or None."""
+    if found == NULL or wanted == JSON:
+        return None
+    if found.name == wanted.name and found.name in ("object", "list"):
+        members = dict(wanted.members)
+        for name, kind in found.members:
+            inner = ".".join(filter(None, (path, name)))
+            if (fault := misfit(kind, members[name], inner) if name in members else inner) is not None:
+                return fault
+        return None
+    is_text = found == OBJECT_ID and wanted == TEXT
+    return None if is_text or merged(wanted, found) == wanted else path

@@ -1,0 +1,12 @@
+"""Whether pyarrow is installed. It is an extra, and it takes long to load."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from typing import Final
+
+REMEDY: Final = "in a clone of raftdoc, run pip install '.[parquet]'"
+
+
+def is_installed() -> bool:
+    return find_spec("pyarrow") is not None

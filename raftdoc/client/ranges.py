@@ -1,0 +1,47 @@
+"""Splits a query into ranges of ids. Pure.
+
+A filter compares only values of one type. So the bounds all have the most frequent type, and the first range takes the
+ids of all other types.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Any, Final
+
+from raftdoc.tags import BINARY_TAG, DATE_TAG, DECIMAL_TAG, DOUBLE_TAG, LONG_TAG, OBJECT_ID_TAG
+
+SAMPLES_PER_RANGE: Final = 200
+"""With these, the size of a range is off by about 7 %."""
+
+
+def id_ranges(sample: Sequence[Any], extremes: Sequence[Any], count: int) -> list[dict[str, Any]]:
+    """Return at most `count` filters, of which each document matches one.
+
+    `sample` has random ids in their order. `extremes` are the lowest and the highest id of the collection.
+    """
+    types = Counter(filter(None, map(_type_of, sample)))
+    # In a view, an id can be an array, which may match several ranges.
+    if not types or any(isinstance(id, list) for id in sample):
+        return [{}]
+    ((usual, _),) = types.most_common(1)
+    ids = [id for id in sample if _type_of(id) == usual]
+    bounds = [ids[position] for position in sorted({len(ids) * number // count for number in range(count)} - {0})]
+    if not bounds:
+        return [{}]
+    has_one_type = all(_type_of(id) == usual for id in extremes)
+    first = {"$lt": bounds[0]} if has_one_type else {"$not": {"$gte": bounds[0]}}
+    middle = [{"$gte": low, "$lt": high} for low, high in pairwise(bounds)]
+    return [{"_id": each} for each in (first, *middle, {"$gte": bounds[-1]})]
+
+
+def _type_of(id: Any) -> str | None:
+    """Return a name for the values with which a filter compares an id. None: it cannot be a bound."""
+    if not isinstance(id, dict):
+        return {int: "number", float: "number", str: "string"}.get(type(id))
+    tag = next(iter(id), "")
+    if tag in (LONG_TAG, DOUBLE_TAG, DECIMAL_TAG):
+        return None if id[tag] == "NaN" else "number"
+    return tag if tag in (DATE_TAG, OBJECT_ID_TAG, BINARY_TAG) else None if tag.startswith("$") else "object"

@@ -1,0 +1,96 @@
+"""The documents of a cursor as a table of Arrow, pandas or Polars.
+
+The client converts the pages itself. So a table needs nothing of the nodes, and a page is retried like any other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator
+from importlib import import_module
+from typing import Any
+
+import orjson
+
+from raftdoc.arrow import kinds
+from raftdoc.arrow.batches import batch_of
+from raftdoc.arrow.schemas import LEVELS_MAX, kind_of_schema, schema_of
+from raftdoc.client.errors import InvalidUse
+
+
+class AsyncTables:
+    """A base of cursors."""
+
+    def _json_pages(self) -> AsyncIterator[list[Any]]:
+        """Yield the documents as they come, with their tags."""
+        raise NotImplementedError
+
+    async def to_arrow(self, schema: Any = None) -> Any:
+        """Return all documents as a `pyarrow.Table`, whose columns have the types that hold all values.
+
+        A field with values of several types becomes text with JSON in it. A missing field becomes null. With a
+        `pyarrow.Schema`, such as that of an earlier table, the columns have its types.
+
+        Raises:
+            InvalidUse: pyarrow is missing; the documents have over 1,000 fields; or one does not fit the schema.
+        """
+        table = _Table(await asyncio.to_thread(needed, "pyarrow"), schema)
+        async for page in self._json_pages():
+            await asyncio.to_thread(table.add, page)
+        return await asyncio.to_thread(table.finish)
+
+    async def to_pandas(self, schema: Any = None) -> Any:
+        """Return the table of `to_arrow` as a `pandas.DataFrame`.
+
+        Its columns keep Arrow's types. With those of numpy, integers beside a null would become floats.
+        """
+        pandas = await asyncio.to_thread(needed, "pandas")
+        return (await self.to_arrow(schema)).to_pandas(types_mapper=pandas.ArrowDtype)
+
+    async def to_polars(self, schema: Any = None) -> Any:
+        """Return the table of `to_arrow` as a `polars.DataFrame`."""
+        polars = await asyncio.to_thread(needed, "polars")
+        return await asyncio.to_thread(polars.from_arrow, await self.to_arrow(schema))
+
+
+def needed(library: str) -> Any:
+    """Return a library that raftdoc does not install.
+
+    Raises:
+        InvalidUse: it is missing.
+    """
+    try:
+        return import_module(library)
+    except ImportError as error:
+        raise InvalidUse(f"this needs {library}, which cannot be imported: run pip install {library}") from error
+
+
+class _Table:
+    """Pages that wait for the last one, which may change the types. As JSON, they take a fraction of the memory."""
+
+    def __init__(self, pyarrow: Any, schema: Any) -> None:
+        if schema is not None and not isinstance(schema, pyarrow.Schema):
+            raise InvalidUse(f"schema must be a pyarrow.Schema, not {schema!r:.60}")
+        try:
+            self._kind = kinds.NULL if schema is None else kind_of_schema(schema)
+        except ValueError as error:
+            raise InvalidUse(str(error)) from None
+        self._pyarrow = pyarrow
+        self._is_fixed = schema is not None
+        self._pages: deque[bytes] = deque()
+
+    def add(self, documents: list[Any]) -> None:
+        found = kinds.common_kind(documents)
+        if not self._is_fixed:
+            self._kind = kinds.merged(self._kind, found)
+        if kinds.JSON in (self._kind, found):
+            raise InvalidUse(f"the documents have more than {kinds.NAMES_MAX} fields: choose some with a projection")
+        if self._is_fixed and (path := kinds.misfit(found, self._kind)) is not None:
+            raise InvalidUse(f"the schema has no column that holds all values of {path!r}: change it, or the query")
+        self._pages.append(orjson.dumps(documents))
+
+    def finish(self) -> Any:
+        kind = kinds.within_levels(self._kind, LEVELS_MAX)
+        batches = [batch_of(orjson.loads(self._pages.popleft()), kind) for _ in range(len(self._pages))]
+        return self._pyarrow.Table.from_batches(batches, schema_of(kind))
