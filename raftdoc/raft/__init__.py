@@ -31,6 +31,9 @@ The caller's duties:
 12. A host of many groups may skip groups that have nothing to do. Before `due_ns`, no tick is needed; read it again
     after any other call. Report clock, disk and stalls to all groups at once. If a heartbeat or its answer says
     nothing new, `hear` and `heard` accept it, and Ready stays empty; if they return False, pass the message to `step`.
+13. For quiescence, which is optional: call `quiesce` before each tick of an idle group. Report the live peers with
+    `on_liveness` and restarts with `on_restart`, also to quiescent groups, and call `wake` if `should_wake` is true. A
+    node whose disk stalls must not count as live.
 
     core.step(sender, message, now_ns)              # and tick, propose, read, on_persisted, on_applied ...
     if core.has_ready():
@@ -45,8 +48,8 @@ Reading order: `state` (shared by all roles; what becomes durable when), `electi
 `replication`, `progress`, `reads`, `lease` and `transfer`; then `membership` (the list of configurations),
 `reconfiguration` and `catch_up` (how a leader changes them), and `installation` (how a follower's log begins again).
 `core` is the one object that callers use; `messages`, `ready`, `settings`, `snapshots` and `log` have what they
-exchange with it. `quorum` counts votes, `thrift` chooses the followers that get entries at once, and `invariants`
-checks simulated clusters.
+exchange with it. `quorum` counts votes, `thrift` chooses the followers that get entries at once, `quiescence`
+stops the heartbeats of an idle group, and `invariants` checks simulated clusters.
 
 Where it is decided:
 - when a write is committed: `leader`
@@ -56,7 +59,7 @@ Where it is decided:
 - which node gets the leadership if the caller names none: `transfer` (`_choose`)
 """
 
-from raftdoc.raft.core import Raft
+from raftdoc.raft.core import NEVER_DUE_NS, Raft
 from raftdoc.raft.log import EntryReader, LogView
 from raftdoc.raft.membership import CatchUp, MembershipChange, decode_configuration, encode_configuration
 from raftdoc.raft.ready import (
@@ -73,6 +76,7 @@ from raftdoc.raft.settings import Configuration, RaftSettings, Restored
 from raftdoc.raft.snapshots import LogReset, SnapshotMeta, SnapshotOffer, SnapshotVerdict
 
 __all__ = [
+    "NEVER_DUE_NS",
     "CatchUp",
     "Configuration",
     "EntryReader",

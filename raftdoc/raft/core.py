@@ -21,12 +21,15 @@ from raftdoc.raft.messages import (
     Entry,
     HeartbeatResponse,
     Message,
+    Quiesce,
+    Quiesced,
     ReadIndexRequest,
     ReadIndexResponse,
     TimeoutNow,
     VoteRequest,
     VoteResponse,
 )
+from raftdoc.raft.quiescence import as_heartbeat, follow, wakes
 from raftdoc.raft.reads import Asker, FollowerReads, refuse
 from raftdoc.raft.ready import LogMark, Ready, Rejection, RejectReason, Role
 from raftdoc.raft.settings import Configuration, RaftSettings, Random, Restored
@@ -34,7 +37,7 @@ from raftdoc.raft.snapshots import SnapshotMeta, SnapshotOffer, SnapshotVerdict
 from raftdoc.raft.state import GIVING_WAY_TIMEOUTS, State
 
 NEVER_DUE_NS = 1 << 62
-Response = VoteResponse | AppendResponse | HeartbeatResponse | ReadIndexResponse
+Response = VoteResponse | AppendResponse | HeartbeatResponse | ReadIndexResponse | Quiesced
 
 
 class Raft:
@@ -61,12 +64,16 @@ class Raft:
         if state.has_failed:
             return
         kind = type(message)
+        if state.is_quiescing and wakes(state, sender, message):
+            self._wake_for(message, now_ns)
         if kind is AppendEntries:
             self._on_append(sender, message, now_ns)  # type: ignore[arg-type]
         elif kind is VoteRequest:
             self._election.on_request(sender, message, now_ns)  # type: ignore[arg-type]
         elif kind is TimeoutNow or kind is ReadIndexRequest:
             self._on_order(sender, message, now_ns)  # type: ignore[arg-type]
+        elif kind is Quiesce:
+            self._on_quiesce(sender, message, now_ns)  # type: ignore[arg-type]
         else:
             self._on_response(sender, message, now_ns)  # type: ignore[arg-type]
         self._settle(now_ns)
@@ -93,7 +100,7 @@ class Raft:
 
         A replica that may not campaign by itself still does so on request, and stays leader if it leads.
         """
-        if self._state.has_failed:
+        if self._state.has_failed or self._state.is_quiescent:
             return
         leader = self._leader
         if leader is None:
@@ -115,10 +122,14 @@ class Raft:
         """
         if self._leader is None:
             return Rejection(RejectReason.NOT_LEADER, self._state.leader)
+        if self._state.is_quiescing:
+            self.wake(now_ns)
         return self._leader.propose(payload, time_ms, now_ns)
 
     def read(self, context: int, now_ns: int) -> None:
         """Ask for a read index; Ready.reads or Ready.failed_reads answers, unless a message is lost on the way."""
+        if self._state.is_quiescing:
+            self.wake(now_ns)
         if self._leader is not None:
             self._leader.read(Asker(None, context, self._state.settings.boot_id, now_ns), now_ns)
         else:
@@ -135,6 +146,9 @@ class Raft:
         leader, state = self._leader, self._state
         if leader is None or message.term != state.term or not leader.answers_at_once(sender, now_ns):
             return None
+        if state.is_quiescing:
+            # The follower has woken for its read, and expects heartbeats.
+            return None
         return ReadIndexResponse(state.term, message.context, state.commit_index, message.boot_id)
 
     def take_read_index(self, message: ReadIndexResponse) -> Index | None:
@@ -147,6 +161,7 @@ class Raft:
     def await_commits(self, peer: NodeId, until_ns: int, now_ns: int) -> None:
         """Take note that somebody at a peer waits for what is committed next: until then the peer is told at once."""
         if self._leader is not None:
+            self.wake(now_ns)
             self._leader.on_awaited(peer, until_ns, now_ns)
 
     def lease_valid(self, now_ns: int) -> bool:
@@ -162,12 +177,15 @@ class Raft:
         """
         if self._leader is None:
             return Rejection(RejectReason.NOT_LEADER, self._state.leader)
+        self.wake(now_ns)
         return self._leader.transfer.begin(target, now_ns, unfit)
 
     def offer_leadership(self, unfit: Container[NodeId], now_ns: int) -> None:
         """Begin a transfer if a living voter takes entries and is not unfit. Otherwise go on leading."""
         if self._leader is not None:
             self._leader.transfer.offer(unfit, now_ns)
+            if self._leader.transfer.target is not None:
+                self.wake(now_ns)
 
     def change_membership(self, change: MembershipChange, now_ns: int) -> tuple[Term, Index] | Rejection:
         """Begin to make the group what change says; return where its first configuration stands, or why it is refused.
@@ -176,6 +194,7 @@ class Raft:
         """
         if self._leader is None:
             return Rejection(RejectReason.NOT_LEADER, self._state.leader)
+        self.wake(now_ns)
         return self._leader.change_membership(change, now_ns)
 
     def catch_up(self, node: NodeId) -> CatchUp:
@@ -189,6 +208,7 @@ class Raft:
 
     def offer_snapshot(self, sender: NodeId, offer: SnapshotOffer, now_ns: int) -> SnapshotVerdict:
         """Say whether the state that a leader offers is wanted."""
+        self.wake(now_ns)
         verdict = self._installation.offer(sender, offer, now_ns)
         self._settle(now_ns)
         return verdict
@@ -205,8 +225,45 @@ class Raft:
     def campaign(self, now_ns: int) -> None:
         """Campaign now, if allowed, instead of waiting for the timeout."""
         if self._leader is None:
+            self.wake(now_ns)
             self._election.campaign(now_ns)
             self._settle(now_ns)
+
+    def quiesce(self, now_ns: int) -> None:
+        """Let an idle group that this node leads become quiescent. Call it before each tick, as long as it is idle."""
+        if self._leader is not None and not self._state.is_quiescent:
+            self._leader.quiesce(now_ns)
+
+    def wake(self, now_ns: int) -> None:
+        """End quiescence here. A leader wakes its followers with its next tick; a follower has a whole timeout."""
+        state = self._state
+        if not state.is_quiescing:
+            return
+        if self._leader is not None:
+            self._leader.resume(now_ns)
+        elif state.is_quiescent:
+            state.reset_election_deadline(now_ns)
+        state.is_quiescing = state.is_quiescent = False
+
+    def on_liveness(self, live: frozenset[NodeId], now_ns: int) -> None:
+        """Take the peers whose nodes were heard within about W. Look at `should_wake` afterwards."""
+        state = self._state
+        state.live = live
+        if self._leader is not None or not state.is_quiescing:
+            return
+        if state.leader in live:
+            # Nothing has happened here since it lost the leader. A short outage must not end in thousands of elections.
+            state.is_quiescent = True
+        else:
+            self._miss_leader(now_ns)
+
+    def on_restart(self, peer: NodeId, now_ns: int) -> None:
+        """Take that the node of a peer has restarted. Look at `should_wake` afterwards."""
+        if self._leader is not None:
+            self._leader.quiescence.on_restart(peer)
+        elif self._state.leader == peer:
+            self._miss_leader(now_ns)
+            self.wake(now_ns)
 
     def on_persisted(self, mark: LogMark, now_ns: int) -> None:
         """Take that the oldest outstanding persist task is durable.
@@ -294,7 +351,7 @@ class Raft:
     def due_ns(self) -> int:
         """Return the time before which a tick would do nothing. Later events may make it earlier."""
         state, leader = self._state, self._leader
-        if state.has_failed:
+        if state.has_failed or state.is_quiescent:
             return NEVER_DUE_NS
         if leader is not None:
             # A leader that has stepped down settles with the next tick at the latest.
@@ -303,7 +360,7 @@ class Raft:
 
     def campaigns_at_ns(self) -> int:
         """Return when a tick would make this node ask for votes, if it hears nothing until then."""
-        is_calm = self._leader is not None or self._state.has_failed
+        is_calm = self._leader is not None or self._state.has_failed or self._state.is_quiescent
         return NEVER_DUE_NS if is_calm else self._state.election_deadline_ns
 
     def is_campaign_overdue(self, now_ns: int) -> bool:
@@ -326,6 +383,26 @@ class Raft:
     @property
     def role(self) -> Role:
         return self._state.role
+
+    @property
+    def is_quiescent(self) -> bool:
+        return self._state.is_quiescent
+
+    @property
+    def lacks_leader(self) -> bool:
+        """Whether this node neither leads nor knows a leader on a live node."""
+        return self._leader is None and self._state.leader not in self._state.live
+
+    @property
+    def may_rest(self) -> bool:
+        """Whether it `is_quiescent` or `lacks_leader`. A host asks this after every event."""
+        state = self._state
+        return state.is_quiescent or (self._leader is None and state.leader not in state.live)
+
+    @property
+    def should_wake(self) -> bool:
+        """Whether the host has to call `wake` soon (Q5). It may spread that over time for many groups."""
+        return self._state.is_quiescent and self._leader is not None and not self._leader.quiescence.is_complete()
 
     @property
     def term(self) -> Term:
@@ -418,6 +495,25 @@ class Raft:
         assert message.term > state.term or self._leader is None, (sender, message.term, "two leaders in one term")
         self._follower.on_append(sender, message, now_ns)
 
+    def _on_quiesce(self, sender: NodeId, message: Quiesce, now_ns: int) -> None:
+        self._on_append(sender, as_heartbeat(message), now_ns)
+        if not self._follower_reads.is_asking:
+            follow(self._state, sender, message)
+
+    def _wake_for(self, message: Message, now_ns: int) -> None:
+        state = self._state
+        if self._leader is not None and isinstance(message, VoteRequest):
+            # Q4: its lease has run out, but it has not lost its followers. It must not help to replace itself.
+            state.refuse_votes_until_ns = max(state.refuse_votes_until_ns, now_ns + state.settings.election_timeout_ns)
+        self.wake(now_ns)
+
+    def _miss_leader(self, now_ns: int) -> None:
+        """Q3: start the election timer as if the last heartbeat had come W ago."""
+        state = self._state
+        if state.is_quiescent:
+            state.is_quiescent = False
+            state.reset_election_deadline(now_ns - state.settings.election_timeout_ns)
+
     def _on_order(self, sender: NodeId, message: TimeoutNow | ReadIndexRequest, now_ns: int) -> None:
         state = self._state
         if message.term > state.term:
@@ -451,6 +547,9 @@ class Raft:
             case ReadIndexResponse():
                 if message.term == state.term:
                     self._follower_reads.on_response(message)
+            case Quiesced():
+                if leader is not None and message.term == state.term:
+                    leader.quiescence.on_quiesced(sender, message)
             case _:
                 assert_never(message)
 
@@ -465,7 +564,9 @@ class Raft:
             self._state.commit(index)
 
     def _leads_by_lease(self, now_ns: int) -> bool:
-        """L6: a leader does not vote inside its own lease."""
+        """L6: a leader does not vote inside its own lease. Nor does it while it is quiescent, and needs none."""
+        if self._leader is not None and self._state.is_quiescing:
+            return True
         return self._leader is not None and self._leader.lease.covers(now_ns)
 
     def _settle(self, now_ns: int) -> None:

@@ -42,6 +42,8 @@ class Follower:
             return False
         if commit_index > state.commit_index or not state.is_hard_state_durable:
             return False
+        if state.is_quiescing:
+            return False
         state.heard_ns = now_ns
         state.reset_election_deadline(now_ns)
         return True

@@ -12,6 +12,7 @@ from raftdoc.raft.lease import Lease
 from raftdoc.raft.membership import CatchUp, MembershipChange, encode_configuration
 from raftdoc.raft.messages import AppendResponse, Entry, EntryKind, HeartbeatResponse, ReadIndexRequest
 from raftdoc.raft.progress import Progress, ProgressState
+from raftdoc.raft.quiescence import Quiescence
 from raftdoc.raft.quorum import has_quorum, quorum_value
 from raftdoc.raft.reads import Asker, LeaderReads, answer, refuse
 from raftdoc.raft.ready import Rejection, RejectReason
@@ -42,6 +43,7 @@ class Leader:
         "_uncommitted",
         "_uncommitted_bytes",
         "lease",
+        "quiescence",
         "reads",
         "term_start_index",
         "transfer",
@@ -58,6 +60,7 @@ class Leader:
         self.lease = Lease(state)
         self.reads = LeaderReads(state, self._replication, self.term_start_index)
         self.transfer = Transfer(state, self._progress, self.lease)
+        self.quiescence = Quiescence(state, self._replication)
         self._reconfiguration = Reconfiguration(
             state, self._replication, self.lease, self.transfer, self._configure, now_ns
         )
@@ -118,15 +121,29 @@ class Leader:
         if self._replication.is_holding:
             self._replication.release(now_ns)
         if now_ns >= self._next_heartbeat_ns:
-            # All groups of a node beat at the same times, so that what they say leaves together.
-            interval_ns = self._state.settings.heartbeat_interval_ns
-            self._next_heartbeat_ns = now_ns - now_ns % interval_ns + interval_ns
+            self._plan_heartbeat(now_ns)
+            # The heartbeats wake the peers that are quiescent already.
+            self._state.is_quiescing = False
             self._replication.beat(now_ns)
             if self.reads.count:
                 self.reads.expire(now_ns)
             self._reconfiguration.tick(now_ns)
             if self._reconfiguration.is_busy and self._has_committed_own():
                 self._reconfiguration.advance(now_ns)
+
+    def quiesce(self, now_ns: int) -> None:
+        """Send `Quiesce` in place of the heartbeats that are due, unless something is left to do."""
+        if now_ns >= self._next_heartbeat_ns and self._is_idle() and self.quiescence.are_peers_idle(now_ns):
+            self._plan_heartbeat(now_ns)
+            self.quiescence.offer(now_ns)
+
+    def resume(self, now_ns: int) -> None:
+        """Start the timers again after quiescence. The live peers count as heard, which gives no lease."""
+        self._next_heartbeat_ns = now_ns
+        if self._state.is_quiescent:
+            self._quorum_deadline_ns = now_ns + self._state.settings.election_timeout_ns
+            for peer in self._state.live & self._progress.keys():
+                self._progress[peer].heard_ns = now_ns
 
     def due_ns(self) -> int:
         """Return until when a tick would do nothing."""
@@ -269,6 +286,18 @@ class Leader:
             self._advance_commit(now_ns)
 
     # Inside ---------------------------------------------------------------------------------------
+
+    def _plan_heartbeat(self, now_ns: int) -> None:
+        # All groups of a node beat at the same times, so that what they say leaves together.
+        interval_ns = self._state.settings.heartbeat_interval_ns
+        self._next_heartbeat_ns = now_ns - now_ns % interval_ns + interval_ns
+
+    def _is_idle(self) -> bool:
+        state = self._state
+        if state.is_disk_stalled or (state.is_disk_full and not state.has_handed_over):
+            return False
+        is_busy = self.reads.count or self._reconfiguration.is_busy or self.transfer.target is not None
+        return not is_busy and state.commit_index == state.durable_index == state.log.last_index
 
     def _append(self, kind: EntryKind, payload: bytes, time_ms: int, now_ns: int) -> Index:
         state = self._state

@@ -137,6 +137,26 @@ class ReadIndexResponse(NamedTuple):
     boot_id: BootId
 
 
+class Quiesce(NamedTuple):
+    """A heartbeat which also says that the log ends here, that all of it is committed, and that no more will follow."""
+
+    term: Term
+    last_index: Index
+    last_term: Term
+    attempt: int
+    sent_ns: int
+    read_round: int
+    boot_id: BootId
+
+
+class Quiesced(NamedTuple):
+    """The follower expects no more heartbeats. It answers the heartbeat itself as usual."""
+
+    term: Term
+    attempt: int
+    boot_id: BootId
+
+
 Message: TypeAlias = (
     VoteRequest
     | VoteResponse
@@ -146,4 +166,6 @@ Message: TypeAlias = (
     | TimeoutNow
     | ReadIndexRequest
     | ReadIndexResponse
+    | Quiesce
+    | Quiesced
 )

@@ -76,7 +76,10 @@ class State:
         "installing",
         "is_disk_full",
         "is_disk_stalled",
+        "is_quiescent",
+        "is_quiescing",
         "leader",
+        "live",
         "log",
         "random",
         "refuse_votes_until_ns",
@@ -161,6 +164,7 @@ class State:
 
     def become(self, role: Role, leader: NodeId | None) -> None:
         self.role, self.leader = role, leader
+        self.is_quiescing = self.is_quiescent = False
         self._role_event = self._has_events = True
 
     def reset_election_deadline(self, now_ns: int) -> None:
@@ -174,6 +178,8 @@ class State:
 
     def hears_leader(self, now_ns: int) -> bool:
         """Return whether a promise to a live leader, or from an earlier run of this node, forbids a vote now."""
+        if self.is_quiescent and self.role is Role.FOLLOWER:
+            return True
         return now_ns < self.refuse_votes_until_ns or now_ns < self.heard_ns + self.settings.election_timeout_ns
 
     def is_up_to_date(self, last_index: Index, last_term: Term) -> bool:
@@ -207,6 +213,11 @@ class State:
         self.shorter_promises_ns: dict[NodeId, int] = {}
         # The commit index at which this node stopped leading because its entries reached no quorum.
         self.gave_way_at: Index | None = None
+        # The peers whose nodes the host has heard recently.
+        self.live: frozenset[NodeId] = frozenset()
+        # A leader is quiescing from its first `Quiesce` on, and also quiescent once it has all answers. A
+        # follower is both, but only quiescing while its leader's node is not live and nothing else has happened.
+        self.is_quiescing = self.is_quiescent = False
         self.reset_election_deadline(now_ns)
         if self._was_alone():
             self.election_deadline_ns = now_ns

@@ -108,7 +108,10 @@ class Forwarded(NamedTuple):
 
 
 class Ping(NamedTuple):
-    """`applied`: for each group that the sender hosts, the index up to which it has applied the log."""
+    """`applied`: for each group that the sender hosts, the index up to which it has applied the log.
+
+    If the sender has many quiescent groups, it names only some of them in each Ping: see `raftdoc.node.patrol`.
+    """
 
     sent_ns: int
     """The time of the sender's own clock. The Pong returns it."""
@@ -122,6 +125,13 @@ class Pong(NamedTuple):
     sent_ns: int
     wall_ms: int
     commits: tuple[tuple[GroupId, Index], ...]
+
+
+class Alive(NamedTuple):
+    """Stands in for the heartbeats of the sender's quiescent groups, and for the answers to them."""
+
+    is_disk_stalled: bool
+    """The sender does not count as live then: its followers must be free to elect (L8)."""
 
 
 class Heartbeats(NamedTuple):
@@ -334,6 +344,8 @@ MESSAGE_NUMBERS: Final[Mapping[int, type[tuple[Any, ...]]]] = MappingProxyType(
         6: raft.TimeoutNow,
         7: raft.ReadIndexRequest,
         8: raft.ReadIndexResponse,
+        9: raft.Quiesce,
+        10: raft.Quiesced,
         32: Forward,
         33: Forwarded,
         34: Ping,
@@ -347,6 +359,7 @@ MESSAGE_NUMBERS: Final[Mapping[int, type[tuple[Any, ...]]]] = MappingProxyType(
         42: SnapshotStatus,
         43: Heartbeats,
         44: HeartbeatResponses,
+        45: Alive,
         48: GroupCall,
         49: GroupAnswer,
         50: LevelCall,
@@ -373,6 +386,9 @@ MESSAGE_VERSIONS: Final[Mapping[type[tuple[Any, ...]], int]] = MappingProxyType(
         ReplicaLoads: 2,
         CallCancelled: 2,
         Promise: 2,
+        raft.Quiesce: 3,
+        raft.Quiesced: 3,
+        Alive: 3,
     }
 )
 """The wire version that introduced a message, if it is not the first."""

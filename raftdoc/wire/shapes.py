@@ -112,7 +112,8 @@ def _glance_of(part: Any) -> Callable[[tuple[Any, ...]], bool]:
         stop = GROUP_STOP if part is GroupId else None
         return lambda value: _are_numbers(value, stop)
     parts = get_args(part) if get_origin(part) is tuple else ()
-    if not parts or not all(map(_is_number, parts)):
+    # A negative plain int is valid too, which the closer look finds.
+    if not parts or not all(each is int or _is_number(each) for each in parts):
         return lambda value: False
     stops = [GROUP_STOP if each is GroupId else None for each in parts]
 

@@ -1,0 +1,118 @@
+"""Quiescence: an idle group stops its heartbeats and timers, and the liveness of nodes stands in for them.
+
+The leader sends `Quiesce` in place of its heartbeats, until every live peer has answered with `Quiesced`. From then on,
+no replica of the group needs a tick.
+
+Safety does not depend on any of this. Quiescence neither extends a lease nor shortens a promise: nobody renews the
+lease, so it runs out within W, and a later read needs a round. A replica that is quiescent by mistake only fails to
+campaign, and refuses votes.
+
+For liveness, a replica wakes:
+
+    Q1  any replica, for a request
+    Q2  a follower, for any message of its leader, or of a later term
+    Q3  a follower, when its leader's node is not live any more, or has restarted; if it is live again before
+        anything else happens, the follower is quiescent again
+    Q4  a leader, when a live peer asks for votes: that peer has missed `Quiesce`, or has woken alone
+    Q5  a leader, when no quorum is live, or a live peer is not known to be quiescent
+
+Source: the quiescence of ranges in CockroachDB; hibernate regions in TiKV.
+"""
+
+from __future__ import annotations
+
+from raftdoc.ids import NodeId
+from raftdoc.raft.messages import AppendEntries, HeartbeatResponse, Message, Quiesce, Quiesced, VoteRequest
+from raftdoc.raft.progress import ProgressState
+from raftdoc.raft.quorum import has_quorum
+from raftdoc.raft.ready import Role
+from raftdoc.raft.replication import Replication
+from raftdoc.raft.state import State
+
+
+class Quiescence:
+    """The leader's side, for one term of leadership."""
+
+    __slots__ = ("_attempt", "_quiescent", "_replication", "_state")
+
+    def __init__(self, state: State, replication: Replication) -> None:
+        self._state = state
+        self._replication = replication
+        self._attempt = 0
+        """An answer to an earlier attempt says nothing: the peer was woken since."""
+        self._quiescent: frozenset[NodeId] = frozenset()
+        """The peers that have answered this attempt."""
+
+    def are_peers_idle(self, now_ns: int) -> bool:
+        """Return whether a quorum is live, all live peers have the whole log, and none of them waits for more."""
+        state = self._state
+        for peer, progress in self._replication.progress.items():
+            if progress.state is ProgressState.SNAPSHOT or progress.awaits_until_ns > now_ns:
+                return False
+            if peer in state.live and progress.match_index != state.log.last_index:
+                return False
+        # A learner does not campaign, so it could not wake a leader that it has lost (Q4).
+        return not state.configuration.learners and self._has_live_quorum()
+
+    def offer(self, now_ns: int) -> None:
+        """Send `Quiesce` in place of one round of heartbeats."""
+        state, replication = self._state, self._replication
+        if not state.is_quiescing:
+            state.is_quiescing = True
+            self._attempt += 1
+            self._quiescent = frozenset()
+        log = state.log
+        message = Quiesce(
+            state.term, log.last_index, log.last_term, self._attempt, now_ns, replication.round, state.settings.boot_id
+        )
+        for peer, progress in replication.progress.items():
+            if progress.match_index == log.last_index:
+                state.send(peer, message)
+                progress.commit_index = log.last_index
+            else:
+                replication.heartbeat(peer, progress, now_ns)
+        state.is_quiescent = self.is_complete()
+
+    def on_quiesced(self, sender: NodeId, message: Quiesced) -> None:
+        if self._state.is_quiescing and message.attempt == self._attempt:
+            self._quiescent |= {sender}
+            self._state.is_quiescent = self._state.is_quiescent or self.is_complete()
+
+    def on_restart(self, peer: NodeId) -> None:
+        self._quiescent -= {peer}
+
+    def is_complete(self) -> bool:
+        """Return whether a quorum is live, and all live peers are quiescent."""
+        live = self._state.live
+        is_missed = any(peer in live and peer not in self._quiescent for peer in self._replication.progress)
+        return not is_missed and self._has_live_quorum()
+
+    def _has_live_quorum(self) -> bool:
+        state = self._state
+        return has_quorum(state.configuration, [state.settings.node, *state.live])
+
+
+def as_heartbeat(message: Quiesce) -> AppendEntries:
+    """Return the heartbeat that a `Quiesce` includes."""
+    term, index, index_term, _, sent_ns, read_round, boot_id = message
+    return AppendEntries(term, index, index_term, index, (), sent_ns, read_round, boot_id)
+
+
+def follow(state: State, sender: NodeId, message: Quiesce) -> None:
+    """Make a follower quiescent, if it has exactly the log of its leader. It has just taken the heartbeat."""
+    # Q3 is a change of liveness. It would not come again for a leader that has died since it sent the message.
+    is_led = state.term == message.term and state.leader == sender and sender in state.live
+    is_level = state.commit_index == state.durable_index == state.log.last_index == message.last_index
+    if is_led and is_level and state.is_hard_state_durable and state.installing is None:
+        state.is_quiescing = state.is_quiescent = True
+        state.send(sender, Quiesced(state.term, message.attempt, message.boot_id))
+
+
+def wakes(state: State, sender: NodeId, message: Message) -> bool:
+    """Return whether a message ends quiescence (Q2, Q4). A later term does so by the change of role."""
+    if state.role is Role.LEADER:
+        if isinstance(message, VoteRequest) and sender not in state.live:
+            # It is only refused. A node that hears nobody asks again and again, in all its groups.
+            return False
+        return not isinstance(message, HeartbeatResponse | Quiesced)
+    return sender == state.leader

@@ -1,0 +1,206 @@
+"""Quiescence: when a group stops its heartbeats, what wakes it, and that leases and promises stay as they are."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from raftdoc.ids import BootId, Index, Term
+from raftdoc.raft import NEVER_DUE_NS, Role
+from raftdoc.raft.messages import AppendEntries, Quiesce, Quiesced, ReadIndexRequest, VoteRequest, VoteResponse
+
+from .lone import HEARTBEAT_MS, MS, N2, N3, N4, W_MS, Lone, entries
+
+BOTH = frozenset((N2, N3))
+LONG_MS = 100 * W_MS
+
+
+def offer(lone: Lone) -> list[Quiesce]:
+    """Let a heartbeat interval pass for a leader whose host finds the group idle."""
+    lone.now_ms += HEARTBEAT_MS
+    lone.core.quiesce(lone.now_ns)
+    lone.tick()
+    return lone.sent_of(Quiesce)
+
+
+def answer(lone: Lone, offered: Quiesce, *peers: str) -> None:
+    for peer in peers:
+        lone.step(peer, Quiesced(offered.term, offered.attempt, offered.boot_id))  # type: ignore[arg-type]
+
+
+def idle_leader(**changes: object) -> Lone:
+    lone = Lone(**changes).elect()  # type: ignore[arg-type]
+    lone.core.on_liveness(BOTH, lone.now_ns)
+    return lone
+
+
+def quiescent_leader() -> Lone:
+    lone = idle_leader()
+    answer(lone, offer(lone)[0], N2, N3)
+    assert lone.core.is_quiescent
+    return lone
+
+
+def told(last_index: int = 2, live: frozenset[str] = BOTH) -> Lone:
+    """Return a follower of n2 with two entries, which has just got `Quiesce`."""
+    lone = Lone(log=entries(1, 1, 1))
+    lone.core.on_liveness(live, lone.now_ns)  # type: ignore[arg-type]
+    lone.step(N2, Quiesce(Term(1), Index(last_index), Term(1), 1, 5, 0, BootId(7)))
+    return lone
+
+
+def grants(lone: Lone, peer: str = N3, *, forced: bool = False) -> bool:
+    lone.ask_vote(peer, lone.core.term + 1, last=(9, 9), pre=not forced, forced=forced)  # type: ignore[arg-type]
+    lone.persist()
+    return lone.sent_of(VoteResponse)[-1].granted
+
+
+def test_a_leader_is_quiescent_when_every_live_peer_has_answered() -> None:
+    lone = idle_leader()
+    answer(lone, offer(lone)[0], N2)
+    assert not lone.core.is_quiescent
+    answer(lone, offer(lone)[0], N3)
+    lone.tick(LONG_MS)
+    assert (lone.core.due_ns(), lone.is_leader, lone.sent) == (NEVER_DUE_NS, True, [])
+
+
+def test_an_answer_from_before_a_wake_does_not_count() -> None:
+    lone = idle_leader()
+    first = offer(lone)[0]
+    lone.tick(HEARTBEAT_MS)
+    offer(lone)
+    answer(lone, first, N2, N3)
+    assert not lone.core.is_quiescent
+
+
+@pytest.mark.parametrize(
+    "hinder",
+    [
+        lambda lone: lone.propose(),
+        lambda lone: (lone.propose(), lone.persist(), lone.ack_of(N2, lone.core.last_index)),
+        lambda lone: lone.transfer(N2),
+        lambda lone: lone.core.await_commits(N2, lone.now_ns + W_MS * MS, lone.now_ns),
+        lambda lone: lone.core.on_disk_full(True, lone.now_ns),
+        lambda lone: lone.core.on_disk_stalled(True, lone.now_ns),
+        lambda lone: lone.core.on_liveness(frozenset(), lone.now_ns),
+    ],
+    ids=["uncommitted", "a live peer lags", "transfer", "feed", "full", "stalled", "no live quorum"],
+)
+def test_a_group_with_something_left_to_do_stays_awake(hinder: Callable[[Lone], object]) -> None:
+    lone = idle_leader()
+    hinder(lone)
+    assert not offer(lone)
+
+
+def test_a_group_with_a_learner_stays_awake() -> None:
+    assert not offer(idle_leader(learners=(N4,)))
+
+
+def test_the_lease_of_a_quiescent_leader_runs_out_and_a_read_needs_a_round() -> None:
+    lone = quiescent_leader()
+    lone.tick(W_MS)
+    assert not lone.lease_valid
+    lone.read(1)
+    assert (lone.lease_valid, lone.reads) == (False, [])
+    lone.beat_of(N2, sent_ns=lone.now_ns, read_round=1)
+    assert lone.reads == [(1, lone.core.commit_index)]
+
+
+def test_a_leader_that_wakes_gives_its_peers_one_timeout_to_answer() -> None:
+    lone = quiescent_leader()
+    lone.tick(LONG_MS)
+    lone.propose()
+    lone.tick(W_MS - 1)
+    assert lone.is_leader
+    lone.tick(1)
+    assert not lone.is_leader
+
+
+def test_the_read_of_a_follower_wakes_a_leader_that_still_has_its_lease() -> None:
+    lone = quiescent_leader()
+    assert lone.lease_valid
+    assert lone.core.answer_read(N2, ReadIndexRequest(lone.core.term, 1, BootId(7)), lone.now_ns) is None
+
+
+def test_q4_a_candidate_wakes_the_leader_and_is_refused() -> None:
+    lone = quiescent_leader()
+    lone.tick(LONG_MS)
+    assert not grants(lone)
+    lone.tick()
+    assert len(lone.sent_of(AppendEntries)) == 2
+
+
+def test_q4_a_candidate_that_is_not_live_is_only_refused() -> None:
+    lone = quiescent_leader()
+    lone.core.on_liveness(frozenset([N2]), lone.now_ns)
+    lone.tick(LONG_MS)
+    assert not grants(lone)
+    assert lone.core.is_quiescent
+
+
+def test_q5_a_leader_wakes_for_a_lost_quorum_and_for_a_peer_that_is_not_quiescent() -> None:
+    lone = quiescent_leader()
+    for live, should_wake in (({N2}, False), (set(), True), (BOTH, False)):
+        lone.core.on_liveness(frozenset(live), lone.now_ns)
+        assert lone.core.should_wake is should_wake
+    lone.core.on_restart(N3, lone.now_ns)
+    assert lone.core.should_wake
+
+
+def test_q5_a_dead_peer_that_lags_is_caught_up_when_it_is_back() -> None:
+    lone = idle_leader()
+    lone.core.on_liveness(frozenset([N2]), lone.now_ns)
+    lone.propose()
+    lone.persist()
+    lone.ack_of(N2, lone.core.last_index)
+    answer(lone, offer(lone)[0], N2)
+    assert (lone.core.is_quiescent, lone.core.should_wake) == (True, False)
+    lone.core.on_liveness(BOTH, lone.now_ns)
+    assert lone.core.should_wake
+
+
+def test_a_quiescent_follower_neither_campaigns_nor_votes_unless_its_leader_orders_it() -> None:
+    lone = told()
+    assert (len(lone.sent_of(Quiesced)), lone.core.commit_index) == (1, 2)
+    lone.tick(LONG_MS)
+    assert not lone.sent_of(VoteRequest)
+    assert not grants(lone)
+    assert grants(lone, forced=True)
+    assert not lone.core.is_quiescent
+
+
+@pytest.mark.parametrize("lone", [lambda: told(1), lambda: told(3), lambda: told(live=frozenset([N3]))])
+def test_a_follower_stays_awake_with_another_log_or_a_dead_leader(lone: Callable[[], Lone]) -> None:
+    assert not lone().sent_of(Quiesced)
+
+
+def test_q2_a_heartbeat_wakes_a_follower() -> None:
+    lone = told()
+    assert not lone.core.hear(N2, Term(1), Index(2), lone.now_ns)
+    lone.append_from(N2, 1, prev=(2, 1), commit=2)
+    lone.time_out()
+    assert lone.role is Role.PRE_CANDIDATE
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_q3_a_follower_that_loses_its_leader_keeps_its_promise_and_then_campaigns(has_restarted: bool) -> None:
+    lone = told()
+    if has_restarted:
+        lone.core.on_restart(N2, lone.now_ns)
+        lone.core.on_liveness(BOTH, lone.now_ns)
+    else:
+        lone.core.on_liveness(frozenset([N3]), lone.now_ns)
+    lone.now_ms += W_MS - 1
+    assert not grants(lone)
+    lone.now_ms += 1
+    assert grants(lone)
+    lone.tick()
+    assert lone.role is Role.PRE_CANDIDATE
+
+
+def test_q3_a_follower_is_quiescent_again_if_its_leader_is_back_in_time() -> None:
+    lone = told()
+    lone.core.on_liveness(frozenset([N3]), lone.now_ns)
+    lone.core.on_liveness(BOTH, lone.now_ns)
+    assert lone.core.is_quiescent
