@@ -40,6 +40,9 @@ CLAIMS_SINCE: Final = 3
 KINDS_SINCE: Final = 3
 """From this cluster version on, there are views, capped collections, time series, and validators that are filters."""
 
+QUIESCENT_SINCE: Final = 3
+"""From this cluster version on, idle groups become quiescent, and so a cluster may have thousands of them."""
+
 
 class Level(NamedTuple):
     release: str
@@ -140,6 +143,8 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "queries: nodes keep long results, and ask each other for their pages; cursors name such a result",
                 "access: the command CHANGE_ROLES",
                 "members: the later processes of a node, such as `n1~2`, which show the certificate of that node",
+                "peers: idle groups become quiescent, and nodes tell each other that they are alive",
+                "catalog: a cluster may have more than 256 databases and 1,024 groups",
                 "collections: views, time series, clustered ones, validators, and writes that no validator checks",
                 "collections: capped ones, their order in the change log, and the commands SET_ORDER and COPY_CAPPED",
                 "idempotency: the command PUT_MANY, whose puts share one record",

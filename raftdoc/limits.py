@@ -20,6 +20,8 @@ TICK_INTERVAL_MS: Final = 25
 HEARTBEAT_INTERVAL_MS: Final = 100
 ELECTION_TIMEOUT_MS: Final = 1000
 """W: a follower refuses votes this long after it heard a leader; timeouts are drawn from [W, 2W)."""
+QUIESCE_AFTER_MS: Final = 5000
+"""A group that has had no request for this long becomes quiescent."""
 CLOCK_RATE_ERROR_MAX: Final = 0.01
 """rho: the largest difference between the clock rates of two nodes."""
 LEASE_MARGIN_MS: Final = 5
@@ -113,13 +115,17 @@ FILE_KEPT_MS: Final = 10 * 60 * 1000
 with its node."""
 
 # The catalog ------------------------------------------------------------------------------------
-DATABASES_MAX: Final = 256
+DATABASES_MAX: Final = 8192
 SHARDS_MAX: Final = 64
 """The shards of one database."""
-GROUPS_MAX: Final = 1024
+GROUPS_MAX: Final = 16_384
 """The groups of all databases: one for each primary shard, and one for each other shard."""
-NODE_GROUPS_MAX: Final = 500
-"""By default, a new sharded database may not bring a node above this many groups. Idle, they take 15% of a core."""
+NODE_GROUPS_MAX: Final = 8192
+"""By default, a new sharded database may not bring a node above this many groups."""
+EARLIER_DATABASES_MAX: Final = 256
+EARLIER_GROUPS_MAX: Final = 1024
+EARLIER_NODE_GROUPS_MAX: Final = 500
+"""The same limits below `levels.QUIESCENT_SINCE`, where 500 idle groups take 15% of a core."""
 REPLICAS: Final = 3
 """Replicas of a database's group, if the cluster has enough nodes."""
 REPLICAS_MAX: Final = 7

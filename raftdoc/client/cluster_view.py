@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Set
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.nodes import NodeState, parse_node
 from raftdoc.ids import CATALOG_GROUP
+
+FEW_GROUPS: Final = (("Prefer", "groups=few"),)
+"""Asks for a few hundred groups at most. The responses of other databases name their leaders."""
 
 
 class ClusterView(NamedTuple):

@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 
 from raftdoc.client.call import Call, Response, make_call
 from raftdoc.client.checkout import Checkout
-from raftdoc.client.cluster_view import ClusterView, view_of
+from raftdoc.client.cluster_view import FEW_GROUPS, ClusterView, view_of
 from raftdoc.client.errors import RaftdocError
 from raftdoc.client.options import CallOptions
 from raftdoc.client.pool import Pool
@@ -75,7 +75,7 @@ async def _health_of(pool: Pool) -> Health:
     options = CallOptions(timeout_s=PROBE_TIMEOUT_S)
     if (await probe(pool, make_call("GET", "/readyz", options))).status == http.HTTPStatus.OK:
         return True
-    view = view_of((await probe(pool, make_call("GET", "/v1/cluster", options))).object())
+    view = view_of((await probe(pool, make_call("GET", "/v1/cluster", options, conditions=FEW_GROUPS))).object())
     return False if view is None else view
 
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from copy import copy
 
 from raftdoc.client.call import Call, Response, make_call
-from raftdoc.client.cluster_view import ClusterView, view_of
+from raftdoc.client.cluster_view import FEW_GROUPS, ClusterView, view_of
 from raftdoc.client.connection import Head
 from raftdoc.client.errors import InvalidUse, LoginRequired, Lost, RaftdocError, TimedOut, Unreachable, WrongCluster
 from raftdoc.client.health_probe import HealthProbe, probe
@@ -224,7 +224,7 @@ class Topology:
         return not view.stores.isdisjoint(self._stores[view.cluster_id])
 
     async def _ask(self, node: NodeState) -> ClusterView:
-        call = make_call("GET", "/v1/cluster", CallOptions(timeout_s=PROBE_TIMEOUT_S))
+        call = make_call("GET", "/v1/cluster", CallOptions(timeout_s=PROBE_TIMEOUT_S), conditions=FEW_GROUPS)
         response = await probe(self.pool(node), call)
         if self._has_got_tls(node, response):
             response = await self._try_tls(node, call) or response

@@ -20,6 +20,7 @@ from raftdoc.limits import (
     LEASE_MARGIN_MS,
     NS_PER_MS,
     PIECE_BYTES,
+    QUIESCE_AFTER_MS,
     READ_QUEUE_MAX,
     UNCOMMITTED_BYTES_MAX_GROUP,
 )
@@ -48,6 +49,7 @@ class RaftTuning:
     """The election timeout with which this node ran before."""
     piece_bytes: int = PIECE_BYTES
     """The size of the pieces of a large command. Only simulations change it."""
+    quiesce_after_ms: int = QUIESCE_AFTER_MS
 
 
 MakeMachine: TypeAlias = Callable[[Engine, GroupKeys], StateMachine]

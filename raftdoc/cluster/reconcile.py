@@ -49,16 +49,18 @@ class Reconciler:
         renamed = [record for record in catalog.databases.values() if record.renamed_at]
         self._node.renamed_at = {group: each.renamed_at for each in renamed for group in (each.group, *each.parts)}
         records = catalog.groups
-        for group, record in records.items():
-            if group not in self._node.replicas and self._node.node in record.replicas:
-                self._create(record)
+        me, hosted = self._node.node, self._node.replicas.keys()
+        placed = {group for group, record in records.items() if me in record.replicas}
+        for group in sorted(placed - hosted):
+            self._create(records[group])
+        others = sorted(hosted - placed)
         if self._directory.is_current:
-            for group, record in records.items():
-                if group in self._node.replicas and self._node.node not in record.replicas:
-                    self._drop(group, NotHosted(group, record.replicas), is_gone=False)
+            for group in others:
+                if group in records:
+                    self._drop(group, NotHosted(group, records[group].replicas), is_gone=False)
         # Safety: a group at or above next_group is not known to this node's catalog *yet*; only a
         # group that the catalog has already numbered and no longer lists is gone.
-        for group in list(self._node.replicas):
+        for group in others:
             if group != CATALOG_GROUP and group not in records and group < catalog.next_group:
                 self._drop(group, self._directory.missing(group), is_gone=True)
         for group in self._factory.left_groups:

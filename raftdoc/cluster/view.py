@@ -5,11 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 
 from raftdoc.ids import GroupId, NodeId
+from raftdoc.levels import QUIESCENT_SINCE
+from raftdoc.limits import EARLIER_GROUPS_MAX, EARLIER_NODE_GROUPS_MAX
 from raftdoc.node.loads import NOTHING, Loads
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.leaders import Leaders
 from raftdoc.sharding import GroupView, NodeView, View
 from raftdoc.statemachine.catalog.machine import GroupRecord
+
+
+def node_groups_max_at(level: int, setting: int) -> int:
+    """Return how many groups a node may have. A setting that only quiescence allows does not count without it."""
+    return setting if level >= QUIESCENT_SINCE or setting <= EARLIER_GROUPS_MAX else EARLIER_NODE_GROUPS_MAX
 
 
 class ClusterView:
@@ -26,6 +33,8 @@ class ClusterView:
         self._leaders = leaders
         self._is_alive = is_alive
         self._can_lead = can_lead
+        self._known: dict[GroupId, tuple[GroupRecord, GroupView]] = {}
+        """The last view of each group, and its record. Of thousands of groups, few change between two views."""
 
     def view(
         self,
@@ -43,15 +52,36 @@ class ClusterView:
             left: the nodes that groups have left recently.
             chosen: the leader that an operator wants for a group; None: the one that it has.
         """
+        settled, left, chosen = settled or {}, left or {}, chosen or {}
+        records, special = self._directory.catalog.groups, {*settled, *left, *chosen}
+        if len(self._known) > 2 * len(records):
+            self._known = {group: known for group, known in self._known.items() if group in records}
+        groups = [
+            self._group(records[group], settled, left, chosen) if group in special else self._plain(records[group])
+            for group in sorted(records)
+        ]
+        return View(self.nodes(is_alive), tuple(groups))
+
+    def nodes(self, is_alive: Callable[[NodeId], bool] | None = None) -> dict[NodeId, NodeView]:
+        """Return the nodes of a view."""
         is_alive = is_alive or self._is_alive
-        nodes = {
+        return {
             node: NodeView(
                 node, record.host, record.state, is_alive(node), self._loads.free_bytes(node), self._can_lead(node)
             )
             for node, record in sorted(self._directory.nodes().items())
         }
-        records = [record for _, record in sorted(self._directory.catalog.groups.items())]
-        return View(nodes, tuple([self._group(record, settled or {}, left or {}, chosen or {}) for record in records]))
+
+    def _plain(self, record: GroupRecord) -> GroupView:
+        group = record.group
+        known = self._known.get(group)
+        if known is not None and known[0] is record:
+            view = known[1]
+            if view.leader == self._leaders.of(group) and view.load == (self._loads.of(group) or NOTHING):
+                return view
+        view = self._group(record, {}, {}, {})
+        self._known[group] = record, view
+        return view
 
     def _group(
         self,

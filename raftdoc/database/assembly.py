@@ -64,6 +64,7 @@ class Assembly:
             election_timeout_ms=tuning.election_timeout_ms,
             on_fatal=platform.on_fatal,
             on_applied=self._applied,
+            quiesce_after_ms=tuning.quiesce_after_ms,
         )
         self.node.health.is_state_full = engine.is_full
         self.persister = platform.make_persister(self.node)

@@ -108,8 +108,8 @@ class Database(Store):
             return ()
         return self.components.status.urls_of(self._directory.database(database))
 
-    def cluster_status(self) -> ClusterStatus:
-        return self.components.status.cluster()
+    def cluster_status(self, *, is_brief: bool = False) -> ClusterStatus:
+        return self.components.status.cluster(is_brief=is_brief)
 
     def nodes(self) -> dict[NodeId, NodeRecord]:
         """Return the nodes of the cluster, as this node knows them; none of a cluster that has just been started."""

@@ -8,6 +8,7 @@ The other modules, by subject:
 - writes: `admission`, `proposals`, `large_commands`, `document_holds`, `forwarding`, `log_writer`
 - reads: `reads`, `staleness`
 - peers: `outbox`, `heartbeats`, `early`, `campaigns`, `applying`, `loads`, `digests`
+- idle groups: `quiescent_groups`, `liveness`, `patrol`
 - snapshots: `snapshots`, `snapshot_stream`, `snapshot_sender`, `snapshot_receiver`, `incarnations`
 - time and disk: `clock`, `ticker`, `health`, `maintenance`
 - work off the turn: `executors`, `parser`, `background_tasks`
@@ -34,6 +35,7 @@ Where it is decided:
 - how old the state of a `stale` read is, and when a peer counts as hung: `staleness`
 - which time a new entry gets if a clock is wrong: `Node.entry_time_ms`
 - whether a peer counts as alive: `Node.answers`, `Node.has_lost`
+- when a group becomes quiescent, and how fast groups wake: `quiescent_groups`
 - whether a node is fit to lead: `Node.can_lead`; for one group, `Applying.lagging`
 - which peer gets the groups of a node with a full disk: `Node._hand_over_if_full`
 - whether a peer that missed the rename of a database is refused: `Node._has_old_name`

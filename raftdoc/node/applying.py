@@ -59,7 +59,7 @@ class Applying:
         If such a voter lacks the entries, a transfer to it holds all writes, and fails. If it has them, it leads, but
         answers nothing until it has applied them. A voter whose link is down has reported nothing, so it lags too.
         """
-        goal = self._own[0].get(replica.group, 0)
+        goal = self._own[0].get(replica.group, replica.quiesced_index)
         peers = set(replica.core.configuration.voters) - {replica.core.node}
         return {peer for peer in peers if (self._applied_index(peer, replica.group) or 0) < goal}
 

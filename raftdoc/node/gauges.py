@@ -55,9 +55,14 @@ def watch_node(registry: Registry, node: Node) -> None:
         "raftdoc_groups_led", "Raft groups led by this node.", lambda: sum(r.is_leader for r in replicas.values())
     )
     registry.gauge(
+        "raftdoc_groups_quiescent",
+        "Raft groups on this node that are idle, and need no heartbeats.",
+        lambda: node.quiescent.quiescent_count,
+    )
+    registry.gauge(
         "raftdoc_apply_lag_entries",
         "Committed entries that are not applied yet, in the group that has most of them.",
-        lambda: max((_lag(node, r) for r in replicas.values()), default=0),
+        lambda: max((_lag(node, r) for r in node.awake.values()), default=0),
     )
     registry.gauge(
         "raftdoc_peers_silent",
@@ -97,7 +102,7 @@ def watch_node(registry: Registry, node: Node) -> None:
     registry.gauge(
         "raftdoc_proposals_waiting",
         "Writes that wait for their outcome.",
-        lambda: sum(r.proposals.waiting_count for r in replicas.values()),
+        lambda: sum(r.proposals.waiting_count for r in node.awake.values()),
     )
 
 

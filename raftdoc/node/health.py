@@ -39,9 +39,13 @@ class Verdict(NamedTuple):
 
     @property
     def concerns_all(self) -> bool:
-        """Return whether every replica must be told, even if it has nothing else to do."""
-        is_change = self.stall_changed is not None or self.full_changed is not None
-        return self.is_clock_suspect or self.is_wall_clock_skewed or self.is_stopping or is_change
+        """Return whether every awake replica must be told, even if it has nothing else to do."""
+        return self.has_news or self.is_wall_clock_skewed or self.is_stopping
+
+    @property
+    def has_news(self) -> bool:
+        """Return whether it reports an event, which no later verdict repeats."""
+        return self.is_clock_suspect or self.stall_changed is not None or self.full_changed is not None
 
 
 class Health:

@@ -20,14 +20,18 @@ REPORTED_SINCE: Final = 2
 """The cluster version from which nodes report their loads."""
 INTERVAL_NS: Final = 2 * NS_PER_S
 MEAN_S: Final = 30
+IDLE_LOAD: Final = 100
+"""A smaller load of a quiescent replica counts as none, so that its report stays the same."""
 NOTHING: Final = Load()
 
 
 class _Mean(NamedTuple):
     """The counters of one replica at the last measurement, and its load since then, in millionths of a core."""
 
+    applied_index: int
     applied_us: int
     served_us: int
+    document_bytes: int
     applying: int
     serving: int
 
@@ -38,6 +42,7 @@ class Loads:
         self._measured_ns = 0
         self._reports: dict[NodeId, ReplicaLoads] = {}
         """By node, this one included."""
+        self._leads: dict[NodeId, frozenset[GroupId]] = {}
         self._groups: dict[GroupId, Load] | None = None
         """The same by group, computed on demand."""
 
@@ -45,20 +50,22 @@ class Loads:
         """Return the loads that this node reports to its peers."""
         elapsed_ns, self._measured_ns = now_ns - self._measured_ns, now_ns
         self._means = {replica.group: self._mean(replica, elapsed_ns) for replica in replicas}
-        sizes = {replica.group: replica.machine.document_bytes for replica in replicas}
-        rows = [(group, sizes[group], mean.applying, mean.serving) for group, mean in self._means.items()]
+        rows = [(group, mean.document_bytes, mean.applying, mean.serving) for group, mean in self._means.items()]
         leads = [replica.group for replica in replicas if replica.is_leader]
         report = ReplicaLoads(free_bytes, tuple(rows), tuple(leads))
         self.heard(node, report)
         return report
 
     def heard(self, node: NodeId, report: ReplicaLoads) -> None:
-        self._reports[node] = report
-        self._groups = None
+        before, self._reports[node] = self._reports.get(node), report
+        self._leads[node] = frozenset(report.leads)
+        if before is None or before.replicas != report.replicas:
+            self._groups = None
 
     def forget(self, node: NodeId) -> None:
         """Forget a peer's report, because the peer can no longer update it."""
         self._reports.pop(node, None)
+        self._leads.pop(node, None)
         self._groups = None
 
     def of(self, group: GroupId) -> Load | None:
@@ -74,19 +81,22 @@ class Loads:
 
     def leader(self, group: GroupId, *, but: Container[NodeId]) -> NodeId | None:
         """Return a node that led a group when it last reported its loads, or None."""
-        return next((node for node, report in self._reports.items() if group in report.leads and node not in but), None)
+        return next((node for node, leads in self._leads.items() if group in leads and node not in but), None)
 
     def _mean(self, replica: Replica, elapsed_ns: int) -> _Mean:
         before = self._means.get(replica.group)
+        counters = replica.machine.applied_index, replica.applied_us, replica.served_us
         if before is None or elapsed_ns <= 0:
-            return _Mean(replica.applied_us, replica.served_us, 0, 0)
+            return _Mean(*counters, replica.machine.document_bytes, 0, 0)
+        if replica.is_parked and before[:3] == counters and before.applying + before.serving < IDLE_LOAD:
+            return before._replace(applying=0, serving=0) if before.applying or before.serving else before
         applying = (replica.applied_us - before.applied_us) * NS_PER_S // elapsed_ns
         serving = (replica.served_us - before.served_us) * NS_PER_S // elapsed_ns
         # As if what was measured before had lasted for the rest of the time.
         rest_ns = max(MEAN_S * NS_PER_S - elapsed_ns, 0)
         return _Mean(
-            replica.applied_us,
-            replica.served_us,
+            *counters,
+            replica.machine.document_bytes,
             (applying * elapsed_ns + before.applying * rest_ns) // (elapsed_ns + rest_ns),
             (serving * elapsed_ns + before.serving * rest_ns) // (elapsed_ns + rest_ns),
         )
@@ -99,10 +109,8 @@ def _by_group(report: Mapping[NodeId, ReplicaLoads]) -> dict[GroupId, Load]:
     larger one counts.
     """
     groups: dict[GroupId, Load] = {}
-    for loads in report.values():
-        for group, document_bytes, applying, serving in loads.replicas:
-            known = groups.get(group, NOTHING)
-            groups[group] = Load(
-                max(known.bytes, document_bytes), max(known.applying, applying), max(known.serving, serving)
-            )
+    # The replicas of an idle group report the same.
+    for group, document_bytes, applying, serving in {row for loads in report.values() for row in loads.replicas}:
+        load, known = Load(document_bytes, applying, serving), groups.get(group)
+        groups[group] = load if known is None else Load(*map(max, known, load))
     return groups

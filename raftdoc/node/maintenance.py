@@ -17,13 +17,12 @@ from contextlib import suppress
 from typing import TypeVar
 
 from raftdoc.errors import DiskFailed, DiskFull, Fatal
-from raftdoc.ids import Index, NodeId
+from raftdoc.ids import Index
 from raftdoc.limits import FLUSH_APPLIED_BYTES, FLUSH_DELETION_WEIGHT, FLUSH_KEYS, LOG_CACHE_BYTES, MIB, NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.log.log import SharedLog, log_record
-from raftdoc.wire.messages import MatchedEverywhere
 
 log = logging.getLogger("raftdoc.node")
 
@@ -90,7 +89,7 @@ class Maintenance:
         self._fit_logs()
         if self._running is not None:
             return
-        applied_bytes = sum(replica.applied_bytes for replica in self._node.replicas.values())
+        applied_bytes = int(self._node.metrics.applied_bytes.value)
         deletions = self._engine.unflushed_deletion_count()
         unflushed_keys = self._engine.unflushed_key_count() + (FLUSH_DELETION_WEIGHT - 1) * deletions
         frees_much = self._can_free_much()
@@ -108,7 +107,7 @@ class Maintenance:
     def _is_flush_due(self, applied_bytes: int, unflushed_keys: int) -> bool:
         """Return whether what a restart would apply again is long, or is much work."""
         flush_bytes = self._flush_bytes // OVER_BUDGET_SHARE if self._log.is_over_budget() else self._flush_bytes
-        is_long = abs(applied_bytes - self._flushed_bytes) >= flush_bytes
+        is_long = applied_bytes - self._flushed_bytes >= flush_bytes
         return is_long or unflushed_keys - self._flushed_keys >= self._flush_keys
 
     def _can_free_much(self) -> bool:
@@ -123,7 +122,8 @@ class Maintenance:
 
     def _fit_logs(self) -> None:
         """Limit the log entries of all groups in memory: the groups with the most entries drop theirs."""
-        replicas = self._node.replicas.values()
+        # Parked replicas have dropped theirs.
+        replicas = self._node.awake.values()
         if sum([replica.core.log.cached_bytes for replica in replicas]) <= self._cache_bytes_max:
             return
         logs = [(replica.core.log.cached_bytes, replica) for replica in replicas]
@@ -147,12 +147,20 @@ class Maintenance:
         self._node.metrics.flushes.value += 1
 
     async def _flush(self) -> None:
-        applied = {replica: replica.machine.applied_index for replica in self._node.replicas.values()}
+        applied = self._applied_indexes()
         await self._flush_engine()
         self._flushed_keys = 0
         self._truncate_all(applied)
         self._node.relocate(RELOCATE_BYTES)
         await self._release()
+
+    def _applied_indexes(self) -> dict[Replica, Index]:
+        """Return the applied index of each replica, except for the parked ones that have no log left to truncate."""
+        return {
+            replica: replica.machine.applied_index
+            for replica in self._node.replicas.values()
+            if not (replica.is_parked and replica.core.log.compacted_index == replica.machine.applied_index)
+        }
 
     async def _release(self) -> None:
         await self._in_thread(self._log.release)
@@ -186,10 +194,7 @@ class Maintenance:
         """Delete the log entries whose effect is durable here and that no peer needs."""
         core = replica.core
         if replica.is_leader:
-            replica.matched_everywhere = core.min_match_index()
-            message = MatchedEverywhere(replica.matched_everywhere)
-            for peer in self._peers(replica):
-                self._node.send(peer, replica.group, message)
+            self._node.tell_matched(replica)
         index = replica.durable_applied_index
         if not is_over_budget:
             index = min(index, replica.matched_everywhere)
@@ -201,9 +206,6 @@ class Maintenance:
             term, configuration = core.log.term_at(index), core.configuration_at(index)
             core.compact(index)
             self._node.record(log_record(replica.group, compacted=(index, term), configuration=configuration))
-
-    def _peers(self, replica: Replica) -> list[NodeId]:
-        return [peer for peer in sorted(replica.core.configuration.members()) if peer != self._node.node]
 
     async def _in_thread(self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._executor, work)

@@ -16,15 +16,22 @@ No `await` stands between reading and writing replica state: the turn is the loc
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from random import Random
 from typing import Any, NamedTuple, Protocol
 
 from raftdoc.errors import DiskFailed, Draining, NoLeader, NotHosted, NotLeader, OverBudget, RaftdocError
 from raftdoc.ids import CATALOG_GROUP, BootId, GroupId, Index, NodeId
-from raftdoc.levels import LEVEL_MIN
-from raftdoc.limits import APPLY_SLICE_MS, NS_PER_MS, PROPOSALS_WAITING_MAX, READ_QUEUE_MAX, WALL_CLOCK_SKEW_MS_MAX
+from raftdoc.levels import LEVEL_MIN, QUIESCENT_SINCE
+from raftdoc.limits import (
+    APPLY_SLICE_MS,
+    NS_PER_MS,
+    PROPOSALS_WAITING_MAX,
+    QUIESCE_AFTER_MS,
+    READ_QUEUE_MAX,
+    WALL_CLOCK_SKEW_MS_MAX,
+)
 from raftdoc.node.admission import admit
 from raftdoc.node.applying import Applying
 from raftdoc.node.campaigns import put_off
@@ -40,6 +47,7 @@ from raftdoc.node.log_writer import Persister, Ticket, persist_record
 from raftdoc.node.metrics import NodeMetrics
 from raftdoc.node.outbox import Outbox
 from raftdoc.node.proposals import Proposal
+from raftdoc.node.quiescent_groups import QuiescentGroups
 from raftdoc.node.reads import ReadWaiter
 from raftdoc.node.replica import Replica, StateMachine
 from raftdoc.node.snapshot_stream import SnapshotHost
@@ -53,6 +61,7 @@ from raftdoc.storage.log.log import LogRecord, SharedLog, log_record
 from raftdoc.transport.transport import Transport
 from raftdoc.wire.messages import (
     MESSAGE_VERSIONS,
+    Alive,
     CommitsAwaited,
     Forward,
     Forwarded,
@@ -113,12 +122,14 @@ class Node:
         election_timeout_ms: int,
         on_fatal: Callable[[BaseException], None],
         on_applied: Callable[[Replica], None],
+        quiesce_after_ms: int = QUIESCE_AFTER_MS,
     ) -> None:
         self.node = node
         self.clock = clock
         self.replicas: dict[GroupId, Replica] = {}
         self.staleness = Staleness(node)
         self.election_timeout_ns = election_timeout_ms * NS_PER_MS
+        self.quiescent = QuiescentGroups(self.replicas, self.election_timeout_ns, quiesce_after_ms, self.touch)
         self.applying = Applying(self.staleness, election_timeout_ms)
         self.loads = Loads()
         self.metrics = metrics
@@ -158,7 +169,10 @@ class Node:
         """For how long each peer refuses votes after it has heard a leader, as it said last."""
         self._epochs: dict[NodeId, BootId | None] = {}
         """The newest known epoch (boot id) of each peer."""
-        self._services: dict[type, Callable[[NodeId, GroupId, Any], None]] = {Promise: self._promised}
+        self._services: dict[type, Callable[[NodeId, GroupId, Any], None]] = {
+            Promise: self._promised,
+            Alive: self._alive,
+        }
         self._companions: list[Companion] = []
         self.snapshots: SnapshotHost | None = None
         transport.set_receiver(self.receive, self.unreachable)
@@ -200,7 +214,8 @@ class Node:
         self.staleness.forget(peer)
         self.applying.forget(peer)
         self.loads.forget(peer)
-        for replica in self.replicas.values():
+        # No entries of a parked replica are on their way.
+        for replica in self.awake.values():
             replica.core.on_unreachable(peer, now_ns)
             self.touch(replica)
 
@@ -249,11 +264,16 @@ class Node:
             self._loop.call_soon(self._run_turn)
 
     @property
+    def awake(self) -> Mapping[GroupId, Replica]:
+        """The replicas that are not parked. The work of every tick looks only at these."""
+        return self.quiescent.awake
+
+    @property
     def is_owing(self) -> bool:
         """Whether a client or a peer still waits for this node, or a response has not been sent yet."""
         return (
             self._is_scheduled
-            or any(replica.proposals.waiting_count for replica in self.replicas.values())
+            or any(replica.proposals.waiting_count for replica in self.awake.values())
             or any(companion.is_owing for companion in self._companions)
         )
 
@@ -275,6 +295,8 @@ class Node:
             replica.proposals.add_patient(proposal)
             self._patient[replica.group] = replica
             replica.due_ns = 0
+            if replica.is_parked:
+                self.touch(replica)
         else:
             replica.proposals.add(proposal)
             self.touch(replica)
@@ -351,10 +373,25 @@ class Node:
             self.touch(replica)
         return future
 
+    def wake_group(self, replica: Replica) -> None:
+        """Have the leader of a quiescent group wake it."""
+        leader = replica.core.leader
+        if leader == self.node:
+            replica.core.wake(self._now_ns())
+            self.touch(replica)
+        elif leader is not None:
+            self.send(leader, replica.group, CommitsAwaited(0))
+
+    def hurry(self, group: GroupId) -> None:
+        """Let a group that waits for an election campaign before others: a request waits for it."""
+        if group in self.quiescent.leaderless:
+            self.quiescent.unpark(self.replicas[group], self._now_ns())
+
     def add_replica(self, replica: Replica, record: LogRecord | None) -> None:
         """Host a replica; `record` makes a new one durable with the next turn's frame."""
         assert replica.group not in self.replicas, replica.group
         self.replicas[replica.group] = replica
+        self.quiescent.add(replica)
         for peer, for_ms in self._promises_ms.items():
             replica.core.on_promise(peer, for_ms * NS_PER_MS)
         if self.health.is_disk_full:
@@ -374,6 +411,7 @@ class Node:
         replica = self.replicas.pop(group)
         self._touched.pop(group, None)
         self._patient.pop(group, None)
+        self.quiescent.remove(group)
         replica.close(error)
         self._digests.forget(group)
         self.staleness.forget_group(group)
@@ -404,6 +442,13 @@ class Node:
         """Send a message of the node itself with the next turn."""
         self._outbox.put(peer, group, message)
         self.wake()
+
+    def tell_matched(self, leader: Replica) -> None:
+        """Tell the members of a group up to where all of them have the log, so that they can truncate it."""
+        leader.matched_everywhere = leader.core.min_match_index()
+        message = MatchedEverywhere(leader.matched_everywhere)
+        for peer in sorted(leader.core.configuration.members() - {self.node}):
+            self.send(peer, leader.group, message)
 
     def time_ms(self) -> int:
         """Return the wall clock's time, or the peers' time if the wall clock is too skewed to lead.
@@ -456,13 +501,15 @@ class Node:
 
     def ping(self, peers: Iterable[NodeId]) -> None:
         """Ask the peers how fresh the local state is, and send them the vote promise that their leases rely on."""
-        ping = self.staleness.ping(self.replicas.values(), self._now_ns(), self.clock.wall_ms())
+        ping = self.staleness.ping(self.quiescent.pinged.round(), self._now_ns(), self.clock.wall_ms())
         self.applying.sent(ping)
         for peer in peers:
             if self._transport.connected(peer):
                 self.staleness.expect(peer)
             self.send(peer, CATALOG_GROUP, self._promise)
             self.send(peer, CATALOG_GROUP, ping)
+            if self.level >= QUIESCENT_SINCE:
+                self.send(peer, CATALOG_GROUP, Alive(self.health.is_disk_stalled))
         for peer in sorted(self.staleness.silent()):
             self._forwarding.silent(peer, self.has_other_leader)
             for companion in self._companions:
@@ -542,6 +589,7 @@ class Node:
         if peer not in self._epochs or self._epochs[peer] != boot_id:
             self._epochs[peer] = boot_id
             self._meet(peer)
+            self.quiescent.restarted(peer, now_ns)
         for group, message in items:
             kind = type(message)
             if kind is Forward:
@@ -549,9 +597,9 @@ class Node:
             elif kind is Forwarded:
                 self._forwarding.answered(message)
             elif kind is Ping:
-                pong = self.staleness.pong(peer, message, self.replicas.values(), now_ns, self.clock.wall_ms())
+                pong = self.staleness.pong(peer, message, self.awake.values(), now_ns, self.clock.wall_ms())
                 self._outbox.put(peer, group, pong)
-                self.applying.heard(peer, self.replicas.values(), now_ns)
+                self.applying.heard(peer, self.awake.values(), now_ns)
             elif kind is Pong:
                 self.staleness.heard(peer, message, now_ns, self.clock.raw_ns())
             elif kind is ReplicaLoads:
@@ -619,6 +667,7 @@ class Node:
         if kind is VoteRequest and self._has_old_name(peer, group):
             return  # As the leader, it would answer its own clients.
         if kind is ReadIndexRequest:
+            replica.used_ns = now_ns
             if self._has_old_name(peer, group):
                 refusal = ReadIndexResponse(message.term, message.context, Index(0), message.boot_id)
                 self._outbox.put(peer, group, refusal)
@@ -670,6 +719,11 @@ class Node:
             for replica in self.replicas.values():
                 replica.core.on_promise(peer, promise.for_ms * NS_PER_MS)
 
+    def _alive(self, peer: NodeId, _group: GroupId, alive: Alive) -> None:
+        # A peer that does not hear this node would never confirm quiescence, and so keep all its groups awake.
+        if not alive.is_disk_stalled and self.answers(peer):
+            self.quiescent.liveness.heard(peer)
+
     def _take_durable(self, now_ns: int) -> None:
         tickets, self._durable = self._durable, []
         for done in tickets:
@@ -689,20 +743,21 @@ class Node:
     def _take_tick(self, now_ns: int) -> None:
         self._is_tick_due = False
         assert self._persister is not None
-        if self.health.state_refuses_since_ns is not None and not any(each.is_busy for each in self.replicas.values()):
+        if self.health.state_refuses_since_ns is not None and not any(each.is_busy for each in self.awake.values()):
             # The replica that was refused has left, or gets a snapshot.
             self.health.state_refuses_since_ns = None
         verdict = self.health.check(now_ns, self._persister.oldest_submitted_ns(), self.wall_skew_ms())
         verdict = verdict._replace(is_stopping=self.is_draining)
         hands_over = verdict.is_stopping or verdict.is_wall_clock_skewed or verdict.is_state_hung
         if hands_over:
-            voters = {node for replica in self.replicas.values() for node in replica.core.configuration.voters}
+            voters = {node for replica in self.awake.values() for node in replica.core.configuration.voters}
             verdict = verdict._replace(unfit=frozenset(node for node in voters if not self.can_lead(node)))
         self._forwarding.sweep(now_ns)
         if verdict.is_clock_suspect:
             self.staleness.on_clock_suspect()
-        concerns_all = verdict.concerns_all
-        due = [replica for replica in self.replicas.values() if replica.due_ns <= now_ns or concerns_all]
+        self.quiescent.tick(verdict, now_ns, is_unfit=hands_over or self.health.is_disk_full)
+        concerns_all, may_quiesce = verdict.concerns_all, self.level >= QUIESCENT_SINCE and not verdict.has_news
+        due = [replica for replica in self.awake.values() if replica.due_ns <= now_ns or concerns_all]
         later = put_off(due, now_ns)
         for replica in due:
             if replica.group not in later or replica.due_ns == 0 or concerns_all:
@@ -710,6 +765,8 @@ class Node:
                 if hands_over:
                     behind = self._not_ahead(replica) if verdict.is_state_hung else self.applying.lagging(replica)
                     own = verdict._replace(unfit=verdict.unfit | behind)
+                if may_quiesce and replica.is_leader:
+                    self.quiescent.consider(replica, now_ns)
                 replica.tick(own, now_ns, may_campaign=replica.group not in later)
                 # The core's remaining work is collected, and its next due time set, at the end of this turn.
                 self._touched[replica.group] = replica
@@ -807,6 +864,8 @@ class Node:
             if has_more or replica.core.has_ready() or replica.proposals.is_due or replica.reads.asking:
                 self.touch(replica)
             replica.look_ahead()
+            if replica.is_parked or replica.core.may_rest:
+                self._place(replica, now_ns)
         if short:
             # One request can give a long slice to each of 64 shards. A small write must not wait for all of them.
             shortest = min(short, key=lambda each: len(each.to_apply[0].payload))
@@ -821,6 +880,15 @@ class Node:
             if self._now_ns() >= until_ns:
                 return
             replica.prepare()
+
+    def _place(self, replica: Replica, now_ns: int) -> None:
+        """Park a replica, or end that. The log of a group that has become quiescent can be truncated."""
+        # A follower can be quiescent before its own catalog has the cluster version.
+        may_park = self.level >= QUIESCENT_SINCE or replica.is_parked or replica.core.is_quiescent
+        if may_park and self.quiescent.place(replica, now_ns):
+            self.staleness.note_quiescent(replica)
+            if replica.is_leader:
+                self.tell_matched(replica)
 
     def _apply_slices(self, replica: Replica, until_ns: int, now_ns: int) -> bool:
         """Apply at least one slice of a replica; return whether it has more to do now."""

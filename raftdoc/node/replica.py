@@ -100,15 +100,20 @@ class Replica:
         "group",
         "incarnation",
         "is_busy",
+        "is_parked",
         "is_working_out",
         "logged_role",
         "machine",
         "matched_everywhere",
         "proposals",
+        "quiesced_index",
         "reads",
         "rests_until_ns",
+        "seen_served_us",
         "served_us",
         "to_apply",
+        "used_ns",
+        "woke_ns",
     )
 
     def __init__(
@@ -148,6 +153,19 @@ class Replica:
         """An estimate of the CPU time for what was applied, and for what was done for clients, since then."""
         self.matched_everywhere = Index(0)
         """Every member is known to hold the log durably up to here."""
+        self.is_parked = False
+        """The node does not tick this replica: see `quiescent_groups`."""
+        self.quiesced_index = Index(0)
+        """The applied index when it last became quiescent."""
+        self.woke_ns: int | None = None
+        """When it last stopped being parked. None: it never was."""
+        self.used_ns = 0
+        self.seen_served_us = 0
+        """When the group was last seen to be in use, and `served_us` at that time. Requests pay nothing for this."""
+
+    @property
+    def is_waited_for(self) -> bool:
+        return bool(self.proposals.waiting_count or self.reads.waiting_count)
 
     @property
     def is_leader(self) -> bool:
@@ -226,8 +244,8 @@ class Replica:
             return None
         return Unavailable(FULL_AND_BEHIND, retry_after_ms=100)
 
-    def tick(self, verdict: Verdict, now_ns: int, *, may_campaign: bool = True) -> None:
-        """Tick the core, and fail the waiters whose deadline has passed."""
+    def take_news(self, verdict: Verdict, now_ns: int) -> None:
+        """Tell the core what has happened to the clock and the disk. This does not wake it."""
         core = self.core
         if verdict.is_clock_suspect:
             core.on_clock_suspect(now_ns)
@@ -236,6 +254,11 @@ class Replica:
             core.on_disk_stalled(verdict.stall_changed, now_ns)
         if verdict.full_changed is not None:
             core.on_disk_full(verdict.full_changed, now_ns)
+
+    def tick(self, verdict: Verdict, now_ns: int, *, may_campaign: bool = True) -> None:
+        """Tick the core, and fail the waiters whose deadline has passed."""
+        core = self.core
+        self.take_news(verdict, now_ns)
         if verdict.is_stopping:
             core.transfer(None, now_ns, verdict.unfit)
             may_campaign = False

@@ -70,7 +70,7 @@ class Snapshots:
         return self.sender.turn(now_ns) or has_more
 
     def tick(self, now_ns: int) -> None:
-        self._pace.measure(sum(replica.applied_bytes for replica in self._node.replicas.values()), now_ns)
+        self._pace.measure(int(self._node.metrics.applied_bytes.value), now_ns)
         self.receiver.tick(now_ns)
         self.sender.tick(now_ns)
 

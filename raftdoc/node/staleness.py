@@ -14,6 +14,7 @@ from statistics import median_low
 from raftdoc.errors import Unavailable
 from raftdoc.ids import GroupId, Index, NodeId, node_of
 from raftdoc.limits import HEARTBEAT_INTERVAL_MS, NS_PER_MS, PEER_SILENCE_MS_MAX, WALL_CLOCK_SKEW_MS_MAX
+from raftdoc.node.patrol import QUIESCENT_PER_ROUND
 from raftdoc.node.replica import Replica
 from raftdoc.wire.messages import Ping, Pong
 
@@ -22,6 +23,8 @@ SILENT_NS = PEER_SILENCE_MS_MAX * NS_PER_MS
 """A peer that does not answer Pings for this long is silent."""
 PING_GAP_NS_MAX = 5 * HEARTBEAT_INTERVAL_MS * NS_PER_MS
 """If two Pings are further apart than this, the rest of the time counts as a pause of this node."""
+NAMED_WITHIN_NS = 60_000 * NS_PER_MS
+"""The Pings of a peer name each of its groups within this time."""
 ROUNDING_MS = 2
 """Clocks are compared in whole milliseconds."""
 
@@ -42,6 +45,8 @@ class Staleness:
         self._raw_ahead_ms: dict[NodeId, int] = {}
         """The same for both kinds of peers, against the clock that stands still while this machine sleeps."""
         self._applied: dict[NodeId, dict[GroupId, Index]] = {}
+        self._named: dict[NodeId, tuple[int, dict[GroupId, Index]]] = {}
+        """What each peer has reported since some time. It replaces the above now and then, which drops old groups."""
         self._lacked: dict[GroupId, tuple[Index, int]] = {}
         """An index that a voter had applied before this node, and when it said so."""
         self._leads: dict[NodeId, frozenset[GroupId]] = {}
@@ -63,7 +68,7 @@ class Staleness:
 
     def pong(self, peer: NodeId, ping: Ping, replicas: Iterable[Replica], now_ns: int, wall_ms: int) -> Pong:
         """Note a peer's Ping and answer it with the commits of the groups that this node leads by a valid lease."""
-        applied = self._applied[peer] = dict(ping.applied)
+        applied = self._note_applied(peer, dict(ping.applied), now_ns)
         commits = []
         for replica in replicas:
             is_ahead = applied.get(replica.group, 0) > replica.machine.applied_index
@@ -75,6 +80,19 @@ class Staleness:
                     # If it loses the others, nobody else tells it how old its state is.
                     self._fresh_ns[replica.group] = now_ns
         return Pong(ping.sent_ns, wall_ms, tuple(commits))
+
+    def _note_applied(self, peer: NodeId, reported: dict[GroupId, Index], now_ns: int) -> dict[GroupId, Index]:
+        """Note the indexes of a Ping, and return all that are known of the peer. A short Ping names all its groups."""
+        if len(reported) < QUIESCENT_PER_ROUND:
+            self._named.pop(peer, None)
+            self._applied[peer] = reported
+            return reported
+        since_ns, named = self._named.setdefault(peer, (now_ns, {}))
+        named.update(reported)
+        self._applied.setdefault(peer, {}).update(reported)
+        if abs(now_ns - since_ns) > NAMED_WITHIN_NS:
+            self._applied[peer] = self._named.pop(peer)[1]
+        return self._applied[peer]
 
     def heard(self, peer: NodeId, pong: Pong, now_ns: int, raw_ns: int) -> None:
         """Note an answer: its commits count as of the time this node sent the question."""
@@ -98,6 +116,7 @@ class Staleness:
         if peer in self._wall_ahead_ms:
             self._lost_ahead_ms[peer] = self._wall_ahead_ms.pop(peer)
         self._applied.pop(peer, None)
+        self._named.pop(peer, None)
         self._leads.pop(peer, None)
         self._answered_ns.pop(peer, None)
 
@@ -106,6 +125,15 @@ class Staleness:
         self._fresh_ns.pop(group, None)
         self._pending.pop(group, None)
         self._lacked.pop(group, None)
+
+    def note_quiescent(self, replica: Replica) -> None:
+        """Keep only the age of a replica that has become quiescent. The age grows until the group wakes."""
+        self._settle(replica)
+        self._pending.pop(replica.group, None)
+
+    def note_confirmed(self, replica: Replica, asked_ns: int) -> None:
+        """Note that a replica has passed a read barrier that began at asked_ns."""
+        self._fresh_ns[replica.group] = max(asked_ns, self._fresh_ns.get(replica.group, 0))
 
     def on_clock_suspect(self) -> None:
         """Forget the age of every state: after a clock was set back, a state could look newer than it is."""

@@ -33,8 +33,10 @@ class Directory:
         """Where a peer is dialled now, if it has moved or was lost."""
         self._routes: dict[str, Replica] = {}
         """Open unsharded databases whose group is hosted here, by name: what every request looks up."""
+        self._records: Mapping[str, DatabaseRecord] = {}
+        """The databases as of the last `refresh`."""
         self._names: dict[GroupId, str] = {}
-        """The names of the databases by group, as they were last seen here, for requests about a group that is gone."""
+        """The last names of the databases that are gone, by group, for requests that are still about them."""
         self.unfinished: frozenset[str] = frozenset()
         """The names of the databases that are being restored."""
         self.is_current = False
@@ -89,12 +91,16 @@ class Directory:
         # A new node does not know yet what the others do.
         self.access_number = self.catalog.access.number
         self.is_open = not self.catalog.access.users and (self.is_current or self.catalog.cluster_id is not None)
-        for record in self.catalog.databases.values():
+        before, records = self._records, self.catalog.databases
+        self._records = records
+        outdated = [record for name, record in before.items() if records.get(name) is not record]
+        for record in outdated:
             self._names.update(dict.fromkeys((record.group, *record.parts), record.name))
         for group in list(self._names)[:-NAMES_MAX]:
             del self._names[group]
-        self.unfinished = frozenset(
-            [record.name for record in self.catalog.databases.values() if RESTORING in record.options]
+        changed = [record for name, record in records.items() if before.get(name) is not record]
+        self.unfinished = self.unfinished.difference([record.name for record in outdated]).union(
+            [record.name for record in changed if RESTORING in record.options]
         )
         self._routes = {
             record.name: replica
@@ -134,7 +140,7 @@ class Directory:
 
     def missing(self, group: GroupId) -> NotFound:
         """Return the error for a group that does not exist any more; it names the database."""
-        name = self._names.get(group)
+        name = self.database_of(group) or self._names.get(group)
         return NotFound("group", str(group)) if name is None else NotFound("database", name)
 
     def nodes(self) -> dict[NodeId, NodeRecord]:

@@ -22,11 +22,13 @@ from raftdoc.errors import (
     StateCorrupt,
     UpgradeUnfinished,
 )
-from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
+from raftdoc.levels import LEVEL_MAX, LEVEL_MIN, QUIESCENT_SINCE
 from raftdoc.limits import (
     CLUSTER_NODES_MAX,
     COLLECTIONS_MAX,
     DATABASES_MAX,
+    EARLIER_DATABASES_MAX,
+    EARLIER_GROUPS_MAX,
     GROUPS_MAX,
     INDEX_SHARE_MAX,
     INDEX_WORK_MAX,
@@ -187,7 +189,8 @@ def _limit_of(names: dict[str, str]) -> str:
             return f"a cluster can have at most {count_max} {what}s"
     return (
         f"a cluster can have at most {DATABASES_MAX} databases, and {GROUPS_MAX} groups: one for each database, and "
-        "one for each shard"
+        f"one for each shard (below cluster version {QUIESCENT_SINCE}: {EARLIER_DATABASES_MAX} databases, and "
+        f"{EARLIER_GROUPS_MAX} groups)"
     )
 
 

@@ -283,6 +283,7 @@ class Router:
         while True:
             if last is not None:
                 self._learn(group, last)
+                self._node.hurry(group)
                 await self.back_off(attempt, deadline_ns, last, is_unknown=is_unknown)
                 attempt += 1
             try:
@@ -377,6 +378,7 @@ class Router:
                     await asyncio.sleep(0)
             except RETRIED as error:
                 self.check_room_for_catalog()
+                self._node.hurry(group)
                 await self.back_off(attempt, deadline_ns, error, is_unknown=False)
                 attempt += 1
             else:

@@ -10,6 +10,7 @@ leaves a gap: to be undone, the loads have to change by more than twice MARGIN.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import cache
 from itertools import product
 from typing import Final, NamedTuple, TypeAlias
 
@@ -49,9 +50,11 @@ class Balance:
         self.weights = weights
         self.held = dict(held)
         self.worst = max([share for shares in held.values() for share in shares], default=0)
+        self._filters: dict[tuple[NodeId, NodeId], Callable[[GroupId], bool]] = {}
 
     def move(self, group: GroupId, old: NodeId, new: NodeId) -> None:
         weight = self.weights[group]
+        self._filters.clear()
         self.held[old] = tuple([share - more for share, more in zip(self.held[old], weight, strict=True)])
         self.held[new] = tuple([share + more for share, more in zip(self.held[new], weight, strict=True)])
         self.worst = max([share for shares in self.held.values() for share in shares])
@@ -76,10 +79,17 @@ class Balance:
 
     def filter(self, old: NodeId, new: NodeId) -> Callable[[GroupId], bool]:
         """Return a quick test that sorts out most groups that `rate` would refuse."""
+        if (old, new) not in self._filters:
+            self._filters[old, new] = self._filter(old, new)
+        return self._filters[old, new]
+
+    def _filter(self, old: NodeId, new: NodeId) -> Callable[[GroupId], bool]:
         rows = enumerate(zip(self.held[old], self.held[new], strict=True))
         most = [0 if self.is_even(measure, *row) else row[0] - row[1] for measure, row in rows]
         weights = self.weights
-        return lambda group: any(0 < weight < limit for weight, limit in zip(weights[group], most, strict=True))
+        # Idle groups have the same weights.
+        helps = cache(lambda shares: any(0 < weight < limit for weight, limit in zip(shares, most, strict=True)))
+        return lambda group: helps(weights[group])
 
     def rate(self, group: GroupId, old: NodeId, new: NodeId) -> Rating:
         """Return whether it is better if the new node has the group in place of the old one."""

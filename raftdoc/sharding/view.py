@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final, Literal, NamedTuple, TypeAlias
 
@@ -86,10 +87,11 @@ class View(NamedTuple):
     def loads(self) -> dict[NodeId, int]:
         """Return how many replicas each node has, or is to have."""
         loads = dict.fromkeys(self.nodes, 0)
-        for group in self.groups:
-            for node in group.replicas:
+        # Thousands of groups have only a few different placements.
+        for replicas, count in Counter([group.replicas for group in self.groups]).items():
+            for node in replicas:
                 if node in loads:
-                    loads[node] += 1
+                    loads[node] += count
         return loads
 
     def moved(self, moves: Iterable[Move]) -> View:

@@ -27,6 +27,15 @@ async def test_the_cluster_is_shown_with_its_groups(shop: Api) -> None:
     assert (await shop("GET", "/v1/cluster/groups")).json() == {"groups": cluster["groups"]}
 
 
+async def test_a_caller_that_prefers_few_groups_gets_the_catalog_and_a_bounded_number(
+    shop: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.cluster.members.status.BRIEF_GROUPS_MAX", 1)
+    await shop("PUT", "/v1/dbs/store", {})
+    for headers, ids in (({}, [0, 1, 2]), ({"Prefer": "groups=few"}, [0, 1])):
+        assert [group["id"] for group in (await shop("GET", "/v1/cluster", **headers)).json()["groups"]] == ids
+
+
 async def test_the_limit_of_shards_has_the_name_that_was_released(shop: Api) -> None:
     limits = (await shop("GET", "/v1/cluster")).json()["limits"]
     assert limits["parts_max"] == SHARDS_MAX

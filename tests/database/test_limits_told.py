@@ -14,6 +14,8 @@ from raftdoc.routing.outcomes import error_of
 @pytest.mark.parametrize(
     ("names", "told"),
     [
+        ({"database": "shop"}, "8192 databases"),
+        ({"database": "shop"}, "16384 groups"),
         ({"database": "shop"}, "256 databases"),
         ({"database": "shop"}, "1024 groups"),
         ({"database": "shop", "collection": "orders"}, "64 indexes"),
@@ -30,6 +32,8 @@ def test_a_limit_that_is_reached_is_reported_with_its_number(names: dict[str, st
 
 def test_each_limit_that_a_refusal_names_is_told_to_programs_before() -> None:
     named = {name for name in vars(outcomes) if name.endswith("_MAX") and hasattr(limits, name)}
+    # The status shows the limits of the cluster version in force, under the same names.
+    named = {name.removeprefix("EARLIER_") for name in named}
     assert {"COLLECTIONS_MAX", "GROUPS_MAX", "USERS_MAX"} <= named
     assert named | {"SHARDS_MAX"} <= set(SHOWN_LIMITS)
 

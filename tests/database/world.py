@@ -23,7 +23,7 @@ from raftdoc.database.files.garbage_collector import ChunkCollector
 from raftdoc.errors import NodeRemoved
 from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, GroupId, NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN, LEVELS
-from raftdoc.limits import LOG_BYTES_MAX, MIB, NS_PER_MS
+from raftdoc.limits import LOG_BYTES_MAX, MIB, NS_PER_MS, QUIESCE_AFTER_MS
 from raftdoc.node.clock import Clock, SystemClock
 from raftdoc.node.log_writer import Ticket
 from raftdoc.node.node import Node
@@ -138,6 +138,7 @@ class Member:
 
     segments: Path | None = None
     """The folder of its derived indexes. None: it has no libraries for them."""
+    quiesce_after_ms: int = QUIESCE_AFTER_MS
     is_full: bool = False
     memory_samples: Iterator[int] = field(default_factory=lambda: repeat(MIB))
 
@@ -160,6 +161,7 @@ class World:
         old_level: int = LEVEL_MIN,
         late: Collection[str] = (),
         segments: Path | None = None,
+        quiesce_after_ms: int = QUIESCE_AFTER_MS,
     ) -> None:
         """`late`: those of the first nodes that a test starts itself. `segments`: a folder for derived indexes."""
         self.hub = MemoryHub(asyncio.get_running_loop().call_soon)
@@ -167,6 +169,7 @@ class World:
         self.members = {id: Member(id, Random(id), is_old=id in old, old_level=old_level) for id in self.ids}
         for member in self.members.values():
             member.segments = segments and segments / member.id
+            member.quiesce_after_ms = quiesce_after_ms
         self.founders = list(self.ids)
         self.processes: dict[NodeId, Process] = {}
         self._late = late
@@ -361,6 +364,7 @@ class Process:
                 election_timeout_ms=ELECTION_TIMEOUT_MS,
                 leases_enabled=leases,
                 cache_bytes_max=CACHE_BYTES_MAX,
+                quiesce_after_ms=member.quiesce_after_ms,
             ),
             flush_bytes=flush_bytes,
             memory_bytes_max=MEMORY_BYTES_MAX,

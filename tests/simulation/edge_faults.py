@@ -295,8 +295,8 @@ STORAGE = (
     Fault(
         "segments deleted before what frees them is durable",
         "raftdoc.storage.log.log",
-        "                stop = min(stop, log.pinned_segment)\n",
-        "                stop = min(stop, log.oldest_segment(stop))\n",
+        "log.pinned_segment < stop:\n                stop, self._holder = log.pinned_segment, log.group\n",
+        "True:\n                stop = min(stop, log.oldest_segment(stop))\n",
         "nodes",
         test="storage/log/test_release.py::test_p8_nothing_goes_before_the_truncation_point_is_durable",
     ),

@@ -18,6 +18,7 @@ from tests.raft.mutants import MUTANTS as CORE_MUTANTS
 
 from .edge_faults import EDGES
 from .planting import Fault, first_caught
+from .quiescence_faults import QUIESCENCE
 from .search_faults import SEARCH_FAULTS
 
 CORE = (
@@ -165,10 +166,8 @@ NODES = (
     Fault(
         "what is applied during a flush counted as flushed",
         "raftdoc.node.maintenance",
-        "        applied = {replica: replica.machine.applied_index for replica in self._node.replicas.values()}\n"
-        "        await self._flush_engine()\n",
-        "        await self._flush_engine()\n"
-        "        applied = {replica: replica.machine.applied_index for replica in self._node.replicas.values()}\n",
+        "        applied = self._applied_indexes()\n        await self._flush_engine()\n",
+        "        await self._flush_engine()\n        applied = self._applied_indexes()\n",
     ),
     Fault(
         "an install that does not wait for the flush of its state",
@@ -329,7 +328,7 @@ def faults() -> tuple[Fault, ...]:
     core = [*(known[name] for name in CORE), *EDGE_MUTANTS]
     of_core = [Fault(one.name, f"raftdoc.raft.{one.module}", one.old, one.new) for one in core]
     nodes = [one._replace(level="nodes") for one in NODES]
-    return (*of_core, *ELSEWHERE, *nodes, *EDGES, *SEARCH_FAULTS)
+    return (*of_core, *ELSEWHERE, *nodes, *QUIESCENCE, *EDGES, *SEARCH_FAULTS)
 
 
 def main(arguments: Sequence[str]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any, Final
 
 from raftdoc.access.caller import Caller
@@ -99,6 +100,8 @@ SCHEMAS: Final[dict[str, Schema]] = {
     ),
 }
 
+_PREFERS_FEW: Final = re.compile(r"(?:^|,)[ \t]*+groups=few[ \t]*+(?:,|$)", re.IGNORECASE)
+
 
 class Cluster:
     def __init__(self, dependencies: Dependencies) -> None:
@@ -111,10 +114,13 @@ class Cluster:
         summary="Show the cluster as this node sees it.",
         access=Access.LOCAL,
         needs=Audience.USERS,
-        responses=(ResponseSpec(200, "Members, groups and limits.", "Cluster"),),
+        responses=(
+            ResponseSpec(200, "Members, groups and limits. `Prefer: groups=few` bounds the groups.", "Cluster"),
+        ),
     )
     def get_cluster(self, call: Call) -> Response:
-        status = self._database.cluster_status()
+        # Every client asks this again and again, and the status of thousands of groups has megabytes.
+        status = self._database.cluster_status(is_brief=_PREFERS_FEW.search(call.header(b"prefer")) is not None)
         members = [member._asdict() for member in status.members]
         groups = [_group(group, call.request.caller) for group in status.groups]
         upgrade = status.upgrade

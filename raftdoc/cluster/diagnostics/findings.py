@@ -472,8 +472,8 @@ def _many_groups(cluster: Cluster) -> Iterator[Finding]:
             "warning",
             "many_groups",
             f"{_names(crowded)} {'have' if crowded[1:] else 'has'} up to {max(counts.values())} groups, more than "
-            f"{cluster.node_groups_max}: each takes some processor time, also if nobody uses it.",
-            "Add nodes, or drop sharded databases. Or raise node_groups_max if the nodes have the time.",
+            f"{cluster.node_groups_max}: each takes some memory, and an election when its leader is lost.",
+            "Add nodes, or drop sharded databases. Or raise node_groups_max if the nodes can afford that.",
             crowded[0] if len(crowded) == 1 else None,
         )
 

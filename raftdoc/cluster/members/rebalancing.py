@@ -14,10 +14,12 @@ from typing import Final
 
 from raftdoc.cluster.descriptions import OperationInfo, RebalancingInfo, RebalancingStep
 from raftdoc.cluster.group_calls import CATCH_UP_WAIT_NS, NOT_CAUGHT_UP, OK, GroupCalls
+from raftdoc.cluster.members.planner import Planner
 from raftdoc.cluster.view import ClusterView
 from raftdoc.errors import NoLeader, NotFound
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.limits import NS_PER_S
+from raftdoc.node.executors import Executors
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
@@ -35,6 +37,8 @@ LOOK_INTERVAL_NS: Final = 5 * NS_PER_S
 LOOKS_MIN: Final = 4
 """Leaderships are evened out when they were uneven so many times in a row. So nothing returns to a node that stops."""
 HANDOVERS_PER_LOOK: Final = 2
+GROUPS_PER_HANDOVER: Final = 100
+"""A cluster with many groups has one more hand-over for every so many. Else a restart would take hours to even out."""
 STEPS_LEFT: Final = "; steps left: "
 """Precedes the count at the end of a note. The catalog has no field for the count."""
 
@@ -176,9 +180,10 @@ class LeadershipPass:
 class LeadershipCare:
     """Evens out leaderships automatically: a node that is new, or was restarted, leads nothing at first."""
 
-    def __init__(self, directory: Directory, calls: GroupCalls) -> None:
+    def __init__(self, directory: Directory, calls: GroupCalls, executors: Executors) -> None:
         self._directory = directory
         self._calls = calls
+        self._planner = Planner(leaderships, executors)
         self._next_look_ns = 0
         self._looks = 0
         """So many times in a row, leaderships were uneven."""
@@ -191,10 +196,10 @@ class LeadershipCare:
         # Disks tend to fill together, and the view learns of it late. A transfer to a full node ends in a new term,
         # which may serve no reads until a quorum has room.
         is_whole = all(node.is_alive and not node.is_full for node in view.members())
-        steps = leaderships(view) if is_whole else []
+        steps = await self._planner.steps(view) if is_whole else []
         self._looks = self._looks + 1 if steps else 0
-        count = 0
-        while self._looks >= LOOKS_MIN and steps and count < HANDOVERS_PER_LOOK:
+        count, count_max = 0, HANDOVERS_PER_LOOK + len(view.groups) // GROUPS_PER_HANDOVER
+        while self._looks >= LOOKS_MIN and steps and count < count_max:
             step, *steps = steps
             if await hand_over(self._directory, self._calls, step) == NOT_CAUGHT_UP:
                 # The next look begins with the same step, and the other nodes should not wait for this one.

@@ -17,6 +17,7 @@ from collections import Counter
 from typing import Final
 
 from raftdoc.cluster.group_calls import OK, GroupCalls
+from raftdoc.cluster.members.planner import Planner
 from raftdoc.cluster.members.rebalancing import LeadershipCare, LeadershipPass
 from raftdoc.cluster.view import ClusterView
 from raftdoc.errors import NoLeader
@@ -51,6 +52,9 @@ log = logging.getLogger("raftdoc.database")
 
 IDLE_INTERVAL_S: Final = 0.5
 BUSY_INTERVAL_S: Final = 0.05
+BUSY_S_PER_GROUP: Final = 0.000_05
+GROUPS_PER_SKIP: Final = 500
+"""A round looks at every group. With thousands of them, rounds are further apart."""
 MOVES_MAX: Final = 4
 """Maximum number of groups that move at the same time."""
 ALIVE_GRACE_NS: Final = 3 * NS_PER_S
@@ -96,9 +100,11 @@ class ReplicaScheduler:
         self._left_ns: dict[tuple[GroupId, NodeId], int] = {}
         """When a group has left a node."""
         self._pass = LeadershipPass(directory, calls)
-        self._leaderships = LeadershipCare(directory, calls)
+        self._leaderships = LeadershipCare(directory, calls, node.executors)
+        self._planner = Planner(plan, node.executors)
         self._is_busy = False
         self._checked_count = 0
+        self._skips_left = 0
 
     async def run(self) -> None:
         """Check the cluster again and again, and take the next steps; runs until cancelled."""
@@ -107,11 +113,21 @@ class ReplicaScheduler:
             replica = self._node.replicas.get(CATALOG_GROUP)
             if replica is not None and replica.is_leader and self._directory.catalog.cluster_id:
                 with self._background_tasks.attempt("placing replicas and changing members", CATALOG_GROUP):
-                    await self._round()
+                    await self._look_or_skip()
             else:
                 self._seen_ns.clear()
                 self._room_ns.clear()
-            await asyncio.sleep(BUSY_INTERVAL_S if self._is_busy else IDLE_INTERVAL_S)
+            busy_s = max(BUSY_INTERVAL_S, self._directory.group_count() * BUSY_S_PER_GROUP)
+            await asyncio.sleep(busy_s if self._is_busy else IDLE_INTERVAL_S)
+
+    async def _look_or_skip(self) -> None:
+        if self._skips_left:
+            self._skips_left -= 1
+            self._note_live_nodes()
+            return
+        await self._round()
+        if not self._is_busy:
+            self._skips_left = self._directory.group_count() // GROUPS_PER_SKIP
 
     async def _round(self) -> None:
         moving = [record for record in self._directory.catalog.groups.values() if record.wanted]
@@ -205,16 +221,16 @@ class ReplicaScheduler:
     # Groups -----------------------------------------------------------------------------------------
 
     async def _begin_moves(self, view: View, moving_count: int) -> None:
-        for record, move in self._to_begin(view):
+        for record, move in await self._to_begin(view):
             if not record.wanted and moving_count >= MOVES_MAX:
                 # Those that move already may be behind it, on their way to a node that has died.
                 continue
             moving_count += await self._begin(record, move) and not record.wanted
 
-    def _to_begin(self, view: View) -> list[tuple[GroupRecord, Move]]:
+    async def _to_begin(self, view: View) -> list[tuple[GroupRecord, Move]]:
         """Return the groups that should be placed again, except those that were put off."""
         now_ns = self._node.clock.now_ns()
-        found = [(self._directory.group_record(move.group), move) for move in plan(view)]
+        found = [(self._directory.group_record(move.group), move) for move in await self._planner.steps(view)]
         return [
             (record, move)
             for record, move in found
@@ -228,7 +244,7 @@ class ReplicaScheduler:
     async def _rebalance(self, view: View, *, is_moving: bool) -> None:
         """Continue the open pass: leaderships are balanced when all replicas are in their place."""
         self._is_busy = True
-        if is_moving or self._to_begin(view):
+        if is_moving or await self._to_begin(view):
             return
         end = await self._pass.advance(view, self._node.clock.now_ns())
         if end is not None:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from itertools import chain, islice
 
 from raftdoc import limits
 from raftdoc.cluster.descriptions import ClusterStatus, GroupStatus, MemberStatus, ReplicaStatus, UpgradeStatus
 from raftdoc.cluster.releases import Releases
+from raftdoc.cluster.view import node_groups_max_at
 from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Index, NodeId, Term
+from raftdoc.levels import QUIESCENT_SINCE
 from raftdoc.node.gauges import derived_infos
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
@@ -19,6 +22,8 @@ from raftdoc.statemachine.catalog.machine import DatabaseRecord, GroupRecord
 from raftdoc.statemachine.database_machine import DatabaseMachine
 
 READY_LAG_ENTRIES_MAX = 1000
+BRIEF_GROUPS_MAX = 256
+LACKS_SHOWN_MAX = 20
 HEARD_MS_MAX = 2_000
 """How long a change of the catalog waits for the nodes that can be reached."""
 LOOK_S = 0.02
@@ -83,8 +88,8 @@ class Status:
         defaults = {RELEASED_NAMES.get(name, name.lower()): int(getattr(limits, name)) for name in SHOWN_LIMITS}
         self._limits = defaults | dict(limits_in_force)
 
-    def cluster(self) -> ClusterStatus:
-        members = tuple(
+    def members(self) -> tuple[MemberStatus, ...]:
+        return tuple(
             MemberStatus(
                 record.id,
                 record.http,
@@ -97,19 +102,30 @@ class Status:
             )
             for _, record in sorted(self._directory.nodes().items())
         )
-        records = self._directory.catalog.groups
+
+    def cluster(self, *, is_brief: bool = False) -> ClusterStatus:
+        """Return the status. `is_brief`: of the catalog and BRIEF_GROUPS_MAX other groups, awake ones first."""
+        records, level = self._directory.catalog.groups, self._directory.level
+        ids = dict.fromkeys(chain([CATALOG_GROUP], self._node.awake, self._node.replicas, records))
         groups = tuple(
             self._group(replica)
             if (replica := self._node.replicas.get(group))
             else self._group_elsewhere(records[group])
-            for group in sorted({*self._node.replicas, *records})
+            for group in sorted(islice(ids, 1 + BRIEF_GROUPS_MAX if is_brief else None))
         )
-        level = self._directory.level
+        shown = self._limits if level >= QUIESCENT_SINCE else self._limits | self._earlier_limits()
         infos = [info for _, info in derived_infos(self._node)]
         derived = DerivedInfo.total(infos) if infos else None
         return ClusterStatus(
-            self.cluster_id, self._node.node, members, groups, self._limits, level, self.upgrade(), derived
+            self.cluster_id, self._node.node, self.members(), groups, shown, level, self.upgrade(), derived
         )
+
+    def _earlier_limits(self) -> dict[str, int]:
+        return {
+            "databases_max": limits.EARLIER_DATABASES_MAX,
+            "groups_max": limits.EARLIER_GROUPS_MAX,
+            "node_groups_max": node_groups_max_at(self._directory.level, self._limits["node_groups_max"]),
+        }
 
     def version_of(self, node: NodeId) -> str | None:
         """Return the release of a node, if this node knows it."""
@@ -134,7 +150,12 @@ class Status:
             missing.append("this node is stopping")
         if me is None:
             missing.append("this node is not registered in the catalog yet")
-        missing += [lack for replica in self._node.replicas.values() if (lack := self._lack_of(replica))]
+        # A quiescent replica has all that its leader has, and wakes when it loses that node.
+        groups = chain(self._node.awake, self._node.quiescent.leaderless)
+        lacks = [lack for group in groups if (lack := self._lack_of(self._node.replicas[group]))]
+        missing += lacks[:LACKS_SHOWN_MAX]
+        if len(lacks) > LACKS_SHOWN_MAX:
+            missing.append(f"{len(lacks) - LACKS_SHOWN_MAX} more groups are not ready")
         if missing and self._node.health.is_disk_full:
             # Alone that is no reason: such a node answers reads as long as it lacks no write.
             missing.insert(0, "the disk of this node is full")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
-from raftdoc.cluster.view import ClusterView
+from raftdoc.cluster.view import ClusterView, node_groups_max_at
 from raftdoc.database.descriptions import DatabaseInfo, ShardInfo
 from raftdoc.document.shard_hash import spans
 from raftdoc.errors import Conflict, InvalidRequest, NoLeader, NotFound, OutcomeUnknown, shown, unknown_member
@@ -18,7 +18,7 @@ from raftdoc.routing.leaders import Leaders
 from raftdoc.routing.outcomes import applied, not_applied, result_of
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
-from raftdoc.sharding import choose_all, count_nodes
+from raftdoc.sharding import View, choose_all, count_nodes
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
 from raftdoc.statemachine.outcome import Outcome
@@ -65,7 +65,7 @@ class Catalog:
             preferred_leader=leader,
             replica_count=self._replica_count,
             parts=shards,
-            node_groups_max=self._node_groups_max,
+            node_groups_max=node_groups_max_at(self._directory.level, self._node_groups_max),
             idempotency=request.idempotency,
         )
         outcome = await self._write(request, command, name)
@@ -85,7 +85,7 @@ class Catalog:
         if catalog.cluster_id is None:
             # Its cluster version has to be found first: see the janitor.
             return "the cluster is still being created"
-        members = self._views.view().members()
+        members = View(self._views.nodes(), ()).members()
         voters = self._node.replicas[CATALOG_GROUP].core.configuration.members()
         unregistered = [node for node in voters if node not in catalog.nodes]
         needed = min(self._replica_count, count_nodes(member.id for member in members) + len(unregistered)) // 2 + 1

@@ -75,6 +75,7 @@ class Janitor:
         """This node has begun the cluster, and has not heard yet from all of its first nodes."""
         self._closed: dict[tuple[GroupId, str], int] = {}
         """Since when this node has seen collections closed in the databases that it leads."""
+        self._patrol = node.quiescent.patrol()
         self.is_registered = False
 
     async def run(self) -> None:
@@ -125,21 +126,17 @@ class Janitor:
         self.is_registered = self._is_known()
         if replica.is_leader:
             await self._finish_databases()
-        for replica, database in self._led():
+        replicas = self._patrol.round()
+        for replica, database in _led(replicas):
             with self._attempt("removing what was dropped or has expired", replica.group):
                 await self._sweep(replica, database)
             with self._attempt("making the shards alike", replica.group):
                 if database.unsettled():
+                    self._patrol.keep(replica)
                     await self._settle(replica, database)
         with self._attempt("opening closed collections", CATALOG_GROUP):
-            await self._open_collections()
+            await self._open_collections(replicas)
         await self._releases.look(self._directory.nodes())
-
-    def _led(self) -> Iterator[tuple[Replica, DatabaseMachine]]:
-        """Yield the groups of databases that this node leads by the time that each is reached."""
-        for replica in list(self._node.replicas.values()):
-            if replica.is_leader and isinstance(replica.machine, DatabaseMachine):
-                yield replica, replica.machine
 
     async def _finish_databases(self) -> None:
         """Continue with what a leader before this one may have begun."""
@@ -200,10 +197,14 @@ class Janitor:
             await self._router.write(owner.group, commands.begin_epoch(0), self._deadline_ns(), has_key=True)
             await self._primary.settle(owner, self._deadline_ns())
 
-    async def _open_collections(self) -> None:
+    async def _open_collections(self, replicas: list[Replica]) -> None:
         """Open the collections whose drop was begun by a node that is lost."""
         now_ns, seen = self._node.clock.now_ns(), self._closed
-        closed = [(replica.group, name) for replica, database in self._led() for name in database.closing()]
+        closed = []
+        for replica, database in _led(replicas):
+            for name in database.closing():
+                closed.append((replica.group, name))
+                self._patrol.keep(replica)
         self._closed = {each: seen.get(each, now_ns) for each in closed}
         for group, name in closed:
             if now_ns - self._closed[group, name] > CLOSED_MS_MAX * NS_PER_MS:
@@ -256,3 +257,10 @@ class Janitor:
 
     def _deadline_ns(self) -> int:
         return self._node.clock.now_ns() + STEP_TIMEOUT_MS * NS_PER_MS
+
+
+def _led(replicas: list[Replica]) -> Iterator[tuple[Replica, DatabaseMachine]]:
+    """Yield the groups of databases that this node leads by the time that each is reached."""
+    for replica in replicas:
+        if replica.is_leader and isinstance(replica.machine, DatabaseMachine):
+            yield replica, replica.machine

@@ -106,6 +106,7 @@ class DerivedWorker:
         self._known: Mapping[DerivedIndex, Found] = {}
         self._has_news = asyncio.Event()
         self._has_writes = False
+        self._patrol = node.quiescent.patrol()
 
     def applied(self, replica: Replica) -> None:
         """Look for work at once if a derived index waits for its repair: a client is about to use it."""
@@ -142,8 +143,11 @@ class DerivedWorker:
         return has_worked
 
     def _all_derived(self) -> Iterator[tuple[DerivedIndex, Found]]:
-        for replica in self._node.replicas.values():
-            yield from _derived_of(replica)
+        for replica in self._patrol.round():
+            for derived in _derived_of(replica):
+                # Safety: an index that a round misses counts as dropped.
+                self._patrol.keep(replica)
+                yield derived
 
     def _forget(self, index: DerivedIndex) -> None:
         """End the work for an index that was dropped, or whose replica has left or was replaced by a snapshot."""

@@ -56,6 +56,7 @@ class IndexDriver:
         self._keeper = keeper
         self._busy: set[GroupId] = set()
         self._has_news = asyncio.Event()
+        self._patrol = node.quiescent.patrol()
 
     def applied(self, replica: Replica) -> None:
         """Look for work at once if a group that this node leads has a new build: a client waits for it."""
@@ -69,7 +70,7 @@ class IndexDriver:
         """Look for work in the groups that this node leads, five times a second; runs until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             while True:
-                for replica in list(self._node.replicas.values()):
+                for replica in self._patrol.round():
                     machine = replica.machine
                     if isinstance(machine, DatabaseMachine) and replica.is_leader and replica.group not in self._busy:
                         self._begin(tasks, replica, machine)
@@ -83,6 +84,7 @@ class IndexDriver:
         with self._background_tasks.attempt(WORK, replica.group):
             if machine.index_builds() or self._expired(replica, machine) or self._keeper.has_work(machine):
                 self._busy.add(replica.group)
+                self._patrol.keep(replica)
                 tasks.create_task(self._work(replica, machine))
 
     def _passed_ms(self) -> int:

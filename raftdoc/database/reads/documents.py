@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
@@ -13,7 +14,7 @@ from raftdoc.auth.permissions import row_filter_of
 from raftdoc.cluster.diagnostics.index_uses import IndexUses
 from raftdoc.database.rpcs import GET
 from raftdoc.document import DocumentId, JsonValue, id_key
-from raftdoc.errors import Compacted, IsView, Moved, NotFound, NotHosted, StalenessNotMet
+from raftdoc.errors import NOT_NOW, Compacted, IsView, Moved, NotFound, NotHosted, StalenessNotMet
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import KIB, LIST_BYTES_MAX, NS_PER_US
 from raftdoc.node.node import Node
@@ -328,6 +329,8 @@ class Reads:
             if record.parts:
                 is_stale, request.staleness_ms = False, 0
         if is_stale:
+            if replica.woke_ns is not None or replica.core.is_quiescent:
+                await self._renew_age(request, replica)
             self.check_here(replica)
             self._check_staleness(request, replica)
         else:
@@ -389,6 +392,23 @@ class Reads:
         replica = self._node.replicas.get(group)
         if replica is not None:
             replica.served_us += spent_ns // NS_PER_US
+
+    async def _renew_age(self, request: Request, replica: Replica) -> None:
+        """Wake a quiescent group: nobody tells its replicas how old their state is. A read waits only if it has to.
+
+        A replica that has been awake for an election timeout is old for another reason, and refuses at once.
+        """
+        node, now_ns = self._node, self._now_ns()
+        if not replica.core.is_quiescent and now_ns - (replica.woke_ns or 0) > node.election_timeout_ns:
+            return
+        age_ms, limit_ms = node.staleness.staleness_ms(replica, now_ns), request.max_staleness_ms
+        if limit_ms is not None and (age_ms is None or age_ms > limit_ms):
+            # If no quorum answers, the age stays as it is, and the read is refused for it.
+            with suppress(*NOT_NOW):
+                await node.read_barrier(replica, min(request.deadline_ns, now_ns + node.election_timeout_ns))
+                node.staleness.note_confirmed(replica, now_ns)
+        elif replica.core.is_quiescent:
+            node.wake_group(replica)
 
     def _check_staleness(self, request: Request, replica: Replica) -> None:
         staleness_ms = self._node.staleness.staleness_ms(replica, self._now_ns())

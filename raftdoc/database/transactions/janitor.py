@@ -54,6 +54,7 @@ class TransactionJanitor:
         self._due_ns: dict[GroupId, dict[bytes, int]] = {}
         """When a follower here ends each prepared transaction. Log time cannot tell: it may be ahead of all clocks."""
         self._tasks: set[asyncio.Task[None]] = set()
+        self._patrol = node.quiescent.patrol()
         self._is_over = False
 
     async def run(self) -> None:
@@ -61,10 +62,11 @@ class TransactionJanitor:
         try:
             while True:
                 known, self._due_ns = self._due_ns, {}
-                for replica in list(self._node.replicas.values()):
+                for replica in self._patrol.round():
                     machine = replica.machine
                     if not isinstance(machine, DatabaseMachine) or not machine.transactions:
                         continue
+                    self._patrol.keep(replica)
                     self._due_ns[replica.group] = self._due_times(machine, known.get(replica.group, {}))
                     if replica.group in self._busy:
                         continue

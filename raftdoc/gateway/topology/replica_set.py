@@ -77,7 +77,7 @@ class ReplicaSet:
     def status(self) -> Body:
         """Return the members as this node sees them. Each group has its own log, so there are no optimes."""
         leader, term = self._primary()
-        alive = {member.id for member in self._database.cluster_status().members if member.alive}
+        alive = {member.id for member in self._database.cluster_status(is_brief=True).members if member.alive}
         members, my_state = [], STARTING
         for number, (node, host) in enumerate(self._hosts().items()):
             state = DOWN if node not in alive else PRIMARY if node == leader else SECONDARY

@@ -16,6 +16,7 @@ from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import LEASE_MARGIN_MS, READ_QUEUE_MAX
 from raftdoc.node.health import Verdict
 from raftdoc.node.log_writer import persist_record
+from raftdoc.node.quiescent_groups import QuiescentGroups
 from raftdoc.node.replica import Replica
 from raftdoc.raft import PersistTask, Raft, RaftSettings, Ready, Role
 from raftdoc.raft.messages import Entry, Message
@@ -40,6 +41,10 @@ class Dependencies(Protocol):
     def schedule(self, delay_ns: int, act: Callable[..., None], *arguments: Any) -> None: ...
 
     def send(self, host: Host, peer: NodeId, message: Message) -> None: ...
+
+    def send_alive(self, host: Host) -> None: ...
+
+    def look_at_quiescence(self, host: Host) -> None: ...
 
     def took(self, host: Host, task: PersistTask) -> None: ...
 
@@ -133,6 +138,8 @@ class Host:
         """It only starts again at the end of the run."""
         self.replica: Replica
         self.machine: Machine
+        self._quiescent: QuiescentGroups
+        self._boot_ids: dict[NodeId, BootId] = {}
         self._plan = plan
         self._is_turning = False
         self._is_writing = False
@@ -189,6 +196,9 @@ class Host:
         restored = restored_from(log, GROUP, recovered, self.machine.applied_index)
         core = Raft(self._settings(), restored, log.reader(GROUP), Random(random.getrandbits(62)), self.clock())
         self.replica = Replica(GROUP, recovered.incarnation, core, self.machine)
+        plan = self._plan
+        self._quiescent = QuiescentGroups({GROUP: self.replica}, plan.election_timeout_ns, plan.idle_ms, lambda _: None)
+        self._quiescent.add(self.replica)
         self._flushed_index = self.machine.applied_index
         # Start with numbers that no earlier epoch has used, so that an answer to an earlier epoch is not taken for a
         # new
@@ -243,6 +253,14 @@ class Host:
         self.core.step(sender, message, self.clock())
         self.touch()
 
+    def hear_alive(self, sender: NodeId, boot_id: BootId) -> None:
+        if not self.is_reachable:
+            return
+        if self._boot_ids.get(sender) != boot_id:
+            self._boot_ids[sender] = boot_id
+            self._quiescent.restarted(sender, self.clock())
+        self._quiescent.liveness.heard(sender)
+
     def touch(self) -> None:
         """Process the results of a call into the core, at once or in the next turn."""
         self.world.stepped(self)
@@ -273,6 +291,8 @@ class Host:
         if self.world.now_ns < self.paused_until_ns:
             return
         verdict, now_ns = self._verdict(), self.clock()
+        if self._plan.idle_ms:
+            self._tick_quiescence(verdict, now_ns)
         self.replica.look_ahead()
         self.replica.prepare()
         if self.replica.due_ns <= now_ns or verdict.concerns_all:
@@ -280,6 +300,15 @@ class Host:
         self.touch()
         if self.is_up and self.replica.is_busy:
             self._apply(boot)
+
+    def _tick_quiescence(self, verdict: Verdict, now_ns: int) -> None:
+        """Do for the one group what a node does for many."""
+        if not self._is_stalled:
+            self.world.send_alive(self)
+        self._quiescent.tick(verdict, now_ns, is_unfit=self._is_full)
+        if self.replica.is_leader and not verdict.has_news:
+            self._quiescent.consider(self.replica, now_ns)
+        self.world.look_at_quiescence(self)
 
     def _verdict(self) -> Verdict:
         """Check the disk, as `raftdoc.node.health` does."""

@@ -50,6 +50,12 @@ class Network:
             self._schedule(self._delay_ns(), self._arrive, sender, peer, message)
         return True
 
+    def send_beside(self, sender: NodeId, peer: NodeId, arrive: Callable[[], None]) -> None:
+        """Send a message of a node itself, which may be late or lost like those of its core."""
+        is_dropped = not self.is_calm and self._random.random() < self._plan.drop
+        if (sender, peer) not in self._cut and not is_dropped:
+            self._schedule(self._delay_ns(), arrive)
+
     def send_again(self, random: Random, count: int) -> None:
         """Deliver some earlier messages once more, whatever has happened since."""
         if self._remembered:

@@ -6,7 +6,7 @@ only appear without it.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
@@ -122,6 +122,31 @@ class Plan:
     faults: tuple[str, ...] = ()
     is_minority_left_down: bool = False
     """When the faults stop, a minority stays down for a while, and the other nodes have to work without it."""
+    idle_ms: int = 0
+    """The group becomes quiescent after this time without a request. 0: never."""
+
+
+QUIESCENT_EVERY: Final = 10
+QUIESCENT_FIRST: Final = 7
+
+
+def plan_of(seed: int, random: Random) -> Plan:
+    """Return the plan of a seed."""
+    return draw_quiescent(random) if seed % QUIESCENT_EVERY == QUIESCENT_FIRST else draw(random)
+
+
+def draw_quiescent(random: Random) -> Plan:
+    """Return any plan with so few requests that most faults meet a quiescent group, or one that is about to be."""
+    choice, plan = random.choice, draw(random)
+    return replace(
+        plan,
+        idle_ms=choice((1, 60, 200)),
+        duration_ns=4 * plan.duration_ns,
+        fault_interval_ns=choice((1, 3)) * plan.fault_interval_ns,
+        client_count=choice((2, 3)),
+        think_ns=choice((300, 1000)) * MS,
+        burst_ns=0,
+    )
 
 
 def draw(random: Random) -> Plan:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 from heapq import heappop, heappush
 from random import Random
 from typing import Any, Final
@@ -24,7 +25,7 @@ from raftdoc.simulation.cores.disk import GROUP, Disk
 from raftdoc.simulation.cores.host import Host
 from raftdoc.simulation.cores.nemesis import Nemesis
 from raftdoc.simulation.cores.network import Network
-from raftdoc.simulation.cores.plan import MS, Plan, draw
+from raftdoc.simulation.cores.plan import MS, Plan, plan_of
 from raftdoc.simulation.cores.streams import Streams
 from raftdoc.simulation.history import RaftPosition, Recorder
 from raftdoc.statemachine.outcome import OK, Outcome
@@ -35,6 +36,8 @@ READS_MAX: Final = 20
 """The number of reads at the end by a client that gives up after one attempt."""
 EQUAL_WITHIN_TIMEOUTS: Final = 40
 """The time limit for becoming equal. It depends on windows and delays, which are small and long here."""
+NOTICED_WITHIN_NS: Final = 200 * MS
+"""What a quiescent follower may take beyond an election timeout to notice that its leader is lost."""
 STEPS_MAX: Final = 400_000
 ROLES: Final = {role: number for number, role in enumerate(Role)}
 Trace = tuple[int, str, str, str, str]
@@ -46,7 +49,7 @@ class World:
 
     def __init__(self, seed: int, *, suppressed: frozenset[int] = frozenset(), plan: Plan | None = None) -> None:
         random = Random(seed)
-        self.plan = plan = plan or draw(random)
+        self.plan = plan = plan or plan_of(seed, random)
         self.now_ns = 0
         self.steps = 0
         self.counts: Counter[str] = Counter()
@@ -61,6 +64,8 @@ class World:
         self._digests: dict[int, dict[str, str]] = {}
         self._applied_index = 0
         """The highest index that any node has applied."""
+        self._orphaned_ns: Counter[NodeId] = Counter()
+        """For how long each node has run with a quiescent replica whose leader is lost."""
         self._sequence = 0
         self._events: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
         self._random = Random(random.getrandbits(62))
@@ -201,6 +206,20 @@ class World:
         is_sent = self.network.send(host.node, peer, message)
         if self.trace is not None:
             self.note("send" if is_sent else "lose", host.node, peer, repr(message))
+
+    def send_alive(self, host: Host) -> None:
+        for peer, other in self.hosts.items():
+            if other is not host:
+                self.network.send_beside(host.node, peer, partial(other.hear_alive, host.node, host.boot_id))
+
+    def look_at_quiescence(self, host: Host) -> None:
+        """I16: a follower does not stay quiescent without its leader. Requests would wake it, and hide that."""
+        leader = host.core.leader if host.core.is_quiescent and not host.is_leader else None
+        self.counts["quiescent_ticks"] += leader is not None
+        is_lost = leader is not None and (not self.hosts[leader].is_reachable or self.network.is_cut(leader, host.node))
+        self._orphaned_ns[host.node] = self._orphaned_ns[host.node] + self.plan.tick_ns if is_lost else 0
+        allowed_ns = self.plan.election_timeout_ns + self.plan.delay_tail_ns + NOTICED_WITHIN_NS
+        require(self._orphaned_ns[host.node] < allowed_ns, "I16: quiescent without its leader", host.node, leader)
 
     def took(self, host: Host, task: PersistTask) -> None:
         self.invariants.took(host.node, task)

@@ -12,7 +12,7 @@ from random import Random
 from typing import Final
 
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
-from raftdoc.limits import APPEND_BYTES_MAX, KIB, LOG_SEGMENT_BYTES, MIB, NS_PER_MS, PIECE_BYTES
+from raftdoc.limits import APPEND_BYTES_MAX, KIB, LOG_SEGMENT_BYTES, MIB, NS_PER_MS, PIECE_BYTES, QUIESCE_AFTER_MS
 from raftdoc.storage.log.reading import READ_AHEAD_BYTES
 from raftdoc.storage.log.recovery import CHUNK_BYTES
 
@@ -73,6 +73,7 @@ class Plan:
     """Election timeouts, none longer than that, of which a node has another one after each start. Empty: all have the
     same."""
     heartbeat_interval_ms: int = 50
+    quiesce_after_ms: int = QUIESCE_AFTER_MS
     clock_rate_error: float = 0.01
     clock_read_ns: int = 0
     leases_enabled: bool = True
@@ -181,6 +182,7 @@ MERGES_FIRST: Final = 21
 SWAPS_FIRST: Final = 18
 REPLACEMENTS_FIRST: Final = 14
 SEARCHES_FIRST: Final = 15
+QUIESCENT_FIRST: Final = 10
 
 
 def plan_of(seed: int, random: Random) -> Plan:
@@ -197,6 +199,8 @@ def plan_of(seed: int, random: Random) -> Plan:
         return draw_replacements(random)
     if seed % OUTS_EVERY == SEARCHES_FIRST:
         return draw_searches(random)
+    if seed % OUTS_EVERY == QUIESCENT_FIRST:
+        return draw_quiescent(random)
     if seed % LASTING_EVERY == 0:
         return replace(draw(random), lasting_faults=LASTING_FAULTS)
     number, rest = divmod(seed, SITUATION_EVERY)
@@ -281,6 +285,20 @@ def draw_searches(random: Random) -> Plan:
         faults=("isolate_leader", "crash", *random.sample(SNAPSHOT_FAULTS, 3)),
         has_index=False,
         has_collections=False,
+    )
+
+
+def draw_quiescent(random: Random) -> Plan:
+    """Return any plan with so few requests that most faults meet quiescent groups, or ones that are about to be."""
+    choice, plan = random.choice, draw(random)
+    return replace(
+        plan,
+        quiesce_after_ms=choice((1, 100, 300)),
+        duration_ns=2 * plan.duration_ns,
+        think_ns=choice((1_000, 3_000)) * MS,
+        fault_interval_ns=choice((500, 1_500)) * MS,
+        lasting_faults=choice(((), LASTING_FAULTS)),
+        old_count=0,
     )
 
 

@@ -192,6 +192,7 @@ class Process:
                 cache_bytes_max=plan.cache_bytes_max,
                 piece_bytes=plan.piece_bytes,
                 earlier_timeout_ms=earlier_ms,
+                quiesce_after_ms=plan.quiesce_after_ms,
             ),
             flush_bytes=plan.flush_bytes,
             replica_count=REPLICAS,

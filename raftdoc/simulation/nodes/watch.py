@@ -88,6 +88,8 @@ class Watch:
             require(indexes == tuple(sorted(indexes)), "I9: indexes out of order", process.id, group, indexes)
             self._look_for_installs(process, replica)
             self._look_at_age(process, replica)
+            if replica.is_parked:
+                self._look_at_quiescent(process, replica)
             if replica.is_leader:
                 self._look_at_leader(process, replica)
         # Only integers: their hash is the same in every process, whatever PYTHONHASHSEED is.
@@ -193,6 +195,16 @@ class Watch:
             self._world.acknowledged.check_staleness(
                 replica.group, applied_index, self._world.loop.now_ns, staleness_ms
             )
+
+    def _look_at_quiescent(self, process: Process, replica: Replica) -> None:
+        self._world.counts["quiescent_turns"] += 1
+        is_idle = replica.core.may_rest and not replica.is_waited_for and not replica.to_apply
+        require(is_idle, "a replica with work gets no ticks", process.id, replica.group)
+        # Requests would wake such a follower, and hide that it has not noticed the death of its leader.
+        leader = replica.core.leader
+        if replica.core.is_quiescent and leader != process.id:
+            is_live = leader in process.node.quiescent.liveness.live
+            require(is_live, "I16: quiescent without its leader", process.id, replica.group)
 
     def _look_at_leader(self, process: Process, replica: Replica) -> None:
         group, core = replica.group, replica.core

@@ -9,8 +9,8 @@ from itertools import chain
 import orjson
 
 from raftdoc.ids import NodeId
-from raftdoc.levels import LEVEL_MIN
-from raftdoc.limits import DATABASES_MAX, GROUPS_MAX, REPLICAS
+from raftdoc.levels import LEVEL_MIN, QUIESCENT_SINCE
+from raftdoc.limits import DATABASES_MAX, EARLIER_DATABASES_MAX, EARLIER_GROUPS_MAX, GROUPS_MAX, REPLICAS
 from raftdoc.statemachine.catalog.backup_schedules import NOTHING_YET, ONLY_ENCRYPTED
 from raftdoc.statemachine.catalog.membership import (
     is_removed,
@@ -51,7 +51,10 @@ def create_database(target: CatalogSlice, command: Command) -> Outcome:
         return Outcome(OK if is_same else "conflict", data=known.group, time_ms=time_ms)
     replica_count = more[0] if more else REPLICAS
     shards = more[1] if len(more) > 1 else ()
-    if len(target.databases) >= DATABASES_MAX or _group_count(target) + 1 + len(shards) > GROUPS_MAX:
+    databases_max, groups_max = DATABASES_MAX, GROUPS_MAX
+    if command[1] < QUIESCENT_SINCE:
+        databases_max, groups_max = EARLIER_DATABASES_MAX, EARLIER_GROUPS_MAX
+    if len(target.databases) >= databases_max or _group_count(target) + 1 + len(shards) > groups_max:
         return Outcome("limit_reached", time_ms=time_ms)
     if shards and (crowd := _crowd(target, [replicas, *(nodes for nodes, _ in shards)], more[2])):
         return Outcome("limit_reached", data={"detail": crowd}, time_ms=time_ms)

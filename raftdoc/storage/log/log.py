@@ -57,6 +57,8 @@ class SharedLog:
         self._tail = Tail(self._groups, recovered, segment_bytes=segment_bytes, epoch=epoch)
         self._writer = SegmentWriter(files, space, self._durable)
         self._frames = FrameReader(files)
+        self._holder = GroupId(0)
+        """The group that needed the oldest segment when that was last looked up."""
         for log in self._groups.values():
             log.pinned_segment = log.oldest_segment(recovered.last_segment)
 
@@ -226,6 +228,10 @@ class SharedLog:
 
     def has_releasable(self) -> bool:
         """Return whether `release` would release a segment."""
+        # This is asked at every tick. Of thousands of groups, the one that held the segment last time still does.
+        holder = self._groups.get(self._holder)
+        if holder is not None and holder.needs_segments and holder.pinned_segment <= self._first_segment:
+            return False
         return self._releasable_stop() > self._first_segment
 
     def is_over_budget(self) -> bool:
@@ -305,8 +311,8 @@ class SharedLog:
         if stop == self._first_segment:
             return stop
         for log in [*self._groups.values(), *self._departing]:
-            if log.needs_segments:
-                stop = min(stop, log.pinned_segment)
+            if log.needs_segments and log.pinned_segment < stop:
+                stop, self._holder = log.pinned_segment, log.group
         return stop
 
     def _release_segment(self, sequence: int) -> None:

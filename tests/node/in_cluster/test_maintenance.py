@@ -188,7 +188,7 @@ async def test_a_few_deletions_are_flushed_if_searches_would_read_many_bytes_und
         items = [(f"d{n}", b'{"_id":"d%d","pad":"%b"}' % (n, b"x" * size)) for n in range(3)]
         await database.create_documents(world.request(), DB, COLLECTION, items, atomic=False)
         # After a restart, as after a flush, the bytes of these writes no longer count.
-        replicas(world)[0].applied_bytes = 0
+        process.node.metrics.applied_bytes.value = 0
         stored = [key for key, value in member.engine.scan(b"", b"\xff") if b'"pad"' in value]
         if deleted == "documents":
             for id, _ in items:

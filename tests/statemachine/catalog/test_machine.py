@@ -9,7 +9,14 @@ from hypothesis import strategies as st
 from raftdoc.errors import CATALOGUE, StateCorrupt
 from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Incarnation, NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
-from raftdoc.limits import CLUSTER_NODES_MAX, DATABASES_MAX, GROUPS_MAX, SHARDS_MAX
+from raftdoc.limits import (
+    CLUSTER_NODES_MAX,
+    DATABASES_MAX,
+    EARLIER_DATABASES_MAX,
+    EARLIER_GROUPS_MAX,
+    GROUPS_MAX,
+    SHARDS_MAX,
+)
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.machine import CatalogMachine, NodeRecord
 from raftdoc.statemachine.digest import recompute_digest
@@ -102,6 +109,17 @@ def test_database_is_created_once_with_its_options() -> None:
     assert (record.group, record.state, record.replicas, record.preferred_leader) == (1, "open", tuple(NODES), "n2")
     assert (record.options, record.created_ms) == ({"a": 1, "b": 2}, 1_000)
     assert CatalogMachine(catalog.engine, KEYS).databases["shop"] == record
+
+
+def test_an_earlier_cluster_version_allows_fewer_databases_and_groups() -> None:
+    catalog = Catalog()
+    made = catalog.run(*(_database(f"d{number}") for number in range(EARLIER_DATABASES_MAX + 1)), level=2)
+    assert [outcome.code for outcome in made[-2:]] == ["ok", "limit_reached"]
+    assert catalog.one(_database("x")).is_ok
+    catalog, count = Catalog(), EARLIER_GROUPS_MAX // (SHARDS_MAX + 1)
+    made = catalog.run(*(_spread(f"d{number}", SHARDS_MAX) for number in range(count + 1)), level=2)
+    assert [outcome.code for outcome in made[-2:]] == ["ok", "limit_reached"]
+    assert catalog.one(_spread("x", SHARDS_MAX)).is_ok
 
 
 def test_number_of_databases_is_bounded() -> None:
@@ -241,6 +259,7 @@ def test_the_record_of_a_database_says_where_it_was_last_renamed() -> None:
         assert machine.databases["old"].renamed_at == catalog.machine.applied_index
 
 
+@pytest.mark.extended
 def test_groups_of_shards_are_limited() -> None:
     catalog = Catalog()
     parts_max = (GROUPS_MAX - 1) // (SHARDS_MAX + 1)
@@ -249,6 +268,7 @@ def test_groups_of_shards_are_limited() -> None:
     assert catalog.one(_database("small")).is_ok
 
 
+@pytest.mark.extended
 def test_an_unsharded_database_counts_against_the_limit_of_groups() -> None:
     catalog = Catalog()
     count, rest = divmod(GROUPS_MAX - 1, SHARDS_MAX + 1)

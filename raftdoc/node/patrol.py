@@ -1,0 +1,47 @@
+"""Chooses the replicas that one round of periodic work looks at, so that its cost does not grow with idle groups.
+
+The state of a quiescent replica does not change, but time passes for it: documents and keys expire. So each round also
+gets a few of the quiescent replicas, in turn.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from raftdoc.ids import GroupId
+from raftdoc.node.replica import Replica
+
+QUIESCENT_PER_ROUND: Final = 128
+
+
+class Patrol:
+    """Belongs to one periodic task, which gets it from `QuiescentGroups.patrol`."""
+
+    def __init__(self, replicas: Mapping[GroupId, Replica], awake: Mapping[GroupId, Replica]) -> None:
+        self._replicas = replicas
+        self._awake = awake
+        self._kept: dict[GroupId, None] = {}
+        self._left: list[GroupId] = []
+        """The groups that have not had their turn yet."""
+
+    def keep(self, replica: Replica) -> None:
+        """Include a replica in the next round, also if it is quiescent."""
+        self._kept[replica.group] = None
+
+    def round(self) -> list[Replica]:
+        """Return the replicas that were awake at any time since the last round, those that were kept, and some others.
+
+        A round has all replicas, or at least QUIESCENT_PER_ROUND of them.
+        """
+        replicas = self._replicas
+        kept, self._kept = self._kept, {}
+        if len(replicas) - len(self._awake) <= QUIESCENT_PER_ROUND:
+            return list(replicas.values())
+        in_turn: dict[GroupId, None] = {}
+        while len(in_turn) < QUIESCENT_PER_ROUND:
+            self._left = self._left or list(replicas)
+            group = self._left.pop()
+            if group in replicas and group not in self._awake:
+                in_turn[group] = None
+        return [replicas[group] for group in {**self._awake, **kept, **in_turn} if group in replicas]

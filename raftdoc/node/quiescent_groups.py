@@ -1,0 +1,183 @@
+"""Decides when the groups of a node become quiescent, and keeps them out of its periodic work until they wake.
+
+`raftdoc.raft.quiescence` has the protocol. This is the host's part of it: which groups are idle, which peers are live,
+and how fast groups wake that no request waits for.
+
+A replica is *parked* while the node does not tick it. That is so for a quiescent one. After a failure or a restart,
+thousands of replicas wait for an election, and their ticks and Pings would take the time that the elections need. So on
+a crowded node these are parked too, and each tick takes out those whose timeout has passed first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from heapq import heappop, heappush
+from itertools import islice
+from typing import Final
+
+from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
+from raftdoc.limits import NS_PER_MS
+from raftdoc.node.campaigns import CAMPAIGNS_PER_TICK
+from raftdoc.node.health import Verdict
+from raftdoc.node.liveness import Liveness
+from raftdoc.node.patrol import Patrol
+from raftdoc.node.replica import Replica
+from raftdoc.raft import NEVER_DUE_NS
+
+CROWD_COUNT: Final = 128
+"""A node with more awake and leaderless replicas than this is crowded."""
+CROWDED_IDLE_NS: Final = 50 * NS_PER_MS
+"""On a crowded node, a group is idle after this time: it cannot afford seconds of heartbeats for each that wakes."""
+WAKES_PER_TICK: Final = 16
+
+
+class QuiescentGroups:
+    def __init__(
+        self,
+        replicas: Mapping[GroupId, Replica],
+        election_timeout_ns: int,
+        idle_ms: int,
+        touch: Callable[[Replica], None],
+    ) -> None:
+        """`idle_ms`: a group without requests for this long becomes quiescent."""
+        self.awake: dict[GroupId, Replica] = {}
+        """The replicas that are not parked."""
+        self.leaderless: dict[GroupId, int] = {}
+        """The parked replicas that wait for an election, and when each may campaign."""
+        self.liveness = Liveness(election_timeout_ns)
+        self._replicas = replicas
+        self._idle_ns = idle_ms * NS_PER_MS
+        self._touch = touch
+        self._patrols: list[Patrol] = []
+        self.pinged = self.patrol()
+        """Chooses the groups that a Ping names."""
+        self._campaigns: list[tuple[int, GroupId]] = []
+        """A heap of `leaderless`, with outdated items."""
+        self._to_wake: dict[GroupId, None] = {}
+        """The groups that this node leads and has to wake, a few with each tick."""
+        self._is_unfit = False
+
+    @property
+    def quiescent_count(self) -> int:
+        return len(self._replicas) - len(self.awake) - len(self.leaderless)
+
+    @property
+    def is_crowded(self) -> bool:
+        return len(self.awake) + len(self.leaderless) > CROWD_COUNT
+
+    def patrol(self) -> Patrol:
+        """Return a new patrol. Call this before the node has replicas."""
+        self._patrols.append(Patrol(self._replicas, self.awake))
+        return self._patrols[-1]
+
+    def add(self, replica: Replica) -> None:
+        self.awake[replica.group] = replica
+        replica.core.on_liveness(self.liveness.live, 0)
+
+    def remove(self, group: GroupId) -> None:
+        self.awake.pop(group, None)
+        self.leaderless.pop(group, None)
+
+    def place(self, replica: Replica, now_ns: int) -> bool:
+        """Park a replica or end that, after a turn has touched it. Return whether it has just become quiescent."""
+        core, group = replica.core, replica.group
+        was_quiescent = replica.is_parked and group not in self.leaderless
+        if replica.due_ns == NEVER_DUE_NS and core.is_quiescent:
+            self.leaderless.pop(group, None)
+            self._park(replica)
+            replica.quiesced_index = replica.machine.applied_index
+            self._follow(replica)
+            return not was_quiescent
+        if self.is_crowded and group != CATALOG_GROUP and _awaits_only_election(replica):
+            self._park(replica)
+            if self.leaderless.get(group) != replica.due_ns:
+                self.leaderless[group] = replica.due_ns
+                heappush(self._campaigns, (replica.due_ns, group))
+        elif replica.is_parked:
+            self.unpark(replica, now_ns)
+        return False
+
+    def unpark(self, replica: Replica, now_ns: int) -> None:
+        self.leaderless.pop(replica.group, None)
+        self.awake[replica.group] = replica
+        replica.is_parked = False
+        replica.woke_ns = replica.used_ns = now_ns
+
+    def consider(self, replica: Replica, now_ns: int) -> None:
+        """Ask the core of a leader to quiesce if its group is idle. The catalog never is: all requests rely on it."""
+        is_used = replica.served_us != replica.seen_served_us or replica.is_waited_for
+        if is_used or not 0 < replica.used_ns <= now_ns:
+            replica.seen_served_us, replica.used_ns = replica.served_us, now_ns
+            return
+        idle_ns = min(self._idle_ns, CROWDED_IDLE_NS) if self.is_crowded else self._idle_ns
+        if now_ns - replica.used_ns >= idle_ns and replica.group != CATALOG_GROUP:
+            replica.core.quiesce(now_ns)
+
+    def restarted(self, peer: NodeId, now_ns: int) -> None:
+        """Wake the groups that a peer has led or followed before its restart."""
+        for replica in self._replicas.values():
+            replica.core.on_restart(peer, now_ns)
+            self._follow(replica)
+
+    def tick(self, verdict: Verdict, now_ns: int, *, is_unfit: bool) -> None:
+        """Tell the parked replicas what has changed, and wake some. `is_unfit`: this node should not lead."""
+        if verdict.has_news:
+            self._tell(verdict, now_ns)
+        if self.liveness.look(now_ns):
+            for replica in self._replicas.values():
+                replica.core.on_liveness(self.liveness.live, now_ns)
+                self._follow(replica)
+        if is_unfit and not self._is_unfit:
+            self._to_wake.update((group, None) for group, replica in self._replicas.items() if replica.is_leader)
+        self._is_unfit = is_unfit
+        if self._to_wake:
+            self._wake_leaders(now_ns)
+        if self._campaigns:
+            self._unpark_candidates(now_ns)
+
+    def _tell(self, verdict: Verdict, now_ns: int) -> None:
+        for replica in self._replicas.values():
+            if replica.is_parked:
+                replica.take_news(verdict, now_ns)
+        if verdict.is_clock_suspect:
+            # Their timeouts were of another clock.
+            for group in self.leaderless:
+                self._touch(self._replicas[group])
+
+    def _wake_leaders(self, now_ns: int) -> None:
+        for group in list(islice(self._to_wake, WAKES_PER_TICK)):
+            del self._to_wake[group]
+            replica = self._replicas.get(group)
+            if replica is not None and replica.is_leader and (self._is_unfit or replica.core.should_wake):
+                replica.core.wake(now_ns)
+                self._follow(replica)
+
+    def _unpark_candidates(self, now_ns: int) -> None:
+        campaigns, count = self._campaigns, 0
+        while campaigns and campaigns[0][0] <= now_ns and count < CAMPAIGNS_PER_TICK:
+            due_ns, group = heappop(campaigns)
+            if self.leaderless.get(group) == due_ns:
+                self.unpark(self._replicas[group], now_ns)
+                count += 1
+
+    def _park(self, replica: Replica) -> None:
+        if not replica.is_parked:
+            replica.is_parked = True
+            del self.awake[replica.group]
+        replica.core.shrink_log(0)
+        # It may have applied entries in this turn.
+        for patrol in self._patrols:
+            patrol.keep(replica)
+
+    def _follow(self, replica: Replica) -> None:
+        """Act on what the core of a replica has made of an event."""
+        core = replica.core
+        if core.should_wake:
+            self._to_wake[replica.group] = None
+        elif core.is_quiescent != (replica.due_ns == NEVER_DUE_NS):
+            self._touch(replica)
+
+
+def _awaits_only_election(replica: Replica) -> bool:
+    core = replica.core
+    return core.lacks_leader and replica.due_ns == core.campaigns_at_ns() and not replica.to_apply

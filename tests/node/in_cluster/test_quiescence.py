@@ -1,0 +1,171 @@
+"""Quiescent groups in a cluster: everything that works for a group with heartbeats works for them."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from raftdoc.errors import StalenessNotMet
+from raftdoc.ids import NodeId
+from raftdoc.limits import QUIESCE_AFTER_MS
+from raftdoc.node.patrol import QUIESCENT_PER_ROUND
+from raftdoc.node.replica import Replica
+from raftdoc.routing.requests import Request
+from tests.database.leader_world import DB, create, put
+from tests.database.virtual_time import let_pass
+from tests.database.world import World
+
+N1, N2, N3 = map(NodeId, ("n1", "n2", "n3"))
+MANY = 2 * QUIESCENT_PER_ROUND
+
+
+def replicas(world: World, database: str = DB) -> list[Replica]:
+    found = [process.directory.replica(database) for process in world.processes.values()]
+    return [replica for replica in found if replica is not None]
+
+
+async def until_quiescent(world: World) -> None:
+    def are_all() -> bool:
+        nodes = [process.node for process in world.processes.values()]
+        return all(node.quiescent.quiescent_count == len(node.replicas) - 1 for node in nodes)
+
+    await world.until("all groups but the catalog are quiescent", are_all)
+
+
+async def prepare(world: World) -> None:
+    """Create a database with a document, which n3 leads, and wait until it is quiescent and has no lease."""
+    await create(world)
+    await until_quiescent(world)
+    await let_pass(0.5)
+
+
+async def get(world: World, on: NodeId, request: Request) -> object:
+    return await world.database(on).components.reads.get_later(request, DB, "c", "a")
+
+
+def stale(world: World, limit_ms: int | None) -> Request:
+    return replace(world.request(), consistency="stale", max_staleness_ms=limit_ms)
+
+
+async def test_a_request_wakes_a_quiescent_group_and_its_leader_stays() -> None:
+    async with World(3, quiesce_after_ms=100) as world:
+        await prepare(world)
+        terms = [replica.core.term for replica in replicas(world)]
+        assert not world.database(N1).readiness()
+        for on in (N1, N3):
+            assert (await put(world, on)).is_ok
+            await until_quiescent(world)
+            assert await get(world, on, world.request()) is not None
+            await until_quiescent(world)
+        assert [replica.core.term for replica in replicas(world)] == terms
+
+
+@pytest.mark.extended
+async def test_no_group_is_quiescent_before_the_upgrade_is_finished() -> None:
+    async with World(3, old=["n1"], old_level=2, quiesce_after_ms=100) as world:
+        await create(world)
+        await let_pass(2)
+        assert not any(replica.core.is_quiescent for replica in replicas(world))
+        assert world.database(N2).cluster_status().limits["databases_max"] == 256
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("on", [N1, N3])
+async def test_a_stale_read_meets_its_bound_unless_the_node_is_cut_off(on: NodeId) -> None:
+    async with World(3, quiesce_after_ms=100) as world:
+        await prepare(world)
+        request = stale(world, 100)
+        assert await get(world, on, request) is not None
+        assert request.staleness_ms <= 100
+        await until_quiescent(world)
+        await let_pass(0.5)
+        for other in {N1, N2, N3} - {on}:
+            world.hub.cut(on, other)
+        with pytest.raises(StalenessNotMet):
+            await get(world, on, stale(world, 100))
+        assert await get(world, on, stale(world, None)) is not None
+
+
+@pytest.mark.extended
+async def test_a_stale_read_without_a_bound_wakes_the_group_so_that_later_ones_know_their_age() -> None:
+    async with World(3, quiesce_after_ms=1000) as world:
+        await prepare(world)
+        first, second = stale(world, None), stale(world, None)
+        await get(world, N1, first)
+        await let_pass(0.4)
+        await get(world, N1, second)
+        assert second.staleness_ms < 300 < first.staleness_ms
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("fault", ["death", "mute", "deaf", "drain", "stall"])
+async def test_another_node_leads_without_any_request(fault: str) -> None:
+    async with World(3, quiesce_after_ms=100) as world:
+        await prepare(world)
+        first, second, _ = replicas(world)
+        if fault == "death":
+            await world.kill(N3)
+        elif fault == "stall":
+            world.processes[N3].persister.is_stuck = True
+            await world.database(N1).create_database(world.request(), "other", {})
+        elif fault == "drain":
+            world.node(N3).is_draining = True
+        else:
+            for other in (N1, N2):
+                world.hub.cut_one_way(*((N3, other) if fault == "mute" else (other, N3)))
+        await world.until("there is a new leader", lambda: first.is_leader or second.is_leader, timeout_s=5)
+        await world.until("they are quiescent again", lambda: first.is_parked and second.is_parked, timeout_s=10)
+
+
+@pytest.mark.extended
+async def test_a_follower_that_was_down_catches_up_without_an_election() -> None:
+    async with World(3, quiesce_after_ms=100) as world:
+        await prepare(world)
+        await world.kill(N1)
+        await put(world, N3)
+        await until_quiescent(world)
+        leader = replicas(world)[-1]
+        term = leader.core.term
+        await world.start(N1)
+        await until_quiescent(world)
+        assert {replica.machine.applied_index for replica in replicas(world)} == {leader.core.last_index}
+        assert leader.core.term == term
+
+
+@pytest.mark.extended
+async def test_a_flush_truncates_the_log_of_a_quiescent_group_and_leaves_it_so() -> None:
+    async with World(3, quiesce_after_ms=100) as world:
+        await prepare(world)
+        follower = replicas(world)[0]
+        woke_ns, world.node(N1).flushes_wanted = follower.woke_ns, 1
+        await world.until("it is truncated", lambda: follower.core.log.compacted_index == follower.core.last_index)
+        assert (follower.is_parked, follower.woke_ns) == (True, woke_ns)
+
+
+@pytest.mark.extended
+async def test_many_groups_expire_documents_and_survive_a_death_and_a_restart() -> None:
+    async with World(3, quiesce_after_ms=QUIESCE_AFTER_MS // 10) as world:
+        database, names = world.database(N1), [f"t{number}" for number in range(MANY + 4)]
+        for start in range(0, len(names), 20):
+            batch = names[start : start + 20]
+            await asyncio.gather(*[database.create_database(world.request(), name, {}) for name in batch])
+        await database.create_index(world.request(), "t7", "c", {"fields": {"t": 1}, "expire_after_s": 3})
+        body = b'{"_id":1,"t":{"$date":{"$numberLong":"%d"}}}' % world.node(N1).clock.wall_ms()
+        await database.put_document(world.request(), "t7", "c", 1, body, if_match=None, if_none_match=False)
+        await until_quiescent(world)
+        expiring = replicas(world, "t7")
+        assert all(replica.machine.document_bytes for replica in expiring)
+        await world.until("it has expired", lambda: not any(replica.machine.document_bytes for replica in expiring))
+        await until_quiescent(world)
+
+        await world.kill(N3)
+        await world.until("all have a leader", lambda: all(map(world.leader_of, names)), timeout_s=5)
+        await until_quiescent(world)
+        await world.start(N3)
+        await world.until("they wait in turn", lambda: world.node(N3).quiescent.leaderless)
+        assert len(world.database(N3).readiness()) < QUIESCENT_PER_ROUND
+        await world.until("it is ready", lambda: not world.database(N3).readiness(), timeout_s=5)
+        assert all(map(world.leader_of, names))
+        await until_quiescent(world)
