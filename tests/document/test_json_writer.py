@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 
 from raftdoc.document import document_of, encode_json, parse_document, with_id
 from raftdoc.document.json_writer import double_text, encode_each, encode_to_keep, string_text, writer
+from raftdoc.document.strict_json import NOT_NORMAL, parse_normal
 
 from .values import json_values
 
@@ -116,3 +117,11 @@ def test_what_is_kept_takes_no_more_memory_than_it_needs(keep: Callable[[Any], b
 @pytest.mark.parametrize("values", [[], [1], [",\n,", {"a": ["\n", 1e16]}, [], None]])
 def test_many_values_are_written_as_each_alone(values: list[object]) -> None:
     assert encode_each(values) == [*map(encode_json, values)]
+
+
+@pytest.mark.parametrize(
+    ("body", "is_quick"),
+    [(b"[0.0012345678901234567]", True), (b"[0.0012345678901234567,9223372036854775808]", False)],
+)
+def test_a_long_fraction_is_not_taken_for_a_large_integer(body: bytes, is_quick: bool) -> None:
+    assert (parse_normal(body) is not NOT_NORMAL) == is_quick
