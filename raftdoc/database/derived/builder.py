@@ -30,12 +30,13 @@ Steps: TypeAlias = Generator[None, None, None]
 
 FORMAT: Final = 2
 """The version of `SegmentRows`."""
-FLUSH_ROWS: Final = 256
-"""While clients read the index. Otherwise a flush waits for DELTA_MAX: a row costs less in a larger segment."""
+FLUSH_ROWS: Final = 64
+"""A read of such a delta costs about as much as its flush. Without reads, a flush waits for DELTA_MAX rows, because a
+row costs less in a larger segment."""
 FLUSH_AFTER_NS: Final = 500 * NS_PER_MS
 """A shorter delta becomes a segment after this time."""
 IDLE_AFTER_NS: Final = 2000 * NS_PER_MS
-STEP_ROWS: Final = 256
+STEP_ROWS: Final = 1024
 STEP_BYTES: Final = 1 * MIB
 ROW_BYTES: Final = 150
 """The memory for the id and the revision of a row while its segment is written."""

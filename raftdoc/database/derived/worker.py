@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftdoc.database.derived.builder import Builder, JobKind, Steps
+from raftdoc.database.derived.builder import FLUSH_ROWS, Builder, JobKind, Steps
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.background_tasks import BackgroundTasks
@@ -29,7 +29,7 @@ log = logging.getLogger("raftdoc.database")
 
 WORK: Final = "building a search index"
 ROUND_INTERVAL_S: Final = 0.25
-CORE_SHARE: Final = 0.3
+CORE_SHARE: Final = 0.25
 """The builds take this share of the time while clients write and no read waits for them."""
 JOBS_MAX: Final = 4
 MERGES_MAX: Final = 2
@@ -109,11 +109,11 @@ class DerivedWorker:
         self._patrol = node.quiescent.patrol()
 
     def applied(self, replica: Replica) -> None:
-        """Look for work at once if a derived index waits for its repair: a client is about to use it."""
+        """Look for work at once if clients read an index with a long delta, or are about to read a new one."""
         machine = replica.machine
         if isinstance(machine, DatabaseMachine) and machine.has_derived:
             self._has_writes = True
-            if any(index.generation is None and not index.failure for index, _ in _derived_of(replica)):
+            if any(_is_urgent(index, found.mark) for index, found in _derived_of(replica)):
                 self._has_news.set()
 
     async def run(self) -> None:
@@ -229,11 +229,17 @@ class DerivedWorker:
 
     async def _step(self, steps: Steps, *, is_awaited: bool) -> bool:
         """Run one step, and return whether it was the last."""
-        started_ns, self._has_writes = self._now_ns(), False
+        started_ns = self._now_ns()
         is_last = await finished(self._node.executors.derive(next, steps, True))
-        if self._has_writes and not is_awaited:
+        has_writes, self._has_writes = self._has_writes, False
+        if has_writes and not is_awaited:
             await asyncio.sleep(min((self._now_ns() - started_ns) / NS_PER_S * (1 / CORE_SHARE - 1), REST_S_MAX))
         return bool(is_last)
+
+
+def _is_urgent(index: DerivedIndex, mark: Mark) -> bool:
+    lag = index.lag(mark)
+    return not index.failure and (lag is None or (index.is_read and lag >= FLUSH_ROWS))
 
 
 def _derived_of(replica: Replica | None) -> Iterator[tuple[DerivedIndex, Found]]:

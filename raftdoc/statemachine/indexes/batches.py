@@ -59,6 +59,8 @@ def build_together(
     claimed: Container[bytes] = (),
 ) -> bool:
     """Add the documents of a step to an index that is being built. Those in `claimed` have their claims already."""
+    if index.definition.is_derived and index.ignores(b"".join(bodies)):
+        return True
     documents = _decoded(staged, [index], id_keys, bodies)
     batch = None if documents is None else _batch(staged, index, documents)
     if batch is None or not _is_free(staged, batch, ledger):
