@@ -51,7 +51,7 @@ from raftdoc.query.stages.stage import (
     with_yield_points,
 )
 from raftdoc.query.stages.unwind import build_unwind
-from raftdoc.query.stages.vector_search import build_vector_search
+from raftdoc.query.stages.vector_search import before_stages, build_vector_search
 from raftdoc.query.stages.windows.fill import build_fill
 from raftdoc.query.stages.windows.stage import build_set_window_fields
 from raftdoc.query.values.collation import Collation
@@ -198,6 +198,8 @@ def _parse(spec: Value, pointer: str, setting: Setting) -> Pipeline:
     stages = _parse_stages(spec, pointer, setting)
     if stages and isinstance(stages[0], Several):
         stages[:1] = stages[0].stages
+        if "$vectorSearch" in spec[0]:
+            stages[0] = before_stages(stages[0], spec[1:])
     # The shards of a database have to agree on the order of the outermost stages, so the reader rewrites these.
     return Pipeline(rewritten(stages) if setting.inside else with_limits(stages))
 

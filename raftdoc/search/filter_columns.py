@@ -113,8 +113,8 @@ def chosen_rows(node: Node, columns: Mapping[Path, Column], row_count: int) -> C
         return Chosen(np.zeros(row_count, bool), np.ones(row_count, bool))
 
     def joined(children: Sequence[Node], join: np.ufunc, *, start: bool) -> Chosen:
-        total = of(Always(start))
-        for child in children:
+        total = of(children[0] if children else Always(start))
+        for child in children[1:]:
             for flags, more in zip(total, of(child), strict=True):
                 join(flags, more, out=flags)
         return total

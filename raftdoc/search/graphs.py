@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import resource
 import threading
 from pathlib import Path
 from typing import Final
@@ -17,6 +18,7 @@ from raftdoc.search.arrays import Array
 VERSION: Final[str] = usearch.__version__
 EDGES: Final = 16
 BUILD_CANDIDATES: Final = 100
+CANDIDATES_MIN: Final = 20
 LINK_BYTES: Final = 180
 """The size of a row without its vector."""
 BYTES_FROM_DIMENSIONS: Final = 64
@@ -38,10 +40,13 @@ class Graph:
             dtype="i8" if self._has_bytes else "f32",
             connectivity=EDGES,
             expansion_add=BUILD_CANDIDATES,
+            expansion_search=CANDIDATES_MIN,
             enable_key_lookups=False,
         )
         # The library has one workspace for each thread that it expects, and it does not know ours.
         self._lock = threading.Lock()
+        self._is_in_memory = False
+        """Whether the last search has read nothing from the disk."""
         if path is not None:
             try:
                 self._index.view(str(path))
@@ -59,10 +64,24 @@ class Graph:
         path.write_bytes(data)
 
     def candidates(self, vector: Array, count: int) -> Array:
-        """Return about the nearest rows, in ascending order."""
+        """Return about the nearest rows, from the nearest on."""
         with self._lock:
-            found = self._index.search(self._stored(vector[None, :])[0], count, threads=1)
-        return np.sort(found.keys.astype(np.int64))
+            return self._search(vector, count)
+
+    def candidates_at_once(self, vector: Array, count: int) -> Array | None:
+        """Return the same. None: it would have to wait for another thread, or probably for the disk."""
+        if not self._is_in_memory or not self._lock.acquire(blocking=False):
+            return None
+        try:
+            return self._search(vector, count)
+        finally:
+            self._lock.release()
+
+    def _search(self, vector: Array, count: int) -> Array:
+        reads_before = resource.getrusage(resource.RUSAGE_SELF).ru_majflt
+        found = self._index.search(self._stored(vector[None, :])[0], count, threads=1)
+        self._is_in_memory = resource.getrusage(resource.RUSAGE_SELF).ru_majflt == reads_before
+        return found.keys.astype(np.int64)
 
     def _stored(self, vectors: Array) -> Array:
         if not self._has_bytes:

@@ -25,7 +25,7 @@ from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.vector import VectorField, filter_paths, vector_fields
 from raftdoc.search.arrays import Array, ArrayFile, write_arrays
 from raftdoc.search.filter_columns import Column, ColumnWriter, chosen_rows
-from raftdoc.search.graphs import VERSION, Graph
+from raftdoc.search.graphs import CANDIDATES_MIN, VERSION, Graph
 from raftdoc.search.similarity import prepared, scores, vectors_of
 from raftdoc.storage.segments import content_of
 
@@ -33,7 +33,11 @@ COLUMNS: Final = "columns"
 GRAPH_ROWS_MIN: Final = 4096
 GRAPH_ELEMENTS_MIN: Final = 1 << 20
 """A segment needs both for a graph. A smaller one is scanned in about the time of a search in a graph."""
-CANDIDATES_MIN: Final = 64
+BRIEF_ELEMENTS_MAX: Final = 1 << 17
+BRIEF_CANDIDATE_ELEMENTS_MAX: Final = 1 << 16
+"""A scan of this many elements, or a search in a graph for candidates with as many, takes about a millisecond."""
+PART_ROWS: Final = 128
+SCORED_FOR_EACH: Final = 2
 ROWS_FOR_CANDIDATE: Final = 25
 """To scan this many rows takes as long as one more candidate of a graph."""
 
@@ -158,20 +162,25 @@ class _Query:
         found = scores(matrix, np.arange(len(matrix)), self._vector, self._field)
         return [score if counts else None for score, counts in zip(found.tolist(), is_valid, strict=True)]
 
-    def neighbours(self, segment: LiveSegment, filter: Node) -> Iterator[Neighbour]:
+    def neighbours(self, segment: LiveSegment, filter: Node) -> Iterator[Neighbour | None]:
         searcher, id_key = cast(_Searcher, segment.segment.searcher), segment.segment.rows.id_key
         vectors, chosen = searcher.fields[self._field.path], chosen_rows(filter, searcher.columns, len(segment.live))
         left = np.frombuffer(segment.live, bool) & vectors.is_valid & chosen.possible
         for rows in self._rounds(vectors.graph, left):
+            if rows is None or len(rows) * self._field.dimensions > BRIEF_ELEMENTS_MAX:
+                yield None
+            if rows is None:
+                continue
             negated = -scores(vectors.matrix, rows, self._vector, self._field)
-            for position in _ascending(negated, self._search.limit):
-                row = int(rows[position])
-                yield Neighbour(float(negated[position]), id_key(row), bool(chosen.certain[row]))
+            for positions in _ascending(negated, self._search.limit):
+                some = rows[positions]
+                id_keys = map(id_key, some.tolist())
+                yield from map(Neighbour, negated[positions].tolist(), id_keys, chosen.certain[some].tolist())
 
-    def _rounds(self, graph: Graph | None, left: Array) -> Iterator[Array]:
+    def _rounds(self, graph: Graph | None, left: Array) -> Iterator[Array | None]:
         """Yield the rows that are flagged in `left`: the candidates of the graph, more of them, and then all others.
 
-        Only a filter that needs the documents asks for a second round.
+        Only a filter that needs the documents asks for a second round. None: as in `neighbours`.
         """
         wanted, total = self._search.candidate_count, len(left)
         if graph is not None and wanted is not None and (left_count := int(np.count_nonzero(left))):
@@ -179,20 +188,27 @@ class _Query:
             # The graph knows neither the filter nor the dead rows, so it is asked for as many more as they take.
             count = ceil(wanted * total / left_count)
             while count * ROWS_FOR_CANDIDATE < left_count:
-                rows = graph.candidates(self._vector, count)
+                is_brief = count * self._field.dimensions <= BRIEF_CANDIDATE_ELEMENTS_MAX
+                if (rows := graph.candidates_at_once(self._vector, count) if is_brief else None) is None:
+                    yield None
+                    rows = graph.candidates(self._vector, count)
                 rows, count = rows[left[rows]], 4 * count
                 # With few of them, the filter has taken the neighbourhood, and the graph is poor at its edge.
                 if taken or len(rows) >= max(self._search.limit, wanted // 2):
                     left[rows], taken = False, taken + len(rows)
-                    yield rows
+                    # The order of the graph is nearly that of the scores, so most searches score only the first part.
+                    yield from map(np.sort, np.split(rows, [SCORED_FOR_EACH * self._search.limit]))
         yield np.flatnonzero(left)
 
 
-def _ascending(values: Array, first_count: int) -> Iterator[int]:
-    """Yield the positions of values in their stable order. The later ones are sorted only if they are asked for."""
+def _ascending(values: Array, first_count: int) -> Iterator[Array]:
+    """Yield the positions of values in their stable order, in parts. The later ones are sorted only when needed."""
     done = 0
-    if len(values) > first_count:
-        first = np.flatnonzero(values <= np.partition(values, first_count - 1)[first_count - 1])
-        yield from first[np.argsort(values[first], kind="stable")]
+    if len(values) > PART_ROWS:
+        count = min(first_count, len(values))
+        first = np.flatnonzero(values <= np.partition(values, count - 1)[count - 1])
+        yield first[np.argsort(values[first], kind="stable")]
         done = len(first)
-    yield from np.argsort(values, kind="stable")[done:]
+    order = np.argsort(values, kind="stable")
+    for start in range(done, len(order), PART_ROWS):
+        yield order[start : start + PART_ROWS]

@@ -52,7 +52,7 @@ def search(library, index, segment, vectors, filter_, members):
     for vector in vectors:
         asked = parse_vector_search({"path": "v", "queryVector": vector.tolist(), "limit": LIMIT, **members}, "")
         neighbours = library.query(vector_fields(index)[0], asked).neighbours(segment, root)
-        found.append({each.id_key for each in islice(neighbours, LIMIT)})
+        found.append({each.id_key for each in islice(filter(None, neighbours), LIMIT)})
     return found, (time.process_time() - started) * 1000 / len(vectors)
 
 

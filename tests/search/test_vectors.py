@@ -7,12 +7,16 @@ import struct
 from random import Random
 
 import numpy as np
+import orjson
 import pytest
 
 from raftdoc.document.tagged import binary_value
 from raftdoc.errors import InvalidQuery
+from raftdoc.query.context import Budget, Context
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.query.plans.inline_cost import VECTOR_ELEMENTS_MAX, is_brief, vector_bytes
+from raftdoc.query.reads.prepared import KINDS
 from raftdoc.search import vector_index
 from tests.search.lagging import Lagging
 
@@ -176,3 +180,52 @@ def test_a_fusion_adds_the_weighted_ranks_of_what_the_caller_may_see(tmp_path):
         {"inputPipelineName": "near", "rank": 1, "weight": 2, "value": 0.5, "details": []},
     ]
     assert collection.aggregate({"$rankFusion": fusion}, {"$limit": 1}) == [documents[0]]
+
+
+@pytest.mark.parametrize(
+    "stages",
+    [
+        [{"$project": {"v": 0}}],
+        [{"$project": {"v": 1}}],
+        [{"$project": {"o": 1}}],
+        [{"$project": {"o": 0}}],
+        [{"$project": {"_id": 0}}],
+        [{"$project": {"_id": 1}}],
+        [{"$project": {"_id": 1, "o": 0}}],
+        [{"$project": {"v.x": 0}}],
+        [{"$project": {"w": "$v"}}],
+        [SCORE],
+        [{"$set": SCORE["$project"]}, {"$project": {"v": False}}],
+        [{"$set": {"w": "$v"}}, {"$project": {"v": 0}}],
+    ],
+)
+def test_a_vector_is_left_undecoded_only_if_no_stage_can_tell(tmp_path, stages):
+    others = [1, {"v": [1]}, {"v": [[1], "]"]}, {"v": []}, {'x"v': [2]}]
+    documents = [{"_id": n, "o": other, "v": [1, n], "z": [n]} for n, other in enumerate(others)]
+    collection, first = Lagging(tmp_path, index_of(2), documents), search([1, 0])
+    assert collection.aggregate(first, *stages) == collection.aggregate(first, {"$skip": 0}, *stages)
+
+
+def test_only_a_short_vector_of_numbers_is_brief():
+    assert is_brief({"pipeline": [search([0.5] * 384), SCORE]})
+    assert not is_brief({"pipeline": [search([0.5] * (VECTOR_ELEMENTS_MAX + 1))]})
+    assert not is_brief({"pipeline": [search([0.5], filter={"a": {"$regex": "a.*b"}})]})
+    bodies = [orjson.dumps({"pipeline": [stage]}) for stage in (search([1, 2]), search([{}]), {"$set": search([1])})]
+    assert [*map(vector_bytes, bodies)] == [3, 0, 0]
+
+
+def test_a_search_stays_on_the_event_loop_only_while_its_work_is_short(tmp_path, monkeypatch):
+    monkeypatch.setattr(vector_index, "BRIEF_ELEMENTS_MAX", 10)
+    collection = Lagging(tmp_path, index_of(2), [{"_id": n, "v": [1, n], "a": n, "other": n} for n in range(9)])
+
+    def stays(filter_):
+        parse, work = KINDS["aggregate"]
+        stage, context = search([1, 0], filter=filter_), Context(budget=Budget(on_loop=True))
+        answer = next(filter(None, work(parse({"pipeline": [stage]}).query)(collection.reader(), context)))
+        assert [*map(orjson.loads, answer.documents)] == collection.aggregate(stage)
+        return context.budget.on_loop
+
+    few = {"a": {"$lt": 4}}
+    assert (stays(few), stays({}), stays(few | {"other": 2})) == (True, False, False)
+    collection.put({"_id": 9, "v": [1, 0], "a": 0})
+    assert not stays(few)

@@ -54,6 +54,7 @@ from raftdoc.errors import (
     UpgradeUnfinished,
 )
 from raftdoc.limits import BODY_DEPTH_MAX, NS_PER_MS, QUERY_PARSED_AT_ONCE_BYTES_MAX
+from raftdoc.query.plans.inline_cost import vector_bytes
 from raftdoc.query.plans.position_token import decode_position
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindAnswer, Stats, ValuesAnswer
@@ -622,7 +623,7 @@ class Queries:
             lambda text: read(parse_object(text, depth_max=BODY_DEPTH_MAX)),
             call.body,
             call.request.deadline_ns,
-            at_once_bytes=QUERY_PARSED_AT_ONCE_BYTES_MAX,
+            at_once_bytes=QUERY_PARSED_AT_ONCE_BYTES_MAX + vector_bytes(call.body),
         )
 
     def _with_pending(self, read: Callable[[JsonObject], ReadRequest[Q]], body: JsonObject) -> ReadRequest[Q]:

@@ -25,10 +25,11 @@ class VectorQuery(Protocol):
     def scores(self, documents: Sequence[dict[str, Any]]) -> list[float | None]:
         """Return the score that each document would have in a segment. None: it has no valid vector."""
 
-    def neighbours(self, segment: LiveSegment, filter: Node) -> Iterator[Neighbour]:
+    def neighbours(self, segment: LiveSegment, filter: Node) -> Iterator[Neighbour | None]:
         """Yield each live row once that has a vector and may match the filter.
 
         An exact search yields them in order. Otherwise, the rows that it has missed at first come late.
+        None comes before work that may take too long for the event loop.
         """
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from array import array
+from math import hypot
 from typing import Any, Final, NamedTuple
 
 from raftdoc.errors import shown
@@ -33,6 +34,8 @@ class VectorSearch(NamedTuple):
     spec: dict[str, Any]
     """As it was written, for the shards of a join."""
     pointer: str
+    is_dropped: bool = False
+    """Whether the pipeline drops the field with the vector before anything reads it."""
 
 
 def parse_vector_search(spec: dict[str, Any], pointer: str) -> VectorSearch:
@@ -63,8 +66,8 @@ def _vector(value: Any, pointer: str) -> array[float]:
     if vector is None:
         detail = f"queryVector must be an array of numbers or a binary vector, not {shown(value)}"
         raise fault(detail, pointer, TYPE_MISMATCH)
-    # No comparison with NaN holds.
-    if not all(map(ELEMENT_MAX.__gt__, map(abs, vector))):
+    # No comparison with NaN holds. No element is larger than the length, which is much quicker to get.
+    if not hypot(*vector) < ELEMENT_MAX and not all(map(ELEMENT_MAX.__gt__, map(abs, vector))):
         wrong = next(each for each in vector if not abs(each) < ELEMENT_MAX)
         detail = f"the elements of queryVector must be between -{ELEMENT_MAX:g} and {ELEMENT_MAX:g}, not {wrong:g}"
         raise fault(detail, pointer, BAD_VALUE)

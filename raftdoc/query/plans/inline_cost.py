@@ -7,6 +7,7 @@ A brief request has few parts, and only operators whose work is proportional to 
 
 from __future__ import annotations
 
+import re
 from typing import Any, Final
 
 from raftdoc.query.values.regex import PATTERN, plain_prefix
@@ -17,6 +18,10 @@ SPEC_PARTS_MAX: Final = 48
 TEXT_LENGTH_MAX: Final = 1000
 LARGE_DOCUMENT_BYTES: Final = 16 * 1024
 """A larger document may make a brief request take longer than a millisecond: see `Budget.on_loop`."""
+VECTOR_ELEMENTS_MAX: Final = 2048
+VECTOR_BYTES_MAX: Final = 24 * 1024
+"""A `queryVector` up to these sizes counts as one part: nothing is compiled for its elements."""
+_BEFORE_VECTOR: Final = re.compile(rb'\{"pipeline": ?\[\{"\$vectorSearch": ?\{[^][{}]{0,200}"queryVector": ?\[')
 
 BRIEF_OPERATORS: Final = frozenset(
     {
@@ -60,9 +65,31 @@ def is_brief(asked: Any) -> bool:
                 continue
             for name in node:
                 if name[:1] == "$" and name not in BRIEF_OPERATORS and not _is_prefix(node, name):
-                    return False
-            parts += node.values()
+                    if name != "$vectorSearch" or len(node) > 1 or not _has_short_vector(search := node[name]):
+                        return False
+                    parts.append({**search, "queryVector": None})
+                    break
+            else:
+                parts += node.values()
     return True
+
+
+def _has_short_vector(search: Any) -> bool:
+    match search:
+        case {"queryVector": list(elements)}:
+            return len(elements) <= VECTOR_ELEMENTS_MAX
+        case {"queryVector": {"$binary": {"base64": str(text)}}}:
+            return len(text) <= VECTOR_BYTES_MAX
+    return False
+
+
+def vector_bytes(body: bytes) -> int:
+    """Return how many bytes of an aggregation's JSON are surely the numbers of a short `queryVector`."""
+    if (before := _BEFORE_VECTOR.match(body)) is None:
+        return 0
+    start = before.end()
+    stop = body.find(b"]", start, start + VECTOR_BYTES_MAX)
+    return stop - start if stop >= 0 and all(body.find(mark, start, stop) < 0 for mark in b'[{"') else 0
 
 
 def _is_prefix(condition: dict[str, Any], name: str) -> bool:

@@ -13,7 +13,7 @@ Safety: the filter has the row filter of the caller. So a search must not stop b
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any, NamedTuple, Protocol
 
 import orjson
@@ -45,7 +45,11 @@ class Hit(NamedTuple):
 
 
 def fetched_hits(
-    hits: Iterable[Hit | None], reader: DocumentReader, predicate: Predicate | None, counters: Counters
+    hits: Iterable[Hit | None],
+    reader: DocumentReader,
+    predicate: Predicate | None,
+    counters: Counters,
+    decode: Callable[[bytes], Document] = orjson.loads,
 ) -> Rows:
     """Yield the rows of the hits that match. None is a pause. A row with metadata has no body, which would lack it."""
     budget, row_count, byte_count = counters.budget, 0, 0
@@ -60,7 +64,7 @@ def fetched_hits(
         counters.examine()
         if len(body) > LARGE_DOCUMENT_BYTES:
             yield from budget.leave_loop()
-        document = None if predicate is None and metadata is None else orjson.loads(body)
+        document = None if predicate is None and metadata is None else decode(body)
         if document is not None and metadata is not None:
             document[METADATA] = metadata
         if predicate is None or document is None or predicate(document):

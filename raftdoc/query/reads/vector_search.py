@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
+from functools import partial
+from itertools import chain, islice
 from typing import Final, cast
 
 import orjson
 
+from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import shown
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.query.context import Budget, Context
@@ -22,7 +25,7 @@ from raftdoc.query.filters.nearest import VECTOR_METADATA, VectorSearch
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.vector import VECTOR, VectorField, vector_fields
 from raftdoc.query.plans.counters import Counters
-from raftdoc.query.plans.execute import Predicate, Rows
+from raftdoc.query.plans.execute import Document, Predicate, Rows
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.plans.requirements import PlanRequirements
@@ -32,6 +35,7 @@ from raftdoc.query.values.literals import fault
 
 INDEX_NOT_FOUND: Final = 27
 """MongoDB's number."""
+BRIEF_LIMIT_MAX: Final = 100
 DELTA_STEP: Final = 32
 """The documents of the delta that are scored together."""
 
@@ -49,14 +53,19 @@ class VectorRead:
     def rows(self, reader: DocumentReader, context: Context, counters: Counters, after: Position | None) -> Rows:
         assert after is None, after
         view, budget, predicate = reader.derived(self.index), counters.budget, self.filter.bind(context)
-        yield from budget.leave_loop()
         split = yield from view.split(budget)
+        if split.delta or self.search.limit > BRIEF_LIMIT_MAX:
+            yield from budget.leave_loop()
         query = cast(VectorLibrary, (yield from view.library(budget))).query(self.field, self.search)
         delta = yield from self._of_delta(query, split, reader, predicate, budget)
-        neighbours = heapq.merge(delta, *[query.neighbours(each, self.filter.root) for each in split.segments])
-        nearest = yield from self._first_matches(neighbours, reader, predicate, counters)
+        begun = []
+        for segment in split.segments:
+            begun.append((yield from self._begun(query.neighbours(segment, self.filter.root), budget)))
+        nearest = yield from self._first_matches(heapq.merge(delta, *begun), reader, predicate, counters)
         hits = [Hit(each.id_key, dict.fromkeys(VECTOR_METADATA, -each.negated_score)) for each in sorted(nearest)]
-        yield from fetched_hits(hits, reader, predicate, counters)
+        is_unread = self.search.is_dropped and self.filter.is_everything
+        decode = partial(without_vector, self.field.path) if is_unread else orjson.loads
+        yield from fetched_hits(hits, reader, predicate, counters, decode)
 
     def count(self, reader: DocumentReader, context: Context, counters: Counters) -> Generator[None, None, int | None]:
         yield from ()
@@ -78,12 +87,28 @@ class VectorRead:
             yield None
         return heapq.nsmallest(self.search.limit, found)
 
+    def _begun(
+        self, neighbours: Iterator[Neighbour | None], budget: Budget
+    ) -> Generator[None, None, Iterator[Neighbour]]:
+        """Return the neighbours. On the event loop, take at once as many as a search needs if they all match."""
+        first: list[Neighbour] = []
+        for each in neighbours if budget.on_loop else ():
+            if each is None:
+                yield from budget.leave_loop()
+                break
+            first.append(each)
+            if len(first) == self.search.limit:
+                break
+        yield None
+        return chain(first, filter(None, neighbours))
+
     def _first_matches(
         self, neighbours: Iterable[Neighbour], reader: DocumentReader, predicate: Predicate, counters: Counters
     ) -> Generator[None, None, list[Neighbour]]:
         found: list[Neighbour] = []
         for each in neighbours:
             if not each.is_match:
+                yield from counters.budget.leave_loop()
                 body = reader.get(each.id_key)
                 assert body is not None, each.id_key
                 counters.examine()
@@ -95,6 +120,18 @@ class VectorRead:
             if len(found) == self.search.limit:
                 break
         return found
+
+
+def without_vector(name: str, body: bytes) -> Document:
+    """Return a document that has a vector in a member. An empty array may take its place, which is much quicker."""
+    head, found, tail = body.partition(encode_json(name) + b":[")
+    if found:
+        # The first member with this name may be an inner one. Then the text is no JSON, or still has the vector.
+        with suppress(orjson.JSONDecodeError):
+            document: Document = orjson.loads(head + found + tail[tail.find(b"]") :])
+            if document.get(name) == []:
+                return document
+    return cast(Document, orjson.loads(body))
 
 
 def vector_plan(wanted: PlanRequirements, reader: DocumentReader) -> tuple[Plan, VectorRead]:

@@ -5,7 +5,9 @@
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final, cast
 
 from raftdoc.document.path import is_object
 from raftdoc.query.expressions.scope import Value
@@ -18,7 +20,7 @@ from raftdoc.query.stages.facet import NOT_IN_FACET
 from raftdoc.query.stages.members import check_stage, typed_member
 from raftdoc.query.stages.plain import Limit, Match
 from raftdoc.query.stages.sort import SortStage
-from raftdoc.query.stages.stage import Setting, Several
+from raftdoc.query.stages.stage import Setting, Several, Stage
 from raftdoc.query.values.literals import fault
 
 NOT_FIRST: Final = 40602
@@ -42,6 +44,31 @@ def build_vector_search(spec: Value, pointer: str, setting: Setting) -> Several:
     setting.reading.metadata = VECTOR_METADATA
     match = Match(Filter(And((Nearest(search), own.root))), conditions, pointer, None)
     return Several((match, SortStage(BY_SCORE, pointer), Limit(search.limit)))
+
+
+def before_stages(stage: Stage, later: Sequence[Value]) -> Stage:
+    """Return the first stage of a `$vectorSearch`, with what the specifications of the later ones tell about it."""
+    match = cast(Match, stage)
+    nearest, own = cast(And, match.filter.root).children
+    search = cast(Nearest, nearest).search
+    if "." in search.path or not _drops(later, search.path):
+        return stage
+    return replace(match, filter=Filter(And((Nearest(search._replace(is_dropped=True)), own))))
+
+
+def _drops(specs: Sequence[Value], name: str) -> bool:
+    """Return whether valid stages surely drop a member of their input, and read only metadata until then."""
+    for spec in specs:
+        ((stage, members),) = spec.items()
+        if stage not in ("$project", "$set", "$addFields") or any(path.startswith(f"{name}.") for path in members):
+            return False
+        flags = {path: value for path, value in members.items() if not (is_object(value) and "$meta" in value)}
+        if any(type(value) not in (int, bool) for value in flags.values()):
+            return False
+        if stage == "$project":
+            includes = any(flags.values()) if flags.keys() == {"_id"} else any(map(flags.get, flags.keys() - {"_id"}))
+            return not flags[name] if name in flags else includes or not flags
+    return False
 
 
 def check_place(name: str, pointer: str, setting: Setting, *, not_first: int) -> None:
