@@ -74,7 +74,7 @@ INDEXES = [
 def find(
     where: dict[str, Any], sort: dict[str, int], limit: int = 0, skip: int = 0, fields: Any = None, of: str = "orders"
 ) -> Callable[[Any], Any]:
-    return lambda db: list(db[of].find(where, fields, sort=list(sort.items()), limit=limit, skip=skip))
+    return lambda db: list(db[of].find(where, fields, sort=list(sort.items()) or None, limit=limit, skip=skip))
 
 
 def pipeline(*stages: dict[str, Any], of: str = "orders") -> Callable[[Any], Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import shutil
@@ -13,7 +14,7 @@ from typing import Any, Final
 
 from raftdoc.client.control import NodeUnreachable, call
 
-from .machine import LOOPBACK, ComparisonFailed, Machine, listens, output_of, program
+from .machine import LOOPBACK, POLL_S, ComparisonFailed, Machine, listens, output_of, program
 
 NODES: Final = range(3)
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -36,7 +37,7 @@ class Raftdoc:
             self.mongo_uri = f"mongodb://{LOOPBACK}:{mongo_port}/?replicaSet=rs"
         command = [sys.executable, "-m", "raftdoc", "dev", *flags]
         self.process_ids = [machine.start(command, signal.SIGTERM, **self._options)]
-        machine.wait_until("raftdoc is ready", lambda: all(map(_is_ready, self.urls)))
+        machine.wait_until("raftdoc is ready", lambda: all(map(is_ready, self.urls)))
 
     def command(self, name: str, *flags: object) -> str:
         """Return what a command of this checkout's `raftdoc` prints."""
@@ -164,7 +165,15 @@ def postgres_programs() -> Path:
     return (of_debian[-1] if of_debian else Path(program("initdb")).resolve()).parent
 
 
-def _is_ready(url: str) -> bool:
+async def indexed(collection: Any) -> None:
+    """Wait until the node that answers has all documents of a collection in the segments of its derived indexes."""
+    while True:
+        if not any(each["derived"]["lag"] for each in await collection.indexes() if "derived" in each):
+            return
+        await asyncio.sleep(POLL_S)
+
+
+def is_ready(url: str) -> bool:
     try:
         return call("GET", f"{url}/readyz", timeout_s=2.0).status == 200
     except NodeUnreachable:

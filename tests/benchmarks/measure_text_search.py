@@ -1,0 +1,209 @@
+"""Measures what a text index costs, on real nodes. It needs Linux.
+
+    python -m tests.benchmarks.measure_text_search writes [--seconds 5] [--rounds 3]
+    python -m tests.benchmarks.measure_text_search fresh [--documents 100000] [--seconds 5]
+    python -m tests.benchmarks.measure_text_search restart [--documents 1000000] [--build-mib 512]
+
+A document has 400 bytes, and about 50 of 54,000 words, whose frequencies follow Zipf's law. None is a stop word.
+
+writes    Three nodes take documents with a text index, and in turn without: singly from 64 tasks, and in bulks of 1,000
+          from four. "Until indexed" also counts the time until each node has all of them in its segments.
+fresh     One client of three nodes replaces a random document, and searches for its new word.
+restart   One node builds the index, and its peak of memory is taken, without mapped files. It is killed while it takes
+          writes, and started. The time runs from the start of the process until a search has found the last write.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from itertools import accumulate, count, product
+from pathlib import Path
+from random import Random
+from statistics import median, quantiles
+from typing import Any, Final
+
+import uvloop
+
+from raftdoc import AsyncClient, ClientOptions
+from raftdoc.limits import KIB, MIB
+from raftdoc.testing import LocalCluster
+
+from .machine import ComparisonFailed, processor_s
+from .systems import indexed
+
+SYLLABLES: Final = "ba ko mu ti ra zo vi nu po da lo fi ga hu su"
+TEXT_BYTES: Final = 375
+BULK: Final = 1000
+PATIENCE_S: Final = 600
+
+
+class Documents:
+    """Each text is another place of one long text, which is much quicker than to draw its words."""
+
+    def __init__(self) -> None:
+        self._random = Random(1)
+        self.words = words = [
+            "".join(parts) for length in (2, 3, 4) for parts in product(SYLLABLES.split(), repeat=length)
+        ]
+        weights = [*accumulate(1 / rank for rank in range(1, len(words) + 1))]
+        self._text = " ".join(self._random.choices(words, cum_weights=weights, k=1_000_000))
+
+    def one(self, id: int, first_word: str = "") -> dict[str, Any]:
+        start = self._text.index(" ", self._random.randrange(len(self._text) - 2 * TEXT_BYTES))
+        return {"_id": id, "text": first_word + self._text[start : self._text.rindex(" ", start, start + TEXT_BYTES)]}
+
+    def bulk(self, number: int) -> list[dict[str, Any]]:
+        return [*map(self.one, range(number * BULK, (number + 1) * BULK))]
+
+
+async def load(collection: Any, documents: Documents, document_count: int) -> None:
+    numbers = iter(range(document_count // BULK))
+
+    async def send() -> None:
+        for number in numbers:
+            await collection.insert_many(documents.bulk(number))
+
+    await asyncio.gather(*[send() for _ in range(4)])
+
+
+async def find_word(collection: Any, word: str, id: int) -> None:
+    found = [each["_id"] async for each in collection.with_options(timeout_s=PATIENCE_S).search(word, limit=10)]
+    if found != [id]:
+        raise ComparisonFailed(f"a search for {word} has found {found}, not {id}")
+
+
+async def repeat(call: Callable[[int], Awaitable[object]], task_count: int, seconds: float) -> int:
+    """Call with rising numbers for some time, and return how often."""
+    numbers, stop_s = count(), time.perf_counter() + seconds
+
+    async def task() -> None:
+        while time.perf_counter() < stop_s:
+            await call(next(numbers))
+
+    await asyncio.gather(*[task() for _ in range(task_count)])
+    return next(numbers)
+
+
+async def write_turn(cluster: LocalCluster, documents: Documents, name: str, seconds: float) -> list[float]:
+    """Return the documents a second, the same until all are indexed, and the nodes' microseconds for each."""
+    pids = [*map(cluster.pid, cluster.nodes)]
+    async with AsyncClient(cluster.urls) as client:
+        collection = client.database("bench")[name]
+        await (collection.create_index({"text": "text"}) if "text" in name else collection.put(-1, {}))
+        began_s, processor_before_s = time.perf_counter(), processor_s(pids)
+        if "bulk" in name:
+            written = BULK * await repeat(lambda number: collection.insert_many(documents.bulk(number)), 4, seconds)
+        else:
+            written = await repeat(lambda id: collection.put(id, documents.one(id)), 64, seconds)
+        written_s = time.perf_counter() - began_s
+        await all_indexed(cluster, name)
+        indexed_s, used_s = time.perf_counter() - began_s, processor_s(pids) - processor_before_s
+        await collection.drop()
+    return [written / written_s, written / indexed_s, used_s / written * 1e6]
+
+
+async def all_indexed(cluster: LocalCluster, name: str) -> None:
+    """Wait until each node has all documents of a collection in its segments, if it has a text index."""
+    for url in cluster.urls:
+        async with AsyncClient([url], ClientOptions(discover=False)) as client:
+            await indexed(client.database("bench")[name])
+
+
+async def writes(arguments: argparse.Namespace) -> None:
+    documents = Documents()
+    with LocalCluster(3) as cluster:
+        async with AsyncClient(cluster.urls) as client:
+            # The nodes load the library, and meet each word once, as nodes have that run for a while.
+            first = (await client.create_database("bench"))["first"]
+            await first.create_index({"text": "text"})
+            await first.insert_many([{"_id": id, "text": " ".join(documents.words[id::500])} for id in range(500)])
+            await all_indexed(cluster, "first")
+        for form in ("single", "bulk"):
+            turns: dict[str, list[list[float]]] = {"plain": [], "text": []}
+            for _, kind in product(range(arguments.rounds), turns):
+                turns[kind].append(await write_turn(cluster, documents, f"{form}_{kind}", arguments.seconds))
+            plain, text = [[*map(median, zip(*each, strict=True))] for each in turns.values()]
+            print(
+                f"{form}: {text[0]:.0f}/s with the index, {plain[0]:.0f}/s without: x{text[0] / plain[0]:.2f}; until "
+                f"indexed x{text[1] / plain[1]:.2f}; the nodes' CPU for a document {text[2]:.0f} and {plain[2]:.0f} us"
+            )
+
+
+async def fresh(arguments: argparse.Namespace) -> None:
+    documents, document_count, random = Documents(), arguments.documents or 100_000, Random(2)
+    with LocalCluster(3) as cluster:
+        async with AsyncClient(cluster.urls) as client:
+            collection = (await client.create_database("bench"))["texts"]
+            await load(collection, documents, document_count)
+            await collection.create_index({"text": "text"})
+            await all_indexed(cluster, "texts")
+            times_ms: dict[str, list[float]] = {"write": [], "search": [], "both": []}
+
+            async def write_and_search(number: int) -> None:
+                document = documents.one(id := random.randrange(document_count), word := f"new{number}")
+                began_s = time.perf_counter()
+                await collection.put(id, document)
+                written_s = time.perf_counter()
+                await find_word(collection, word, id)
+                found_s = time.perf_counter()
+                spans_s = written_s - began_s, found_s - written_s, found_s - began_s
+                for times, span_s in zip(times_ms.values(), spans_s, strict=True):
+                    times.append(span_s * 1000)
+
+            print(f"{await repeat(write_and_search, 1, arguments.seconds)} writes and searches")
+    for name, times in times_ms.items():
+        print(f"{name}: p50 {median(times):.1f} ms, p99 {quantiles(times, n=100, method='inclusive')[-1]:.1f} ms")
+
+
+def own_mib(pid: int) -> int:
+    """Return the resident memory of a process, without mapped files."""
+    status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    return int(status["RssAnon"].split()[0]) * KIB // MIB
+
+
+async def peak_mib(pid: int, work: Awaitable[object]) -> int:
+    task, peak = asyncio.ensure_future(work), 0
+    while not (await asyncio.wait([task], timeout=0.01))[0]:
+        peak = max(peak, own_mib(pid))
+    await task
+    return peak
+
+
+async def restart(arguments: argparse.Namespace) -> None:
+    documents, document_count, random = Documents(), arguments.documents or 1_000_000, Random(2)
+    with LocalCluster(1, settings={"search-build-bytes": str(arguments.build_mib * MIB)}) as cluster:
+        async with AsyncClient(cluster.urls) as client:
+            collection, pid = (await client.create_database("bench"))["texts"], cluster.pid("n1")
+            await collection.put(-1, {"text": "last"})
+            peak = await peak_mib(pid, load(collection, documents, document_count))
+            print(f"{document_count} documents: {own_mib(pid)} MiB, peak {peak} MiB", flush=True)
+            began_s, before_s = time.perf_counter(), processor_s([pid])
+            peak = await peak_mib(pid, collection.create_index({"text": "text"}))
+            peak = max(peak, await peak_mib(pid, find_word(collection, "last", -1)))
+            took = f"{time.perf_counter() - began_s:.1f} s, CPU {processor_s([pid]) - before_s:.1f} s"
+            print(f"build: {took}; {own_mib(pid)} MiB, peak {peak} MiB", flush=True)
+            await repeat(lambda _: collection.put(id := random.randrange(document_count), documents.one(id)), 64, 1)
+            await collection.put(-1, {"text": "latest"})
+        cluster.kill("n1")
+        began_s = time.perf_counter()
+        cluster.start("n1")
+        pid = cluster.pid("n1")
+        print(f"ready after {time.perf_counter() - began_s:.1f} s, CPU {processor_s([pid]):.1f} s")
+        async with AsyncClient(cluster.urls) as client:
+            await find_word(client.database("bench")["texts"], "latest", -1)
+        print(f"found after {time.perf_counter() - began_s:.1f} s, CPU {processor_s([pid]):.1f} s; {own_mib(pid)} MiB")
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    measurements = {each.__name__: each for each in (writes, fresh, restart)}
+    parser.add_argument("what", choices=measurements)
+    parser.add_argument("--documents", type=int)
+    parser.add_argument("--seconds", type=float, default=5, help="of each turn")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--build-mib", type=int, default=512, help="the setting search_build_bytes")
+    given = parser.parse_args()
+    uvloop.run(measurements[given.what](given))
