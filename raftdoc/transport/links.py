@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Protocol, cast
 
 from raftdoc.limits import FRAME_BYTES_MAX
+from raftdoc.telemetry.reasons import reason_of
 from raftdoc.tls.progress import end_with_reset, progress_of
 from raftdoc.transport.acceptor import TLS_HANDSHAKE
 from raftdoc.transport.encryption import certified_names
@@ -116,7 +117,7 @@ class OutboundLink(asyncio.Protocol):
         self._transport = None
         self._cancel_stall()
         if exc is not None:
-            self.reason = str(exc) or type(exc).__name__
+            self.reason = reason_of(exc)
         if self.has_tls and not self.opened.done():
             if self.peer is None and self.refusal is None:
                 # This side has finished the TLS handshake before the other one has seen the certificate.
@@ -310,7 +311,7 @@ class InboundLink(asyncio.Protocol):
         self._cancel_deadline()
         self.is_open = False
         self.lost.set_result(None)
-        self._owner.ended(self, self._reason if exc is None else str(exc) or type(exc).__name__)
+        self._owner.ended(self, self._reason if exc is None else reason_of(exc))
 
     def _take(self, frame: Frame) -> None:
         """Take a frame of the handshake."""

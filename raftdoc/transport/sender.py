@@ -16,6 +16,7 @@ from raftdoc.limits import MIB, PEER_QUEUE_RESERVE_FACTOR
 from raftdoc.pauses import doubled
 from raftdoc.resolver import Resolver
 from raftdoc.telemetry.metrics import Counter
+from raftdoc.telemetry.reasons import reason_of
 from raftdoc.tls.failures import explain, is_plain
 from raftdoc.transport.encryption import PeerTls
 from raftdoc.transport.handshake import NONCE_BYTES, DiallerHandshake, Local
@@ -321,7 +322,7 @@ class Sender:
             self._timeout_count += 1
             link.abort(f"no handshake with {self.address} within {timeout_ms} ms")
         except (OSError, UnicodeError) as error:
-            return f"dialling {self.address}: {str(error) or type(error).__name__}"
+            return f"dialling {self.address}: {reason_of(error)}"
         except asyncio.CancelledError:
             link.abort("this node closes the link")
             raise

@@ -11,6 +11,7 @@ from typing import Any, Final
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import RaftdocError
 from raftdoc.database.backups.options import Schedule, Status
+from raftdoc.telemetry.reasons import reason_of
 from raftdoc.tools.backup.access import store_access
 from raftdoc.tools.backup.archive import Archive, Listing
 from raftdoc.tools.backup.chains import Chain, newest
@@ -332,7 +333,7 @@ class ContinuousBackup:
         try:
             yield
         except (RaftdocError, ArchiveFault, OSError) as error:
-            detail = f"{error.code}: {error.detail}" if isinstance(error, RaftdocError) else str(error)
+            detail = f"{error.code}: {error.detail}" if isinstance(error, RaftdocError) else reason_of(error)
             self._faults[what] = f"{what}: {detail}"
         else:
             if what not in self._faults:

@@ -24,6 +24,7 @@ from raftdoc.client.credentials import credentials_of
 from raftdoc.client.options import ClientOptions
 from raftdoc.database.backups.options import Schedule, Status
 from raftdoc.errors import InvalidRequest
+from raftdoc.telemetry.reasons import reason_of
 from raftdoc.tools.backup.archive import Archive
 from raftdoc.tools.backup.continuous import ContinuousBackup
 from raftdoc.tools.backup.destinations import open_destination
@@ -92,7 +93,8 @@ class _Teller:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if isinstance(error, Exception):
-            self.tell(self.status._replace(fault=f"{type(error).__name__}: {error}"))
+            fault = reason_of(error) if isinstance(error, OSError) else f"{type(error).__name__}: {error}"
+            self.tell(self.status._replace(fault=fault))
 
 
 async def _keep(task: dict[str, Any], news: News) -> None:
@@ -112,7 +114,7 @@ async def _keep_telling(task: dict[str, Any], news: News, status: Status, tell: 
         try:
             destination = open_destination(task["place"], None if key_file is None else Path(key_file))
         except (OSError, InvalidRequest) as error:
-            status = status._replace(fault=str(error))
+            status = status._replace(fault=reason_of(error))
             tell(status)
             if not isinstance(error, NotADirectoryError):
                 # Only a new process gets new credentials.

@@ -1,0 +1,25 @@
+"""An operator reads why something failed, and no number of an error."""
+
+from __future__ import annotations
+
+import errno
+import socket
+
+import pytest
+
+from raftdoc.telemetry.reasons import reason_of
+
+
+@pytest.mark.parametrize(
+    ("error", "reason"),
+    [
+        (OSError(errno.ECONNREFUSED, "Connect call failed ('127.0.0.1', 1)"), "Connection refused"),
+        (OSError(errno.ECONNRESET, "Connection reset by peer"), "Connection reset by peer"),
+        (OSError(errno.ENOSPC, "there is no room left", "/backups/a"), "/backups/a: there is no room left"),
+        (socket.gaierror(socket.EAI_NONAME, "Name or service not known"), "Name or service not known"),
+        (ConnectionError("it does not speak TLS"), "it does not speak TLS"),
+        (TimeoutError(), "TimeoutError"),
+    ],
+)
+def test_a_reason_has_words_and_no_number(error: Exception, reason: str) -> None:
+    assert reason_of(error) == reason
