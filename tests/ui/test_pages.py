@@ -36,7 +36,7 @@ PAGES = {
     "live/{}/goods": "Follow the changes",
     "members": "Leaders",
     "operations/requests": "Operations",
-    "operations/slow": "or longer, the newest first",
+    "operations/slow": "or longer, grouped by shape",
     "operations/indexes": "indexes",
     "operations/backups": "No database is backed up",
     "operations/users": "Create the first user",

@@ -70,7 +70,7 @@ export function open(view, signal) {
     const from = Math.max(until - HOUR_MS, Math.min(begin, until - SPAN_MIN_MS));
     span.textContent = until - from > HOUR_MS - SPAN_MIN_MS ? "The last hour" : `The last ${things(Math.round((until - from) / 60_000), "minute")}`;
     for (const { series, plot } of plots) {
-      const lines = [...past].map(([name, node]) => ({ name, times: node.times, values: node.series[series] ?? [] }));
+      const lines = [...past].map(([name, node]) => ({ name, places: node.times, values: node.series[series] ?? [] }));
       plot.draw(lines, from, until);
     }
     hour.hidden = false;

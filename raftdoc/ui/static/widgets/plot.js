@@ -1,16 +1,20 @@
 /**
- * A small plot over time, one line for each node. Pointing at one plot shows that moment in all of them.
+ * A small chart over time, one series for each node. Pointing at one plot shows that moment in all of them.
  *
- * @typedef {{name: string, times: number[], values: (number | null)[]}} Line
+ * @typedef {import("./chart.js").Series} Series
  */
 
-import { h, svg } from "../core/dom.js";
+import { h } from "../core/dom.js";
 import { bytes, time } from "../core/format.js";
+import { numberAxis, timeAxis } from "../core/scales.js";
+import { Chart, legend, valueAt } from "./chart.js";
 
-const WIDTH = 360;
-const HEIGHT = 84;
 /** A value that is older than this does not count as current. */
 const OLD_MS = 30_000;
+/** Each node takes a sample every ten seconds, at moments of its own. */
+const REACH_MS = 10_000;
+/** If fewer of the samples have a value, lines between them would be scraps. */
+const DENSE_SHARE = 0.8;
 const pointed = new EventTarget();
 
 export class Plot {
@@ -22,123 +26,49 @@ export class Plot {
   constructor(title, format, signal) {
     this.title = title;
     this.format = format;
-    /** @type {Line[]} */
-    this.lines = [];
-    this.from = 0;
+    /** @type {Series[]} */
+    this.series = [];
     this.until = 1;
-    this.top = h("span", { class: "plot-top" });
+    this.chart = new Chart((moment) => pointed.dispatchEvent(new CustomEvent("point", { detail: moment })));
     this.moment = h("span", { class: "muted plot-moment" });
-    this.values = h("div", { class: "plot-values", "aria-hidden": "true" });
-    this.pointer = svg("line", { class: "plot-pointer", y1: 0, y2: HEIGHT, x1: -9, x2: -9 });
-    this.paths = svg("g");
-    this.picture = svg(
-      "svg",
-      { class: "plot-picture", role: "img", viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none" },
-      svg("line", { class: "plot-ground", x1: 0, x2: WIDTH, y1: HEIGHT, y2: HEIGHT }),
-      this.paths,
-      this.pointer,
-    );
-    this.element = h(
-      "figure",
-      { class: "plot", "data-own": true },
-      h("figcaption", null, h("span", { class: "plot-title" }, title), this.moment),
-      h("div", { class: "plot-area" }, this.picture, this.top),
-      this.values,
-    );
-    this.picture.addEventListener("pointermove", (event) => {
-      const box = this.picture.getBoundingClientRect();
-      point(this.from + ((event.clientX - box.left) / box.width) * (this.until - this.from));
-    });
-    this.picture.addEventListener("pointerleave", () => point(null));
+    this.values = h("div", { class: "chart-legend", "aria-hidden": "true" });
+    this.element = h("figure", { class: "plot", "data-own": true }, h("figcaption", null, h("span", { class: "plot-title" }, title), this.moment), this.chart.element, this.values);
     pointed.addEventListener("point", (event) => this.point(/** @type {CustomEvent<number | null>} */ (event).detail), { signal });
   }
 
   /**
-   * @param {Line[]} lines
+   * @param {Series[]} series
    * @param {number} from
    * @param {number} until
    */
-  draw(lines, from, until) {
-    Object.assign(this, { lines, from, until });
-    const all = lines.flatMap((line) => line.values.filter((value) => value !== null));
-    const highest = roundUp(Math.max(0, .../** @type {number[]} */ (all)), this.format === bytes ? 1024 : 1000);
-    this.top.textContent = this.format(highest);
-    const steps = lines.map((line) => path(line, from, until, highest));
-    this.paths.replaceChildren(...steps.map((d, index) => svg("path", { d, class: `line line-${(index % 6) + 1}` })));
-    const told = lines.map((line) => `${line.name} ${this.shown(this.now(line))}`);
-    this.picture.setAttribute("aria-label", `${this.title}, now: ${told.join(", ")}. Highest: ${this.format(Math.max(0, .../** @type {number[]} */ (all)))}`);
-    this.point(null);
+  draw(series, from, until) {
+    Object.assign(this, { series, until });
+    const samples = series.flatMap(({ places, values }) => values.filter((_, index) => places[index] >= from));
+    const known = samples.filter((value) => value !== null);
+    const highest = Math.max(0, ...known);
+    const told = legend(series, (each) => this.now(each), this.format).map((each) => each.textContent);
+    this.chart.draw({
+      series,
+      marks: known.length < DENSE_SHARE * samples.length ? "points" : "lines",
+      across: timeAxis(from, until, { steps: 4 }),
+      up: numberAxis(0, highest, { steps: 2, format: this.format, thousand: this.format === bytes ? 1024 : 1000 }),
+      placeText: time,
+      valueText: this.format,
+      description: `${this.title}, now: ${told.join(", ")}. Highest: ${this.format(highest)}`,
+      reach: REACH_MS,
+    });
+    this.point(this.chart.place);
   }
 
-  /** The last value of a line; null if its node has not reported one since. @param {Line} line */
-  now({ times, values }) {
-    return (times.at(-1) ?? 0) > this.until - OLD_MS ? values.at(-1) : null;
-  }
-
-  /** @param {number | null | undefined} value */
-  shown(value) {
-    return value === null || value === undefined ? "–" : this.format(value);
+  /** The last value of a series; null if its node has not reported one since. @param {Series} series */
+  now({ places, values }) {
+    return (places.at(-1) ?? 0) > this.until - OLD_MS ? (values.at(-1) ?? null) : null;
   }
 
   /** Show the values of a moment; null: the last ones. @param {number | null} moment */
   point(moment) {
-    const x = moment === null ? -9 : ((moment - this.from) / (this.until - this.from)) * WIDTH;
-    this.pointer.setAttribute("x1", String(x));
-    this.pointer.setAttribute("x2", String(x));
+    this.chart.point(moment);
     this.moment.textContent = moment === null ? "" : time(moment);
-    const values = this.lines.map((line) => (moment === null ? this.now(line) : line.values[nearest(line.times, moment)]));
-    this.values.replaceChildren(
-      ...this.lines.map((line, index) => h("span", { class: "plot-value" }, h("i", { class: `key key-${(index % 6) + 1}` }), `${line.name} `, h("b", null, this.shown(values[index])))),
-    );
+    this.values.replaceChildren(...legend(this.series, (each) => (moment === null ? this.now(each) : valueAt(each, moment, REACH_MS)), this.format));
   }
-}
-
-/** @param {number | null} moment */
-function point(moment) {
-  pointed.dispatchEvent(new CustomEvent("point", { detail: moment }));
-}
-
-/**
- * @param {Line} line
- * @param {number} from
- * @param {number} until
- * @param {number} highest
- */
-function path({ times, values }, from, until, highest) {
-  let d = "";
-  let isBroken = true;
-  times.forEach((moment, index) => {
-    const value = values[index];
-    if (value === null || value === undefined || moment < from) {
-      isBroken = true;
-      return;
-    }
-    const x = ((moment - from) / (until - from)) * WIDTH;
-    const y = HEIGHT - 2 - (value / highest) * (HEIGHT - 6);
-    d += `${isBroken ? "M" : "L"}${x.toFixed(1)} ${y.toFixed(1)}`;
-    isBroken = false;
-  });
-  return d;
-}
-
-/**
- * The next of 1, 2, 5, 10, 20, ... times a power of 1000, or of 1024 for bytes.
- *
- * @param {number} value
- * @param {number} thousand
- */
-function roundUp(value, thousand) {
-  if (value <= 0) return 1;
-  const unit = thousand ** Math.floor(Math.log(value) / Math.log(thousand));
-  return unit * ([1, 2, 5, 10, 20, 50, 100, 200, 500].find((step) => value <= step * unit) ?? thousand);
-}
-
-/**
- * @param {number[]} times ascending
- * @param {number} moment
- */
-function nearest(times, moment) {
-  const after = times.findIndex((time) => time >= moment);
-  if (after <= 0) return after === 0 ? 0 : times.length - 1;
-  return moment - times[after - 1] < times[after] - moment ? after - 1 : after;
 }

@@ -148,6 +148,7 @@ class DocumentList {
       { label: "Refresh", run: () => this.refresh() },
       // On a small screen they have no buttons of their own.
       ...this.fileActions(),
+      { label: "Export as CSV", run: () => exportDocuments(namespace, this.filter, "csv") },
       { label: "Rename the collection…", run: () => namespace.rename() },
       { label: "Delete the collection…", run: () => namespace.drop().catch(noteProblem) },
       ...deleted.map((each) => ({ label: `Bring back ${idText(each.id)}`, run: () => undoDelete(each).then(() => this.refresh(), noteProblem) })),

@@ -1,27 +1,45 @@
-/** Documents into a file: one JSON document a line, as `raftdoc import` and the page read them. */
+/** Documents into a file: NDJSON, which `raftdoc import` and the page read back exactly, or CSV for spreadsheets. */
 
 import * as api from "../../core/api.js";
+import { CsvWriter } from "../../core/csv.js";
 import { h } from "../../core/dom.js";
 import { bytes, count } from "../../core/format.js";
-import { write } from "../../core/json.js";
+import { parse, write } from "../../core/json.js";
 import { openDialog, problemBox } from "../../widgets/dialog.js";
 
 const PAGE = 5_000;
 
+/** @typedef {{take: (lines: string) => void, blob: () => Blob}} Writer takes pages of NDJSON, and makes the file */
+const WRITERS = {
+  /** @returns {Writer} */
+  ndjson() {
+    /** @type {Blob[]} */
+    const pages = [];
+    return { take: (lines) => pages.push(new Blob([lines])), blob: () => new Blob(pages, { type: "application/x-ndjson" }) };
+  },
+  /** @returns {Writer} */
+  csv() {
+    const table = new CsvWriter();
+    return { take: (lines) => lines.split("\n").forEach((line) => line && table.add(parse(line))), blob: () => table.blob() };
+  },
+};
+
 /**
  * @param {import("./collection.js").Namespace} namespace
  * @param {Map<string, any>} filter
+ * @param {keyof typeof WRITERS} [format]
  */
-export async function exportDocuments(namespace, filter) {
+export async function exportDocuments(namespace, filter, format = "ndjson") {
   const stopping = new AbortController();
   const told = h("p", { role: "status" }, "Reading the documents…");
   const footer = h("footer", { class: "buttons" }, h("button", { type: "button", onclick: () => dialog.close() }, "Cancel"));
   const dialog = openDialog(`Export ${namespace.name}`, h("div", { class: "prose" }, told, footer), { onclose: () => stopping.abort() });
   try {
-    const { blob, documents, isNarrowed } = await collect(namespace, filter, stopping.signal, (seen, size) => (told.textContent = `${count(seen)} documents, ${bytes(size)}`));
+    const writer = WRITERS[format]();
+    const { documents, isNarrowed } = await collect(namespace, filter, writer, stopping.signal, (seen, size) => (told.textContent = `${count(seen)} documents, ${bytes(size)}`));
     // A part of the collection must not pass for a complete copy.
-    const name = `${namespace.database}-${namespace.name}${filter.size || isNarrowed ? "-filtered" : ""}.ndjson`;
-    save(blob, name);
+    const name = `${namespace.database}-${namespace.name}${filter.size || isNarrowed ? "-filtered" : ""}.${format}`;
+    save(writer.blob(), name);
     told.textContent = `${count(documents)} documents are in ${name}${filter.size ? `: only those that match ${write(filter)}` : ""}.`;
     if (isNarrowed) told.append(" You may read only the documents that match the filter of a grant: the file has no others.");
     footer.replaceChildren(h("button", { type: "button", class: "main", onclick: () => dialog.close() }, "Done"));
@@ -33,12 +51,11 @@ export async function exportDocuments(namespace, filter) {
 /**
  * @param {import("./collection.js").Namespace} namespace
  * @param {Map<string, any>} filter
+ * @param {Writer} writer
  * @param {AbortSignal} signal
  * @param {(documents: number, size: number) => void} tell
  */
-async function collect(namespace, filter, signal, tell) {
-  /** @type {Blob[]} */
-  const pages = [];
+async function collect(namespace, filter, writer, signal, tell) {
   let documents = 0;
   let size = 0;
   let isNarrowed = false;
@@ -52,16 +69,15 @@ async function collect(namespace, filter, signal, tell) {
     const end = text.lastIndexOf("\n", text.length - 2) + 1;
     const last = JSON.parse(text.slice(end) || "{}");
     if (!last.$end) throw new api.Problem(0, last.$error ?? { detail: "The connection broke before the last document. Export again." });
-    const page = new Blob([text.slice(0, end)]);
-    pages.push(page);
+    writer.take(text.slice(0, end));
     documents += last.$end.count;
-    size += page.size;
+    size += new Blob([text]).size;
     // The node hides the costs from a user who may read only some documents.
     isNarrowed ||= last.$end.stats.docs_examined === null;
     cursor = last.$end.cursor;
     tell(documents, size);
   } while (cursor !== null);
-  return { blob: new Blob(pages, { type: "application/x-ndjson" }), documents, isNarrowed };
+  return { documents, isNarrowed };
 }
 
 /** @param {Blob} blob @param {string} name */

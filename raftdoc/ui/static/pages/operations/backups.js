@@ -19,11 +19,20 @@ export async function open(view, signal) {
     const { backups } = await api.get("/v1/backups", { signal });
     show(
       view,
-      h("div", { class: "tools" }, h("p", { class: "muted" }, "The cluster writes them by itself, a few seconds after each change."), h("button", { type: "button", class: "main", onclick: () => askForBackup(backups, look).catch(noteProblem) }, "Back up a database")),
-      backups.length ? table(backups, look) : h("p", { class: "empty" }, `No database ${store.hidesDatabases() ? "that you may see " : ""}is backed up by the cluster. `, h("code", null, "raftdoc backup create"), " writes a backup by hand."),
+      h("div", { class: "tools" }, h("p", { class: "muted" }, "Choose a database and a destination, and the cluster backs up each change within seconds."), h("button", { type: "button", class: "main", onclick: () => askForBackup(backups, look).catch(noteProblem) }, "Back up a database")),
+      backups.length ? table(backups, look) : noBackups(),
     );
   };
   await api.lookAndPoll(LOOK_MS, signal, look);
+}
+
+function noBackups() {
+  return h(
+    "div",
+    { class: "empty" },
+    h("h2", null, `No database ${store.hidesDatabases() ? "that you may see " : ""}is backed up by the cluster`),
+    h("p", null, "Backups that you write yourself, with ", h("code", null, "raftdoc backup create"), ", are not listed here."),
+  );
 }
 
 /**

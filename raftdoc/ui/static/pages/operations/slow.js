@@ -1,15 +1,18 @@
-/** The requests that took long, why, and the index that would have helped. */
+/** The requests that took long, grouped by their shape: why, and the index that would have helped. */
 
 import * as api from "../../core/api.js";
 import { h, show } from "../../core/dom.js";
 import { ago, count, date, duration, things } from "../../core/format.js";
 import { write } from "../../core/json.js";
 import { link } from "../../core/router.js";
+import { byShape } from "../../core/shapes.js";
 import { note, openForm, problemBox } from "../../widgets/dialog.js";
 import { planView, readsAll } from "../../widgets/plan.js";
 import { field, lookAgain, missing, placeLink, words } from "./common.js";
 
 const LOOK_MS = 5_000;
+/** An index is worth a look if a query reads this many documents. */
+const MANY = 100;
 const EXPLAINED = ["filter", "collation", "sort", "projection", "limit", "skip", "hint", "pipeline"];
 
 /**
@@ -24,37 +27,72 @@ export async function open(view, signal) {
       h(
         "div",
         { class: "tools" },
-        h("p", { class: "muted" }, slowMs ? `Requests that took ${duration(slowMs)} or longer, the newest first.` : "There is no slow log."),
+        h("p", { class: "muted" }, slowMs ? `Requests that took ${duration(slowMs)} or longer, grouped by shape. The shape that took the most time in all comes first.` : "There is no slow log."),
         h("button", { type: "button", onclick: () => askForBound(slowMs, look) }, slowMs ? "Change" : "Begin one"),
       ),
       missing(unreachable),
-      requests.length ? h("ul", { class: "slow" }, requests.map(row)) : h("p", { class: "empty" }, "No request was slow."),
+      requests.length ? h("ul", { class: "slow" }, byShape(requests).map(row)) : h("p", { class: "empty" }, "No request was slow."),
     );
   };
   await api.lookAndPoll(LOOK_MS, signal, look);
 }
 
-/** @param {any} request */
-function row(request) {
-  const { id, took_ms: tookMs, operation, query, plan, docs_examined: examined, started_ms: startedMs, status, user, node } = request;
+/** A shape, with its slowest request as the example. @param {import("../../core/shapes.js").Group} group */
+function row({ key, requests, slowest, totalMs }) {
+  const { operation, query, plan, docs_examined: examined } = slowest;
   const isWhole = plan && readsAll(plan, examined ?? 0);
   const how = plan && (plan.access === "index" ? `read the index ${plan.index}` : isWhole ? "read the whole collection" : "read some documents in a row");
+  const failed = requests.filter(({ status }) => status >= 400);
+  const last = requests.reduce((one, other) => (other.started_ms > one.started_ms ? other : one));
+  const isOne = requests.length === 1;
   return h(
     "li",
-    { "data-key": id },
+    { "data-key": key },
     h(
       "p",
       { class: "slow-head" },
-      h("strong", null, duration(tookMs)),
-      ` ${words(operation)} in `,
-      placeLink(request),
-      status >= 400 && h("span", { class: "bad" }, ` failed (${status})`),
-      h("span", { class: "muted", title: date(startedMs) }, ` ${ago(startedMs)}${user ? ` by ${user}` : ""} on ${node}`),
+      h("strong", null, duration(totalMs)),
+      ` ${isOne ? "" : `${count(requests.length)} × `}${words(operation)} in `,
+      placeLink(slowest),
+      failed.length > 0 && h("span", { class: "bad" }, ` ${isOne ? "" : `${count(failed.length)} `}failed (${[...new Set(failed.map(({ status }) => status))].join(", ")})`),
+      h(
+        "span",
+        { class: "muted", title: date(last.started_ms) },
+        isOne ? "" : ` ${duration(totalMs / requests.length)} on average, ${duration(slowest.took_ms)} at most. The last one`,
+        ` ${ago(last.started_ms)}${last.user ? ` by ${last.user}` : ""} on ${last.node}`,
+      ),
     ),
-    how && h("p", { class: isWhole ? "warn" : "muted" }, `It ${how}: ${things(examined ?? 0, "document")}${plan.sort === "memory" ? ", sorted in memory" : ""}.`),
     query && h("pre", { class: "slow-query" }, write(query)),
-    query && request.collection && !hasHidden(query) && explainButtons(request),
+    how && h("p", { class: isWhole ? "warn" : "muted" }, `${isOne ? "It" : "The slowest"} ${how}: ${things(examined ?? 0, "document")}${plan.sort === "memory" ? ", sorted in memory" : ""}.`),
+    h("p", { class: "slow-advice" }, advice(slowest)),
+    query && slowest.collection && !hasHidden(query) && explainButtons(slowest),
   );
+}
+
+/**
+ * What helps, as far as the log tells. The exact index needs another run of the query, and a look at this page must not
+ * add to the load.
+ *
+ * @param {any} request
+ */
+function advice({ query, plan, docs_examined: examined }) {
+  const waited = "The plots under Cluster show whether the node was busy, or its disk slow.";
+  if (!query) return `The log has no query for it. ${waited}`;
+  if (!plan) return "The log has no plan for it, as for every query across shards. Only another run shows which index helps.";
+  if (examined < MANY) return `It read few documents, so it has probably waited. ${waited}`;
+  const fields = fieldsOf(query.get("filter") ?? query.get("pipeline")?.[0]?.get?.("$match"));
+  const sorted = plan.sort === "memory" ? fieldsOf(query.get("sort")) : [];
+  const wanted = [...new Set([...fields, ...sorted])].join(", ");
+  if (!wanted) return "No condition on a field narrows it, so an index cannot help. Add a filter or a limit.";
+  if (plan.access !== "index") return `An index on ${wanted} may help.`;
+  if (sorted.length || !plan.filter_is_in_ranges) return `That index serves only a part of the query. One on ${wanted} may help.`;
+  return "The index fits, but many documents match. Add a limit, or narrow the filter.";
+}
+
+/** The fields that a filter or a sort names. @param {any} filter @returns {string[]} */
+function fieldsOf(filter) {
+  if (!(filter instanceof Map)) return [];
+  return [...filter].flatMap(([name, value]) => (!name.startsWith("$") ? [name] : Array.isArray(value) ? value.flatMap(fieldsOf) : []));
 }
 
 /** Whether `?` stands in the place of values: then the query cannot be run again. @param {any} value @returns {boolean} */

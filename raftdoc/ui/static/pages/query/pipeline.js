@@ -1,4 +1,4 @@
-/** A pipeline, stage by stage: after each one, how many documents there are, the first of them, and what it has cost. */
+/** A pipeline, stage by stage: after each one, how many documents there are, the first of them, and what it has cost. A chart shows the result. */
 
 import * as api from "../../core/api.js";
 import { freshId, h } from "../../core/dom.js";
@@ -11,6 +11,7 @@ import { coloured, JsonField } from "../../widgets/json-text.js";
 import { planView } from "../../widgets/plan.js";
 import { copyButton } from "./copy-button.js";
 import { remember } from "./history.js";
+import { CHARTED_MAX, ResultChart } from "./result-chart.js";
 
 /** What a new stage begins with. */
 const STAGES = /** @type {Record<string, string>} */ ({
@@ -72,6 +73,8 @@ class Pipeline {
     this.stages = [];
     this.running = new AbortController();
     this.list = h("ol", { class: "stages" });
+    this.chart = new ResultChart();
+    this.isCharted = false;
     this.plan = h("section", { class: "part", "aria-label": "How it was run" });
     this.sample = h("select", { id: freshId("sample"), onchange: () => this.clear() }, h("option", { value: "" }, "all documents"), h("option", { value: "1000" }, "the first 1,000"), h("option", { value: "10000" }, "the first 10,000"));
     const add = h("select", { id: freshId("stage"), onchange: () => this.addChosen(add) }, h("option", { value: "" }, "Add a stage…"), Object.keys(STAGES).map((name) => h("option", null, name)));
@@ -89,6 +92,7 @@ class Pipeline {
       this.list,
       h("label", { class: "hidden", for: add.id }, "Add a stage"),
       add,
+      this.chart.element,
       this.plan,
     );
   }
@@ -183,6 +187,7 @@ class Pipeline {
   /** Take the results away, also those in flight: they belong to an earlier pipeline. */
   clear() {
     this.running.abort();
+    this.chart.clear();
     this.plan.replaceChildren();
     for (const stage of this.stages) stage.after.replaceChildren();
   }
@@ -207,6 +212,7 @@ class Pipeline {
         stage.after.replaceChildren(afterView(documents, explained.returned, took, Math.max(0, took - before)));
         before = took;
         if (index === isOn.length - 1) {
+          this.offerChart(part, explained.returned, signal);
           this.plan.replaceChildren(h("h2", null, "How it was run"), planView(explained, this.namespace));
           remember({ to, text: write(pipeline), place: `${this.namespace.database}/${this.namespace.collection}`, ms: took });
         }
@@ -218,15 +224,52 @@ class Pipeline {
   }
 
   /**
+   * Show a button for the chart, or the chart itself once the user has asked for one. It reads many more documents.
+   *
+   * @param {Map<string, any>[]} pipeline
+   * @param {number} returned
+   * @param {AbortSignal} signal
+   */
+  offerChart(pipeline, returned, signal) {
+    const draw = async () => {
+      this.isCharted = true;
+      this.chart.element.replaceChildren(h("p", { class: "muted" }, "Asking…"));
+      try {
+        this.chart.show(await this.first(pipeline, CHARTED_MAX, signal), returned);
+      } catch (error) {
+        if (!signal.aborted) this.chart.element.replaceChildren(problemBox(error));
+      }
+    };
+    if (!returned) return;
+    if (this.isCharted) draw();
+    else this.chart.element.replaceChildren(h("button", { type: "button", onclick: draw }, "Draw a chart"));
+  }
+
+  /**
+   * @param {Map<string, any>[]} pipeline
+   * @param {number} limit
+   * @param {AbortSignal} signal
+   * @returns {Promise<any[]>}
+   */
+  async first(pipeline, limit, signal) {
+    const answer = await api.callExact("POST", this.path("aggregate"), { pipeline: [...pipeline, { $limit: limit }], max_time_ms: STAGE_MS }, { signal });
+    return answer.get("documents");
+  }
+
+  /** @param {string} operation */
+  path(operation) {
+    return api.collectionPath(this.namespace.database, this.namespace.collection, operation);
+  }
+
+  /**
    * @param {Map<string, any>[]} pipeline
    * @param {AbortSignal} signal
    * @returns {Promise<[any[], any]>}
    */
   async ask(pipeline, signal) {
-    const path = (/** @type {string} */ operation) => api.collectionPath(this.namespace.database, this.namespace.collection, operation);
-    const first = await api.callExact("POST", path("aggregate"), { pipeline: [...pipeline, { $limit: SHOWN }], max_time_ms: STAGE_MS }, { signal });
-    const explained = await api.call("POST", path("explain"), { pipeline, max_time_ms: STAGE_MS }, { signal, exact: ["index"] });
-    return [first.get("documents"), explained];
+    const documents = await this.first(pipeline, SHOWN, signal);
+    const explained = await api.call("POST", this.path("explain"), { pipeline, max_time_ms: STAGE_MS }, { signal, exact: ["index"] });
+    return [documents, explained];
   }
 }
 

@@ -1,0 +1,78 @@
+/** The result of a pipeline as bars or lines. The user's choices last from one run to the next, while they fit. */
+
+import { choices, drawingOf } from "../../core/charted.js";
+import { valuesByPath } from "../../core/columns.js";
+import { freshId, h } from "../../core/dom.js";
+import { count } from "../../core/format.js";
+import { Chart, COLOURS, legend } from "../../widgets/chart.js";
+
+export const CHARTED_MAX = 1_000;
+
+export class ResultChart {
+  constructor() {
+    this.element = h("section", { class: "part result-chart", "aria-label": "Chart" });
+    /** @type {{across?: string, up?: string[], marks?: "bars" | "lines"}} */
+    this.chosen = {};
+  }
+
+  clear() {
+    this.element.replaceChildren();
+  }
+
+  /**
+   * @param {Map<string, any>[]} documents the first of the result
+   * @param {number} returned how many the result has
+   */
+  show(documents, returned) {
+    const rows = documents.map((document) => new Map(valuesByPath(document)));
+    const offered = choices(rows);
+    if (!offered.numeric.length) {
+      this.element.replaceChildren(h("h2", null, "Chart"), h("p", { class: "muted" }, "The result has no numbers to draw. A stage such as $group makes some."));
+      return;
+    }
+    const kept = this.chosen.up?.filter((path) => offered.numeric.includes(path)) ?? [];
+    const choice = {
+      across: offered.paths.find((path) => path === this.chosen.across) ?? offered.across,
+      up: kept.length ? kept : [offered.up],
+      marks: this.chosen.marks ?? (offered.isOverTime ? "lines" : "bars"),
+    };
+    const figure = h("div");
+    const choose = (/** @type {ResultChart["chosen"]} */ change) => {
+      Object.assign(this.chosen, change);
+      const drawing = drawingOf(rows, Object.assign(choice, change));
+      const chart = new Chart();
+      chart.draw(drawing);
+      figure.replaceChildren(chart.element, h("div", { class: "chart-legend" }, legend(drawing.series)));
+      // Each series needs a colour of its own.
+      for (const box of boxes) box.disabled = !box.checked && choice.up.length >= COLOURS;
+    };
+    const boxes = offered.numeric.map((path) => h("input", { type: "checkbox", value: path, checked: choice.up.includes(path) }));
+    for (const box of boxes) box.onchange = () => choose({ up: boxes.filter((each) => each.checked).map((each) => each.value) });
+    this.element.replaceChildren(
+      h("h2", null, "Chart"),
+      h(
+        "div",
+        { class: "tools" },
+        select("Draw", ["bars", "lines"], choice.marks, (marks) => choose({ marks })),
+        h("div", { class: "chart-fields", role: "group", "aria-label": "The numbers to draw" }, boxes.map((box) => h("label", { class: "check" }, box, box.value))),
+        select("By", offered.paths, choice.across, (across) => choose({ across })),
+      ),
+      figure,
+    );
+    if (returned > rows.length) this.element.append(h("p", { class: "warn" }, `The chart has only the first ${count(rows.length)} of ${count(returned)} documents.`));
+    choose({});
+  }
+}
+
+/**
+ * @template {string} Option
+ * @param {string} label
+ * @param {Option[]} options
+ * @param {Option} chosen
+ * @param {(option: Option) => void} choose
+ */
+function select(label, options, chosen, choose) {
+  const input = h("select", { id: freshId("chart") }, options.map((option) => h("option", { selected: option === chosen }, option)));
+  input.onchange = () => choose(options[input.selectedIndex]);
+  return h("div", { class: "field-inline" }, h("label", { for: input.id }, label), input);
+}

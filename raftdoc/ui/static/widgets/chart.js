@@ -1,0 +1,190 @@
+/**
+ * Lines, points or bars between two axes, with the values under the pointer. The arrow keys move the pointer too.
+ *
+ * @typedef {import("../core/scales.js").Axis} Axis
+ * @typedef {"lines" | "points" | "bars"} Marks
+ * @typedef {{name: string, places: number[], values: (number | null)[]}} Series `places` ascend; null is a gap
+ * @typedef {object} Drawing
+ * @property {Series[]} series
+ * @property {Marks} marks bars need the places 0, 1, 2 and so on
+ * @property {Axis} across
+ * @property {Axis} up
+ * @property {(place: number) => string} placeText
+ * @property {(value: number) => string} valueText
+ * @property {string} description for those who do not see it
+ * @property {number} [reach] a value counts for places this near, and a line ends at a gap of twice as much
+ */
+
+import { h, svg } from "../core/dom.js";
+
+/** The picture is a square of this size, stretched to its element. So its coordinates are percentages too. */
+const SIZE = 100;
+export const COLOURS = 6;
+/** The share of its place that a group of bars fills. */
+const BARS_SHARE = 0.8;
+
+export class Chart {
+  /** @param {(place: number | null) => void} [onpoint] told where the user points */
+  constructor(onpoint = () => {}) {
+    this.onpoint = onpoint;
+    /** @type {Drawing | null} */
+    this.drawing = null;
+    /** @type {number | null} */
+    this.place = null;
+    this.isPointedAt = false;
+    this.marks = svg("g");
+    this.pointer = svg("line", { class: "chart-pointer", y1: 0, y2: SIZE, visibility: "hidden" });
+    this.picture = svg("svg", { class: "chart-picture", role: "img", tabindex: "0", viewBox: `0 0 ${SIZE} ${SIZE}`, preserveAspectRatio: "none" }, this.marks, this.pointer);
+    this.up = h("div", { class: "chart-up", "aria-hidden": "true" });
+    this.across = h("div", { class: "chart-across", "aria-hidden": "true" });
+    this.tip = h("div", { class: "chart-tip", role: "status", hidden: true });
+    this.element = h("div", { class: "chart" }, this.up, h("div", { class: "chart-area" }, this.picture, this.tip), this.across);
+    this.picture.addEventListener("pointermove", (event) => this.follow(event));
+    this.picture.addEventListener("keydown", (event) => this.step(event));
+    for (const name of ["pointerleave", "blur"]) this.picture.addEventListener(name, () => this.move(null));
+  }
+
+  /** @param {Drawing} drawing */
+  draw(drawing) {
+    this.drawing = drawing;
+    const { series, marks, across, up } = drawing;
+    const grid = up.ticks.map(({ at }) => svg("line", { class: "chart-grid", x1: 0, x2: SIZE, y1: SIZE - share(up, at), y2: SIZE - share(up, at) }));
+    this.marks.replaceChildren(...grid, ...series.flatMap((each, index) => (marks === "bars" ? bars(drawing, index) : lines(drawing, each, index))));
+    this.up.replaceChildren(...up.ticks.map(({ at, text }) => h("span", { style: { bottom: `${share(up, at)}%` } }, text)));
+    this.up.style.minWidth = `${Math.max(...up.ticks.map(({ text }) => text.length))}ch`;
+    const room = `${SIZE / across.ticks.length}%`;
+    this.across.replaceChildren(...across.ticks.map(({ at, text }) => h("span", { title: text, style: { left: `${share(across, at)}%`, "max-width": room } }, text)));
+    this.picture.setAttribute("aria-label", drawing.description);
+    this.point(this.place);
+  }
+
+  /** All places that have a value, in order. */
+  places() {
+    const { series = [], across } = this.drawing ?? {};
+    const filled = series.flatMap(({ places, values }) => places.filter((place, index) => values[index] !== null && place >= (across?.from ?? 0)));
+    return [...new Set(filled)].sort((one, other) => one - other);
+  }
+
+  /** @param {PointerEvent} event */
+  follow(event) {
+    if (!this.drawing) return;
+    const { from, until } = this.drawing.across;
+    const box = this.picture.getBoundingClientRect();
+    const places = this.places();
+    this.move(places[nearest(places, from + ((event.clientX - box.left) / box.width) * (until - from))] ?? null);
+  }
+
+  /** @param {KeyboardEvent} event */
+  step(event) {
+    const places = this.places();
+    if (event.key === "ArrowRight") this.move(places.find((place) => place > (this.place ?? -Infinity)) ?? this.place);
+    else if (event.key === "ArrowLeft") this.move(places.findLast((place) => place < (this.place ?? Infinity)) ?? this.place);
+    else if (event.key === "Escape") this.move(null);
+    else return;
+    event.preventDefault();
+  }
+
+  /** @param {number | null} place */
+  move(place) {
+    this.isPointedAt = place !== null;
+    this.point(place);
+    this.onpoint(place);
+  }
+
+  /** Mark a place; null: none. Only the chart under the pointer shows its values there. @param {number | null} place */
+  point(place) {
+    this.place = place;
+    this.pointer.setAttribute("visibility", place === null ? "hidden" : "visible");
+    this.tip.hidden = !this.isPointedAt;
+    if (place === null || !this.drawing) return;
+    const { series, across, placeText, valueText, reach } = this.drawing;
+    const x = share(across, place);
+    for (const name of ["x1", "x2"]) this.pointer.setAttribute(name, String(x));
+    Object.assign(this.tip.style, x > SIZE / 2 ? { left: "", right: `${SIZE - x}%` } : { left: `${x}%`, right: "" });
+    this.tip.replaceChildren(h("strong", null, placeText(place)), ...legend(series, (each) => valueAt(each, place, reach), valueText));
+  }
+}
+
+/**
+ * The colour and the name of each series, and a value if `valueOf` is given.
+ *
+ * @param {Series[]} series
+ * @param {(series: Series) => number | null} [valueOf]
+ * @param {(value: number) => string} [valueText]
+ */
+export function legend(series, valueOf, valueText = String) {
+  return series.map((each, index) => {
+    const value = valueOf?.(each);
+    return h("span", { class: "chart-value" }, h("i", { class: `key ${colour(index)}` }), each.name, value !== undefined && [" ", h("b", null, value === null ? "–" : valueText(value))]);
+  });
+}
+
+/**
+ * The value of a series at a place, or within `reach` of it.
+ *
+ * @param {Series} series
+ * @param {number} place
+ */
+export function valueAt({ places, values }, place, reach = 0) {
+  const index = nearest(places, place);
+  return Math.abs(places[index] - place) <= reach ? (values[index] ?? null) : null;
+}
+
+/** @param {number} index */
+function colour(index) {
+  return `colour-${(index % COLOURS) + 1}`;
+}
+
+/** @param {Axis} axis @param {number} value */
+function share({ from, until }, value) {
+  return Number(((SIZE * (value - from)) / (until - from)).toFixed(2));
+}
+
+/**
+ * The lines of a series. A value without a neighbour would be a line of no length, so it becomes a point.
+ *
+ * @param {Drawing} drawing
+ * @param {Series} series
+ * @param {number} index
+ */
+function lines({ marks, across, up, reach = Infinity }, { places, values }, index) {
+  /** @type {string[][]} */
+  const runs = [];
+  /** @type {number | null} */
+  let before = null;
+  places.forEach((place, at) => {
+    const value = place < across.from ? null : (values[at] ?? null);
+    if (value !== null) {
+      if (before === null || marks === "points" || place - before > 2 * reach) runs.push([]);
+      runs.at(-1)?.push(`${share(across, place)} ${SIZE - share(up, value)}`);
+    }
+    before = value === null ? null : place;
+  });
+  return [
+    svg("path", { class: `chart-line ${colour(index)}`, d: runs.map((run) => (run.length > 1 ? `M${run.join("L")}` : "")).join("") }),
+    svg("path", { class: `chart-points ${colour(index)}`, d: runs.map((run) => (run.length > 1 ? "" : `M${run[0]}h0`)).join("") }),
+  ];
+}
+
+/** @param {Drawing} drawing @param {number} index */
+function bars({ series, across, up }, index) {
+  const { places, values } = series[index];
+  const step = BARS_SHARE / series.length;
+  const width = (SIZE * step) / (across.until - across.from);
+  return places.flatMap((place, at) => {
+    const value = values[at];
+    if (value === null) return [];
+    const [top, bottom] = [share(up, Math.max(0, value)), share(up, Math.min(0, value))];
+    return [svg("rect", { class: `chart-bar ${colour(index)}`, x: share(across, place - BARS_SHARE / 2 + index * step), width, y: SIZE - top, height: top - bottom })];
+  });
+}
+
+/**
+ * @param {number[]} places ascending
+ * @param {number} place
+ */
+function nearest(places, place) {
+  const after = places.findIndex((each) => each >= place);
+  if (after <= 0) return after === 0 ? 0 : places.length - 1;
+  return place - places[after - 1] < places[after] - place ? after - 1 : after;
+}
