@@ -22,6 +22,7 @@ nav:
   - Guide:
       - guide/start.md
       - guide/concepts.md
+      - guide/folders.md
       - guide/python.md
       - guide/tables.md
       - guide/from-mongodb.md

@@ -14,6 +14,8 @@ if TYPE_CHECKING:
     from raftdoc.client.client import AsyncClient
     from raftdoc.client.collection import AsyncCollection
     from raftdoc.client.database import AsyncDatabase
+    from raftdoc.client.opening import open as open  # noqa: A004
+    from raftdoc.client.opening import open_async
     from raftdoc.client.operations import DeleteMany, DeleteOne, InsertOne, ReplaceOne, UpdateMany, UpdateOne
     from raftdoc.client.options import CallOptions, ClientOptions, Session
     from raftdoc.client.transaction import AsyncTransaction
@@ -42,7 +44,9 @@ __all__ = [
     "UpdateMany",
     "UpdateOne",
     "__version__",
+    "open_async",
 ]
+"""Without `open`: `from raftdoc import *` would hide the one of Python."""
 _OPERATIONS: Final = "raftdoc.client.operations"
 
 _HOMES: Final = {
@@ -65,6 +69,8 @@ _HOMES: Final = {
     "Transaction": "raftdoc.client.blocking",
     "UpdateMany": _OPERATIONS,
     "UpdateOne": _OPERATIONS,
+    "open": "raftdoc.client.opening",
+    "open_async": "raftdoc.client.opening",
 }
 
 

@@ -6,8 +6,8 @@ import sys
 from pathlib import Path
 
 
-def own_command() -> tuple[str, ...]:
-    """Return what runs this very package as a program, with this very Python.
+def own_command(module: str = "") -> tuple[str, ...]:
+    """Return what runs this very package, or one of its modules, as a program, with this very Python.
 
     `python -m` looks into the current folder first. There, a folder of this name may be a checkout, which holds the
     package and is not it. `-P` leaves that folder out; but a package that is not installed may be found only there.
@@ -18,4 +18,4 @@ def own_command() -> tuple[str, ...]:
     except OSError:
         # The current folder has nothing of this name, was deleted, or may not be read.
         is_here = False
-    return (sys.executable, *(() if is_here else ("-P",)), "-m", package.name)
+    return (sys.executable, *(() if is_here else ("-P",)), "-m", f"{package.name}.{module}".rstrip("."))

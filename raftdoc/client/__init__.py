@@ -15,6 +15,7 @@ What a program uses:
     watch            change feeds
     files            uploads and downloads
     blocking         the same classes for code without asyncio
+    opening          `open` and `open_async`; `folders` has their clients; `lease` starts a folder's node, or joins it
     options          `ClientOptions`, `CallOptions`, `Session`
     operations       the operations of `bulk_write`
     values           documents and results

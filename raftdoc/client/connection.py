@@ -126,7 +126,8 @@ class Connection(asyncio.Protocol):
         # uvloop's transports have this interface, but are not subclasses of it.
         self._transport = cast("asyncio.Transport", transport)
         here, there = transport.get_extra_info("sockname"), transport.get_extra_info("peername")
-        self.is_near = bool(here and there) and stays_here(here[0], there[0])
+        # The address of a Unix socket is its path.
+        self.is_near = isinstance(there, str) or (bool(here and there) and stays_here(here[0], there[0]))
         limit_read_ahead(transport)
 
     def data_received(self, data: bytes) -> None:

@@ -2,6 +2,7 @@
 
     RaftdocError                        carries code, status, retryable, outcome, problem, node, request_id
     ├── InvalidUse                      the calling code: a closed client, another event loop, a value that JSON lacks
+    ├── CannotOpen                      `raftdoc.open`: the folder is in use by a server, or its node cannot start
     ├── Unreachable                     no node could be reached; nothing was sent
     │   └── Untrusted                   a node's certificate is not trusted, or the node has no TLS
     ├── InvalidAnswer                   the peer does not speak raftdoc's API: garbage, a proxy, a redirect
@@ -69,6 +70,12 @@ class InvalidUse(RaftdocError):
     """The calling code is wrong: an argument is not valid, or the client is closed or in another event loop."""
 
     code = "invalid_use"
+
+
+class CannotOpen(RaftdocError):
+    """`raftdoc.open` cannot use a folder."""
+
+    code = "cannot_open"
 
 
 class Unreachable(RaftdocError):

@@ -47,6 +47,8 @@ class ClientOptions:
     """A PEM file with the client's certificate."""
     tls_key: str | PathLike[str] | None = None
     """A file with the key of that certificate. If None, the key is in `tls_cert`."""
+    unix_socket: str | PathLike[str] | None = None
+    """The socket to which all connections go, whatever the URL is. `raftdoc.open` sets it."""
     credentials: Credentials = NOBODY
     """Set by `Client(..., user=..., password=...)` or `Client(..., token=...)`."""
 

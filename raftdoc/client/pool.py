@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import ssl
 from collections import deque
 from copy import copy
@@ -30,7 +31,8 @@ class Pool:
         """The header line that every request to this node has."""
         self._options = options
         self._loop = loop
-        self._dialler = Dialler(loop, node.host, node.port)
+        path = options.unix_socket
+        self._dialler = Dialler(loop, node.host, node.port) if path is None else UnixDialler(loop, os.fspath(path))
         self._trust = Trust(options) if node.is_tls else None
         self._resting: deque[Connection] = deque()
         self._open_count = 0
@@ -249,3 +251,24 @@ class Dialler:
             else:
                 self._answered = address
                 return connection
+
+
+class UnixDialler:
+    """Connects to the node of a folder. It has the methods of `Dialler`."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, path: str) -> None:
+        self._loop = loop
+        self._path = path
+
+    def close(self) -> None:
+        """Do nothing: a path needs no lookup."""
+
+    async def dial(self, timeout_s: float, tls: ssl.SSLContext | None) -> Connection:
+        if tls is not None:
+            raise InvalidUse("unix_socket cannot be used with https")
+        try:
+            async with timeout_at(self._loop.time() + timeout_s):
+                _, connection = await self._loop.create_unix_connection(lambda: Connection(self._loop), self._path)
+        except (FileNotFoundError, ConnectionRefusedError):
+            raise ConnectionRefusedError("the node of the folder has ended: open the folder again") from None
+        return connection

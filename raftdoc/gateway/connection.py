@@ -84,7 +84,7 @@ class Connection(asyncio.Protocol):
         peer = transport.get_extra_info("peername")
         self.session.address = str(peer[0]) if peer else ""
         own = transport.get_extra_info("sockname")
-        self.session.server = f"{own[0]}:{own[1]}" if own else ""
+        self.session.server = f"{own[0]}:{own[1]}" if isinstance(own, tuple) else own or ""
         self.session.is_local = is_local(transport)
         if transport.get_extra_info("ssl_object") is not None:
             self.session.certificate = common_name(transport.get_extra_info("peercert"))

@@ -11,6 +11,7 @@ import os
 import socket
 import tomllib
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -73,7 +74,28 @@ def read_layers(flags: Mapping[str, Any], config: Path | None = None) -> list[La
     if config is None and CONFIG_VARIABLE in os.environ:
         config = Path(os.environ[CONFIG_VARIABLE])
     file_layers = [_file_layer(config)] if config else []
-    return [*file_layers, environment_layer(os.environ), Layer("the command line", flags)]
+    layers = [*file_layers, environment_layer(os.environ), Layer("the command line", flags)]
+    given = {name: raw for _, values in layers for name, raw in values.items()}
+    if not given.keys() >= {"node", "cluster_id"}:
+        # A path that is not valid is reported with the other faults.
+        with suppress(ValueError):
+            layers.insert(0, identity_layer(setting_values.path(given.get("data"))))
+    return layers
+
+
+def identity_layer(data: Path) -> Layer:
+    """Return the names of the node and the cluster that a data directory has; none if it is new, or cannot be read.
+
+    Raises:
+        StateCorrupt: its identity is damaged.
+    """
+    from raftdoc.storage.data_directory import DataDirectory
+
+    try:
+        identity = DataDirectory.identity_at(data)
+    except OSError:
+        return Layer(str(data), {})
+    return Layer(str(data), {"node": identity.node, "cluster_id": identity.cluster})
 
 
 def settings_of(layers: Iterable[Layer]) -> Settings:

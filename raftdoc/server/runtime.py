@@ -107,6 +107,7 @@ class Runtime:
     def __init__(self, settings: Settings, data: DataDirectory, on_fatal: Callable[[BaseException], None]) -> None:
         self._settings = settings
         self._data = data
+        self._on_fatal = on_fatal
         random = SystemRandom()
         self._boot_id = data.begin_start(random.getrandbits(START_RANDOM_BITS), settings.election_timeout_ms)
         self._clock = _clock(settings)
@@ -118,7 +119,7 @@ class Runtime:
         self._engine = _open_engine(settings, data, self._log)
         self._transport = TcpTransport(
             _local(settings, data, self._boot_id, self._founders),
-            listen=str(settings.peer),
+            listen=None if settings.http.is_unix else str(settings.peer),
             admit=self._admit,
             random=random,
             metrics=TransportMetrics(self._registry),
@@ -167,7 +168,7 @@ class Runtime:
         diagnostics.health.vitals = self.process.vitals
         diagnostics.health.fault = self._transport.fault
         diagnostics.slow.begin(settings.slow_ms)
-        self._mongo = None if settings.mongo is None else self._make_gateway(on_fatal)
+        self._mongo = None if settings.mongo is None else self._make_gateway(settings.mongo)
         self.backups = ScheduledBackups(
             settings, self._directory, self._assembly.database, self._registry, self._assembly.background_tasks
         )
@@ -285,6 +286,24 @@ class Runtime:
             with listening("mongo", settings.mongo):
                 await self._mongo.start(settings.mongo.host, settings.mongo.port)
 
+    @property
+    def is_alone(self) -> bool:
+        """Whether the directory is new, or this node is the only member of its cluster."""
+        catalog = self.node.replicas.get(CATALOG_GROUP)
+        return catalog is None or {*catalog.core.configuration.members()} == {self.node.node}
+
+    async def serve_drivers(self, address: Address) -> None:
+        """Begin to speak MongoDB's protocol, unless the node does already.
+
+        Raises:
+            InvalidSettings: the codec for BSON is not installed.
+            AddressUnusable: the address cannot be listened on.
+        """
+        self._mongo = self._mongo or self._make_gateway(address)
+        if not self._mongo.sockets:
+            with listening("mongo", address):
+                await self._mongo.start(address.host, address.port)
+
     async def share_http(self, address: Address) -> None:
         """Also serve HTTP on the port that all processes of the node share.
 
@@ -338,7 +357,7 @@ class Runtime:
     async def _ask_to_join(self, store_id: StoreId) -> JoinedCluster:
         return await ask_to_join(self._settings, store_id, self._certificates.http.nodes)
 
-    def _make_gateway(self, on_fatal: Callable[[BaseException], None]) -> GatewayServer:
+    def _make_gateway(self, address: Address) -> GatewayServer:
         """Return the server for MongoDB's clients. Only here its package is loaded.
 
         Raises:
@@ -352,16 +371,14 @@ class Runtime:
                 f"mongo is set, but {error.name} is missing: in a clone of raftdoc, run pip install '.[mongo]'"
             ) from error
         settings = self._settings.for_layer(
-            GatewaySettings,
-            port=0 if self._settings.mongo is None else self._settings.mongo.port,
-            is_exposed=self._settings.mongo is not None and _is_exposed(self._settings.mongo, self._settings),
+            GatewaySettings, port=address.port, is_exposed=_is_exposed(address, self._settings)
         )
         return GatewayServer(
             self._assembly.database,
             settings,
             self._registry,
             SystemRandom(),
-            on_fatal,
+            self._on_fatal,
             self._certificates.http,
             self._http.audit,
         )

@@ -13,6 +13,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable
+from itertools import count
 from typing import Any, Protocol
 
 import uvloop
@@ -136,8 +137,10 @@ async def _live(runtime: Runtime, settings: Settings, oversight: Oversight) -> N
         tasks.create_task(MemoryMonitor().run())
         tasks.create_task(runtime.backups.run())
         tasks.create_task(runtime.process.run())
+        looks = count(1)
         while runtime.database.readiness():  # noqa: ASYNC110  # no one event tells
-            await asyncio.sleep(READY_LOOK_S)
+            # A cluster of one is ready within moments, and a program may wait for it.
+            await asyncio.sleep(min(READY_LOOK_S, next(looks) * READY_LOOK_S / 50))
         if first_user is not None:
             await create_first_user(runtime.database, first_user)
         await oversight.on_ready(runtime)

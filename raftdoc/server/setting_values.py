@@ -35,12 +35,17 @@ class Address(NamedTuple):
     @property
     def is_loopback(self) -> bool:
         """Return whether only this machine can reach it. A name other than localhost may be anything: False."""
-        if self.host == "localhost":
+        if self.host == "localhost" or self.is_unix:
             return True
         try:
             return ipaddress.ip_address(self.host).is_loopback
         except ValueError:
             return False
+
+    @property
+    def is_unix(self) -> bool:
+        """Return whether `host` is the path of a Unix socket. Only the node of `raftdoc.open` has such addresses."""
+        return self.port == 0 and self.host.startswith("/")
 
     @property
     def is_wildcard(self) -> bool:

@@ -96,9 +96,18 @@ def setting(parse: Callable[[Any], Any], default: Any, metavar: str, help: str, 
 class Settings:
     """The settings of a node. An address that is kept as text has the form `host:port`."""
 
-    node: NodeId = setting(values.node_id, REQUIRED, "ID", "name of this node, such as n1; unique in the cluster")
+    node: NodeId = setting(
+        values.node_id,
+        REQUIRED,
+        "ID",
+        "name of this node, such as n1; unique in the cluster. A `data` directory that was used before knows it",
+    )
     cluster_id: ClusterId = setting(
-        values.label, REQUIRED, "NAME", "name of the cluster; a node refuses peers and data of another cluster"
+        values.label,
+        REQUIRED,
+        "NAME",
+        "name of the cluster; a node refuses peers and data of another cluster. A `data` directory that was used "
+        "before knows it",
     )
     data: Path = setting(
         values.path, REQUIRED, "DIR", "directory of this node's log and state; created if it does not exist"

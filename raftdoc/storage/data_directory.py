@@ -2,6 +2,7 @@
 
     DIR/
       lock                  held by the process that uses the directory
+      open.lock, open.log   if `raftdoc.open` has used it: see `client.lease`
       format.json           {"format": 2}: which layout this is; a newer one is refused
       identity.json         {"cluster", "node", "store", "created_ms"}: whose data this is; never changes
       known_stores.json     {node: store}: which directory each peer had when it was first seen

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import select
 import socket
 import struct
 import sys
@@ -38,6 +39,10 @@ def has_ended(transport: asyncio.Transport | None) -> bool:
     sock = transport.get_extra_info("socket")
     if sys.platform != "linux" or sock is None:
         return False
+    if sock.family == socket.AF_UNIX and sock.fileno() != -1:
+        poll = select.poll()
+        poll.register(sock.fileno(), select.POLLRDHUP)
+        return bool(poll.poll(0))
     return bool(sock.fileno() == -1 or sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != ESTABLISHED)
 
 
@@ -52,7 +57,7 @@ def acknowledged_bytes(transport: asyncio.Transport) -> int:
     The size of the write buffer does not show that: TLS passes all its bytes on at once, and counts only later ones.
     """
     sock = transport.get_extra_info("socket")
-    if sys.platform != "linux" or sock is None or sock.fileno() == -1:
+    if sys.platform != "linux" or sock is None or sock.fileno() == -1 or sock.family == socket.AF_UNIX:
         return 0
     info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, BYTES_ACKED.size)
     return int(BYTES_ACKED.unpack(info)[0]) if len(info) == BYTES_ACKED.size else 0

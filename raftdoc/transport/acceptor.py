@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from errno import EAFNOSUPPORT
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from raftdoc.telemetry.log import RepeatGate
 from raftdoc.transport.descriptors import is_reserved
@@ -49,20 +49,20 @@ class Acceptor:
     @property
     def address(self) -> str:
         """The address `host:port`, with the port that the system has chosen."""
+        if self.sockets[0].family == socket.AF_UNIX:
+            return str(self.sockets[0].getsockname())
         host, port = self.sockets[0].getsockname()[:2]
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
     async def open(self, host: str, port: int, *, backlog: int, is_shared: bool = False) -> None:
-        """Listen on all addresses of host, beside those of earlier calls.
+        """Listen on all addresses of host, beside those of earlier calls. With the port 0, a path is a Unix socket.
 
         With `is_shared`, other processes of this user may listen there too. The system gives each connection to one.
 
         Raises:
             OSError: the node cannot listen on an address.
         """
-        # The getaddrinfo of uvloop drops the interface of an address such as fe80::1%eth0.
-        infos = await asyncio.to_thread(socket.getaddrinfo, host, port, socket.AF_UNSPEC, socket.SOCK_STREAM)
-        addresses = list(dict.fromkeys([(info[0], info[4]) for info in infos]))
+        addresses = await _addresses(host, port)
         opened: list[socket.socket] = []
         try:
             for number, (family, address) in enumerate(addresses, 1):
@@ -178,6 +178,14 @@ class Acceptor:
         if task.cancelled():
             # `_take` cannot do this: it may have been cancelled before it began.
             connection.close()
+
+
+async def _addresses(host: str, port: int) -> list[tuple[socket.AddressFamily, Any]]:
+    if port == 0 and host.startswith("/"):
+        return [(socket.AF_UNIX, host)]
+    # The getaddrinfo of uvloop drops the interface of an address such as fe80::1%eth0.
+    infos = await asyncio.to_thread(socket.getaddrinfo, host, port, socket.AF_UNSPEC, socket.SOCK_STREAM)
+    return list(dict.fromkeys([(info[0], info[4]) for info in infos]))
 
 
 async def speaks_tls(connection: socket.socket) -> bool:

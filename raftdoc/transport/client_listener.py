@@ -101,7 +101,8 @@ class ClientListener(Generic[G]):
         """
         await self._acceptor.open(host, port, backlog=BACKLOG, is_shared=is_shared)
         for listening in self.sockets:
-            _probe_clients(listening)
+            if listening.family != socket.AF_UNIX:
+                _probe_clients(listening)
 
     async def close(self, grace_s: float = 0) -> None:
         """Accept no more connections. Those that are there continue, and those that are arriving get grace_s for
@@ -151,9 +152,11 @@ class ClientListener(Generic[G]):
 
     async def _adopt(self, connection: socket.socket) -> None:
         """Admit a caller. With TLS on, do the handshake, and refuse a caller without TLS in its own protocol."""
-        # asyncio does not set this for the sockets of an acceptor.
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        address = str(connection.getpeername()[0])
+        address = "localhost"
+        if connection.family != socket.AF_UNIX:
+            # asyncio does not set this for the sockets of an acceptor.
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            address = str(connection.getpeername()[0])
         if is_reserved(connection.fileno()):
             self.note(address, FEW_LEFT)
             raise OSError(EMFILE, FEW_LEFT)
@@ -188,6 +191,9 @@ class ClientListener(Generic[G]):
 def is_local(transport: asyncio.BaseTransport) -> bool:
     """Return whether a client is on this machine: it comes from a loopback address, or from the one that it came to."""
     peer, own = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
+    if isinstance(own, str):
+        # The path of a Unix socket.
+        return True
     if not peer or not own:
         return False
     address = str(peer[0]).partition("%")[0]

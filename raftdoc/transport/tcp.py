@@ -39,7 +39,7 @@ class TcpTransport:
         self,
         local: Local,
         *,
-        listen: str,
+        listen: str | None,
         admit: Admit,
         random: Random,
         metrics: TransportMetrics,
@@ -47,7 +47,8 @@ class TcpTransport:
         tls: PeerTls | None = None,
     ) -> None:
         self._local = local
-        self._listen = parse_address(listen)
+        self._listen = None if listen is None else parse_address(listen)
+        """None: the node takes no peers."""
         self._admit = admit
         self._random = random
         self._metrics = metrics
@@ -111,7 +112,8 @@ class TcpTransport:
     async def start(self) -> None:
         assert self._receiver is not None, "set_receiver comes before start"
         listener = Listener(self._local, self._tls, self._settings, self._metrics, self, self._receiver)
-        await listener.start(*self._listen)
+        if self._listen is not None:
+            await listener.start(*self._listen)
         self._listener = listener
         for sender in self._senders.values():
             sender.start()

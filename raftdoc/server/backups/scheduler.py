@@ -213,6 +213,7 @@ class ScheduledBackups:
             "since_ms": schedule.since_ms,
             "status": self._known(schedule)._asdict(),
             "urls": [_own_url(settings), *others],
+            "unix_socket": settings.http.host if settings.http.is_unix else None,
             "token": self._database.access.prove(PROOF_MS),
             "tls_ca": None if settings.tls_ca is None else str(settings.tls_ca),
             "key_file": None if settings.backup_key_file is None else str(settings.backup_key_file),
@@ -278,7 +279,7 @@ def lacking_settings(schedule: BackupSchedule, settings: Settings) -> list[str]:
 def _own_url(settings: Settings) -> str:
     """Return where a process of this machine reaches the node. What it advertises may be a port outside a container."""
     # With TLS, the name has to fit the certificate.
-    if settings.tls_cert is not None:
+    if settings.tls_cert is not None or settings.http.is_unix:
         return settings.http_advertise
     if not settings.http.is_wildcard:
         return f"http://{settings.http}"

@@ -120,7 +120,8 @@ async def _keep_telling(task: dict[str, Any], news: News, status: Status, tell: 
                 # Only a new process gets new credentials.
                 return
             await asyncio.sleep(FOLDER_LOOK_S)
-    options = ClientOptions(tls_ca=tls_ca, credentials=credentials_of(token=task["token"]))
+    credentials = credentials_of(token=task["token"])
+    options = ClientOptions(tls_ca=tls_ca, unix_socket=task.get("unix_socket"), credentials=credentials)
     async with AsyncClient(task["urls"], options) as client:
         archive, schedule = Archive(destination, task["database"]), Schedule(**task["schedule"])
         await ContinuousBackup(

@@ -1,0 +1,211 @@
+"""A program's share in the node of a folder. The first program starts the node, and it stops after the last one.
+
+The node holds a lock on the file `open.lock` of the folder, which names its sockets. So a program that gets this lock
+starts a node, and any other joins the one that is there. `server.embedded` is the other side.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import IO, Final
+
+from raftdoc import folder_names as names
+from raftdoc.client.errors import CannotOpen
+from raftdoc.program import own_command
+
+LOCK: Final = "open.lock"
+LOG: Final = "open.log"
+LOG_BYTES_SHOWN: Final = 2000
+POLL_S: Final = 0.01
+OPEN_S_MAX: Final = 120.0
+"""After a crash, a node first applies the end of its log again."""
+STOP_S_MAX: Final = 60.0
+TEMPORARY_BYTES_MAX: Final = 70
+"""The path of a socket has about 100 bytes."""
+
+
+class Lease:
+    """A connection to a node, which lives at least as long as this does. Forked processes share it."""
+
+    def __init__(self, connection: socket.socket, sockets: Path) -> None:
+        self.sockets = sockets
+        """The folder with the sockets of the node."""
+        self._connection = connection
+        self._process = os.getpid()
+
+    def close(self, getpid: Callable[[], int] = os.getpid) -> None:
+        """End the lease. If it is the last one, wait until the node has left the folder. A second call does nothing."""
+        # This may run while Python ends, when the names of the module are gone.
+        with self._connection as connection:
+            if self._process != getpid():
+                return
+            try:
+                connection.settimeout(STOP_S_MAX)
+                connection.shutdown(socket.SHUT_WR)
+                while connection.recv(4096):
+                    pass
+            except OSError:
+                # The node has ended, or will when it can.
+                return
+
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        # What follows the program may copy the folder. At other times, the garbage collector must not wait.
+        if is_finalizing():
+            self.close()
+        self._connection.close()
+
+    def hear(self, deadline_s: float) -> bool:
+        """Wait for a line of the node; return False if it has ended the lease.
+
+        Raises:
+            CannotOpen: it reports an error, or is silent.
+        """
+        line = b""
+        while not line.endswith(b"\n"):
+            self._connection.settimeout(max(POLL_S, deadline_s - time.monotonic()))
+            try:
+                piece = self._connection.recv(4096)
+            except TimeoutError:
+                raise CannotOpen(
+                    "the node of the folder is not ready in time: give open a longer open_timeout_s"
+                ) from None
+            except ConnectionError:
+                return False
+            if not piece:
+                return False
+            line += piece
+        if error := json.loads(line).get("error"):
+            raise CannotOpen(error)
+        return True
+
+    def ask(self, request: bytes, deadline_s: float) -> bool:
+        """Send a request, and wait as `hear` does."""
+        with suppress(ConnectionError):
+            self._connection.sendall(request)
+        return self.hear(deadline_s)
+
+
+def take_lease(folder: Path | None, timeout_s: float, meanwhile: Callable[[], object]) -> Lease:
+    """Return a lease on the node of a folder, when it is ready. None: a new node, whose data ends with it.
+
+    `meanwhile` is called if a node has to start first.
+
+    Raises:
+        CannotOpen: says why.
+    """
+    deadline_s = time.monotonic() + timeout_s
+    try:
+        if folder is None:
+            return _start(None, None, deadline_s, meanwhile)
+        return _start_or_join(folder, deadline_s, meanwhile)
+    except OSError as error:
+        raise CannotOpen(f"{folder or 'a temporary folder'} cannot be opened: {error}") from error
+
+
+def serve_drivers(sockets: Path, timeout_s: float) -> Path:
+    """Have a node speak MongoDB's protocol, and return the socket for that.
+
+    Raises:
+        CannotOpen: the node has ended, or lacks the extra `mongo`.
+    """
+    deadline_s = time.monotonic() + timeout_s
+    lease = _join(sockets, deadline_s)
+    if lease is None or not lease.ask(names.DRIVERS_REQUEST, deadline_s):
+        raise CannotOpen("the node of the folder has ended: open the folder again")
+    return sockets / names.MONGO_SOCKET
+
+
+def _start_or_join(folder: Path, deadline_s: float, meanwhile: Callable[[], object]) -> Lease:
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    found = {name for name in os.listdir(folder) if not name.startswith(".") and name != "lost+found"}
+    if found and not found & {LOCK, "identity.json"}:
+        raise CannotOpen(f"{folder} has other files, such as {min(found)}: give the database a folder of its own")
+    with open(os.open(folder / LOCK, os.O_RDWR | os.O_CREAT, 0o600), "r+b", buffering=0) as lock:
+        while time.monotonic() < deadline_s:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                # A node starts, runs or stops.
+                sockets = _sockets_in(lock)
+                if sockets is not None and (lease := _join(sockets, deadline_s)) is not None:
+                    return lease
+                time.sleep(POLL_S)
+            else:
+                return _start(folder, lock, deadline_s, meanwhile)
+    raise CannotOpen(f"{folder} is in use by a program whose node does not answer, as in another container")
+
+
+def _stamp(lock: IO[bytes]) -> bytes:
+    """Return what tells a lock from its copy, which names the node of the original."""
+    found = os.fstat(lock.fileno())
+    return b"%d:%d" % (found.st_dev, found.st_ino)
+
+
+def _sockets_in(lock: IO[bytes]) -> Path | None:
+    stamp, _, path = os.pread(lock.fileno(), 4096, 0).partition(b" ")
+    return Path(os.fsdecode(path)) if stamp == _stamp(lock) and path else None
+
+
+def _join(sockets: Path, deadline_s: float) -> Lease | None:
+    """Return a lease on the node with these sockets, or None if it takes none."""
+    connection = socket.socket(socket.AF_UNIX)
+    lease = Lease(connection, sockets)
+    try:
+        # Safety: after the end of a node, another user may make a folder of the same name.
+        if sockets.lstat().st_uid != os.geteuid():
+            raise CannotOpen("another user has opened the folder")
+        connection.connect(os.fspath(sockets / names.PROGRAMS_SOCKET))
+    except (FileNotFoundError, ConnectionError):
+        return None
+    return lease if lease.hear(deadline_s) else None
+
+
+def _start(folder: Path | None, lock: IO[bytes] | None, deadline_s: float, meanwhile: Callable[[], object]) -> Lease:
+    # The folder of the data may have too long a path for sockets, or a file system without them.
+    is_short = len(os.fsencode(tempfile.gettempdir())) <= TEMPORARY_BYTES_MAX
+    sockets = Path(tempfile.mkdtemp(prefix="raftdoc-", dir=None if is_short else "/tmp"))
+    ours, theirs = socket.socketpair()
+    with ExitStack() as unless_started, theirs:
+        unless_started.callback(shutil.rmtree, sockets, ignore_errors=True)
+        unless_started.callback(ours.close)
+        if lock is not None:
+            lock.truncate(0)
+            lock.write(_stamp(lock) + b" " + os.fsencode(sockets))
+        log = open(os.open((folder or sockets) / LOG, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600), "a+b")  # noqa: SIM115
+        unless_started.callback(log.close)
+        start = log.tell()
+        process = subprocess.Popen(
+            [*own_command("server.embedded"), folder or sockets / "data", sockets],
+            stdin=theirs,
+            stdout=log,
+            stderr=log,
+            pass_fds=[] if lock is None else [lock.fileno()],
+            # Ctrl-C in a terminal or a notebook goes to all processes of a group.
+            start_new_session=True,
+        )
+        unless_started.pop_all()
+    threading.Thread(target=process.wait, name="raftdoc-node", daemon=True).start()
+    with log, ExitStack() as unless_ready:
+        # A notebook keeps the traceback of an error, and with it the lease.
+        unless_ready.callback(ours.close)
+        lease = Lease(ours, sockets)
+        meanwhile()
+        if not lease.hear(deadline_s):
+            log.seek(start)
+            said = log.read()[-LOG_BYTES_SHOWN:].decode(errors="replace")
+            shutil.rmtree(sockets, ignore_errors=True)
+            raise CannotOpen(f"the node of the folder has ended at its start:\n{said}")
+        unless_ready.pop_all()
+    return lease

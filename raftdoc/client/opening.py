@@ -1,0 +1,102 @@
+"""`raftdoc.open`: a client of the databases in a folder, with nothing to start.
+
+The node is a process of its own, the same as that of `raftdoc serve`. So the program's threads, forks and signals
+cannot hold it up, and a fault of the node does not end the program.
+
+Most of the time of `open` goes into imports. So this module has few, and the client is loaded while the node starts.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Coroutine, Generator
+from importlib import import_module
+from pathlib import Path
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from raftdoc.client.credentials import Credentials, credentials_of
+from raftdoc.client.errors import InvalidUse
+from raftdoc.client.lease import OPEN_S_MAX, Lease, take_lease
+from raftdoc.client.options import CallOptions
+
+if TYPE_CHECKING:
+    from raftdoc.client.folders import AsyncFolderClient, FolderClient
+
+Folder: TypeAlias = str | os.PathLike[str] | None
+
+
+def open(  # noqa: A001  # as in `shelve` and `gzip`
+    folder: Folder = None,
+    *,
+    user: str | None = None,
+    password: str | None = None,
+    token: str | None = None,
+    open_timeout_s: float = OPEN_S_MAX,
+    **options: Any,
+) -> FolderClient:
+    """Return a client of the databases in a folder, which is created if it is missing.
+
+    Without a folder, the data is thrown away at the end. Programs of the same user share a folder; other users cannot
+    reach it. `options` are those of `CallOptions`, such as `typed=True`. A folder with users needs a login.
+
+    Raises:
+        CannotOpen: `raftdoc serve` uses the folder, or it is not one of raftdoc, or its node cannot start.
+    """
+    arguments = _arguments(folder, credentials_of(user, password, token), open_timeout_s, options)
+    from raftdoc.client.folders import FolderClient, LeasingClient
+
+    return FolderClient(LeasingClient(*arguments))
+
+
+def open_async(
+    folder: Folder = None,
+    *,
+    user: str | None = None,
+    password: str | None = None,
+    token: str | None = None,
+    open_timeout_s: float = OPEN_S_MAX,
+    **options: Any,
+) -> Opening:
+    """Do as `open` does, for asyncio. Use `async with`, or `await` and later `aclose`."""
+    import asyncio
+
+    def opened() -> AsyncFolderClient:
+        arguments = _arguments(folder, credentials_of(user, password, token), open_timeout_s, options)
+        from raftdoc.client.folders import AsyncFolderClient
+
+        return AsyncFolderClient(*arguments)
+
+    return Opening(asyncio.to_thread(opened))
+
+
+class Opening:
+    """The result of `open_async`."""
+
+    def __init__(self, opening: Coroutine[Any, Any, AsyncFolderClient]) -> None:
+        self._opening = opening
+
+    def __await__(self) -> Generator[Any, None, AsyncFolderClient]:
+        return self._opening.__await__()
+
+    async def __aenter__(self) -> AsyncFolderClient:
+        self._client = await self._opening
+        return self._client
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._client.aclose()
+
+
+def _arguments(
+    folder: Folder, credentials: Credentials, timeout_s: float, changes: dict[str, Any]
+) -> tuple[Lease, Path | None, CallOptions, Credentials]:
+    """Take a lease, and return the arguments of its client. No node starts for arguments that are not valid."""
+    if folder is not None and not (isinstance(folder, str | os.PathLike) and os.fspath(folder)):
+        raise InvalidUse(f"the folder must be a path, or None for data that is thrown away, not {folder!r:.60}")
+    if isinstance(folder, str) and "://" in folder:
+        raise InvalidUse("open takes a folder: for the URL of a cluster, use Client([url])")
+    options = CallOptions().changed(changes)
+    path = None if folder is None else Path(folder).expanduser().resolve()
+    return take_lease(path, timeout_s, lambda: import_module("raftdoc.client.folders")), path, options, credentials

@@ -1,0 +1,13 @@
+"""The names on which `raftdoc.open` and its node agree: see `client.lease` and `server.embedded`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+HTTP_SOCKET: Final = "http.sock"
+MONGO_SOCKET: Final = "mongo.sock"
+"""Drivers take only a path that ends like this for a socket."""
+PROGRAMS_SOCKET: Final = "programs.sock"
+DRIVERS_REQUEST: Final = b"mongo\n"
+URL: Final = "http://localhost"
+"""Stands for the node in requests and in the catalog. Nothing connects to it."""

@@ -1,0 +1,182 @@
+"""The node behind `raftdoc.open`: a cluster of one that lives as long as programs use it. `client.lease` starts it.
+
+It listens only on Unix sockets, in a folder that other users cannot enter. Each program keeps a connection to the
+socket `programs`, its lease. The system ends that connection however the program ends. The first program's lease is the
+standard input. The node sends one line of JSON on each lease when it is ready, and another one for each request:
+an empty object, or one with an `error`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+import os
+import shutil
+import signal
+import socket
+import sys
+from collections.abc import Callable
+from contextlib import closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NoReturn
+
+from raftdoc import folder_names as names
+from raftdoc.errors import Fatal, InvalidSettings, WrongCluster
+from raftdoc.server.config import Layer, identity_layer, parse_settings
+from raftdoc.server.crash import exit_code
+from raftdoc.server.setting_values import Address
+from raftdoc.server.settings import Settings
+
+if TYPE_CHECKING:
+    from raftdoc.server.runtime import Runtime
+
+NEW_IDENTITY: Final = {"node": "n1", "cluster_id": "local"}
+FOLDER_POLL_S: Final = 0.1
+DRAIN_MS: Final = 1000
+"""No program waits for the requests that are still open."""
+
+
+class Programs:
+    """The `Oversight` of such a node: it serves the leases, and stops the node after the last one."""
+
+    def __init__(self, first: socket.socket, data: Path, sockets: Path) -> None:
+        self._first = first
+        self._data = data
+        self._sockets = sockets
+        self._is_ready = self._is_stopping = False
+        self._drivers = asyncio.Lock()
+        self._leases: set[asyncio.StreamWriter] = set()
+        self._lock_file: os.stat_result | None = None
+
+    async def start(self, runtime: Runtime) -> None:
+        """Start the node.
+
+        Raises:
+            WrongCluster: the folder belongs to a larger cluster.
+        """
+        if not runtime.is_alone:
+            raise WrongCluster(
+                f"{self._data} belongs to a cluster of several nodes: start it with `raftdoc serve`, and use a Client"
+            )
+        await runtime.start()
+
+    async def on_ready(self, runtime: Runtime) -> None:
+        self._is_ready = True
+        for writer in self._leases:
+            writer.write(_line())
+
+    def on_stop(self) -> None:
+        self._is_stopping = True
+        self._check_folder()
+
+    async def attend(self, runtime: Runtime, stop: Callable[[], None]) -> None:
+        self._lock_file = (self._data / "lock").stat()
+        async with asyncio.TaskGroup() as tasks:
+
+            def lease(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+                if self._is_stopping:
+                    # Its program starts the next node.
+                    writer.close()
+                    return
+                self._leases.add(writer)
+                if self._is_ready:
+                    writer.write(_line())
+                tasks.create_task(self._serve(runtime, stop, reader, writer))
+
+            lease(*await asyncio.open_unix_connection(sock=self._first.dup()))
+            with closing(await asyncio.start_unix_server(lease, self._sockets / names.PROGRAMS_SOCKET)):
+                while True:
+                    self._check_folder()
+                    await asyncio.sleep(FOLDER_POLL_S)
+
+    async def _serve(
+        self, runtime: Runtime, stop: Callable[[], None], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        with suppress(ConnectionError):
+            while await reader.readline() == names.DRIVERS_REQUEST:
+                writer.write(await self._serve_drivers(runtime))
+        if len(self._leases) > 1:
+            self._leases.remove(writer)
+            if not writer.is_closing():
+                # Closing is not enough for the first lease, which has a second descriptor.
+                writer.write_eof()
+            writer.close()
+            return
+        if self._data.is_relative_to(self._sockets):
+            # The data is thrown away.
+            self.end(0)
+        # The last lease stays open until the process ends: its program waits for that.
+        with suppress(OSError):
+            os.dup(writer.get_extra_info("socket").fileno())
+        self._is_stopping = True
+        stop()
+
+    async def _serve_drivers(self, runtime: Runtime) -> bytes:
+        try:
+            async with self._drivers:
+                await runtime.serve_drivers(Address(str(self._sockets / names.MONGO_SOCKET), 0))
+        except (InvalidSettings, Fatal) as error:
+            return _line(error)
+        return _line()
+
+    def _check_folder(self) -> None:
+        """End at once if the folder was deleted or moved.
+
+        Safety: RocksDB makes its files by their paths, and a new database may have this path now.
+        """
+        if self._lock_file is None:
+            return
+        try:
+            is_there = os.path.samestat(self._lock_file, (self._data / "lock").stat())
+        except (FileNotFoundError, NotADirectoryError):
+            is_there = False
+        if not is_there:
+            self.end(os.EX_IOERR)
+
+    def refuse(self, error: InvalidSettings | Fatal) -> NoReturn:
+        """Tell the first program why the node does not run, and end."""
+        print(error, file=sys.stderr, flush=True)  # noqa: T201  # the log
+        with suppress(OSError):
+            self._first.sendall(_line(error))
+        self.end(exit_code(error))
+
+    def end(self, code: int) -> NoReturn:
+        """End the process without the time that Python takes for that."""
+        shutil.rmtree(self._sockets, ignore_errors=True)
+        os._exit(code)
+
+
+def _line(error: InvalidSettings | Fatal | None = None) -> bytes:
+    return json.dumps({} if error is None else {"error": error.detail}).encode() + b"\n"
+
+
+def _settings(data: Path, sockets: Path) -> Settings:
+    """Return the settings. The variables RAFTDOC_* do not count: they are meant for another node."""
+    own = {"data": str(data), "http_advertise": names.URL, "drain_timeout_ms": DRAIN_MS}
+    settings = parse_settings([Layer("the defaults", NEW_IDENTITY), identity_layer(data), Layer("raftdoc.open", own)])
+    return replace(settings, http=Address(str(sockets / names.HTTP_SOCKET), 0))
+
+
+def main(data: Path, sockets: Path) -> NoReturn:
+    os.umask(0o077)
+    # A program may have ignored it, and its children inherit that.
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    programs = Programs(socket.socket(fileno=sys.stdin.fileno()), data, sockets)
+    # The imports leave no garbage.
+    gc.disable()
+    from raftdoc.server.server import run
+    from raftdoc.telemetry.log import configure
+
+    gc.freeze()
+    gc.enable()
+    configure(sys.stderr, log_format="text", level="warning")
+    try:
+        programs.end(run(_settings(data, sockets), programs))
+    except (InvalidSettings, Fatal) as error:
+        programs.refuse(error)
+
+
+if __name__ == "__main__":
+    main(*map(Path, sys.argv[1:]))
