@@ -27,6 +27,7 @@ nav:
       - guide/tables.md
       - guide/from-mongodb.md
       - guide/transactions.md
+      - guide/reports.md
       - guide/search.md
       - guide/vectors.md
       - guide/geo.md

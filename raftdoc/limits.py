@@ -84,6 +84,10 @@ SPILL_MEMORY_BYTES: Final = 128 * MIB
 """How much of a node's temporary files stays in memory."""
 SPILL_BYTES_MAX: Final = 16 * 1024 * MIB
 """The default limit of a node's temporary files on disk."""
+COLUMN_BYTES_MAX: Final = 512 * MIB
+"""The memory for the columns of one node."""
+COLUMN_DOCUMENTS_MIN: Final = 5000
+"""A smaller collection gets no columns."""
 SEARCH_BUILD_BYTES: Final = 512 * MIB
 """The default memory of all builds of search indexes on a node."""
 DISTINCT_BYTES_MAX: Final = 16 * MIB

@@ -59,6 +59,7 @@ PAIRS: Final = (
     ("out", "kill"),
     ("out", "pause,partition-leader"),
     ("searches", "kill,snapshot-storm"),
+    ("bank-sums", "kill,snapshot-storm"),
 )
 """Combinations that are known to find errors. Every fault occurs at least twice, here or alone."""
 SHARDED: Final = (
@@ -73,6 +74,7 @@ SHARDED: Final = (
     ("large-writes", "moves,kill"),
     ("out", "partition-leader"),
     ("searches", "moves,kill"),
+    ("bank-sums", "moves,kill"),
 )
 """The same in a sharded database. Mostly its groups move. Where they stay, some node lacks a replica of each."""
 SHARDS: Final = 4

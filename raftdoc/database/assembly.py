@@ -137,6 +137,7 @@ class Assembly:
             ReplicaScheduler(node, directory, the.router, the.views, the.group_calls, tasks),
             self._index_driver,
             self._derived,
+            the.columns,
             the.transaction_janitor,
             ChunkCollector(node, directory, the.callers, self.database, tasks),
         )

@@ -26,6 +26,7 @@ from raftdoc.database.indexes.changes import IndexChanges
 from raftdoc.database.indexes.collations import IndexCollations
 from raftdoc.database.indexes.indexes import Indexes
 from raftdoc.database.operations import DatabaseOperations, Operations
+from raftdoc.database.reads.columns import ColumnsLoader
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.reads.memory_breaker import MemoryBreaker
 from raftdoc.database.reads.queries import Queries
@@ -131,7 +132,13 @@ class Components:
         breaker = MemoryBreaker(platform.resident_bytes, platform.object_count, settings.memory_bytes_max)
         self.intents = Intents(node, dispatcher, leaders)
         self.reads = reads = Reads(node, directory, router, placements, dispatcher, janitor.see_committed)
-        self.queries = queries = Queries(node, directory, reads, self.diagnostics.indexes.uses, breaker, platform.spill)
+        self.columns = columns = ColumnsLoader(node, platform.columns, settings)
+        self.diagnostics.health.lacks_columns = columns.lacks_library
+        uses = self.diagnostics.indexes.uses
+        self.queries = queries = Queries(node, directory, reads, uses, breaker, platform.spill, columns)
+        platform.registry.gauge(
+            "raftdoc_column_bytes", "Memory of the columns that this node keeps for reports.", columns.byte_count
+        )
         self.results = Results(node, dispatcher, queries, self.random)
         self.writes = writes = Writes(directory, router, placements, self.primary)
         self.shared_puts = SharedPuts(directory, router, placements, writes)

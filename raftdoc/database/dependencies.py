@@ -14,6 +14,8 @@ from raftdoc.errors import InvalidSettings
 from raftdoc.ids import BootId, ClusterId, NodeId
 from raftdoc.limits import (
     ACCESS_GRACE_MS,
+    COLUMN_BYTES_MAX,
+    COLUMN_DOCUMENTS_MIN,
     FLUSH_APPLIED_BYTES,
     NODE_GROUPS_MAX,
     REPLICAS,
@@ -24,6 +26,7 @@ from raftdoc.node.clock import Clock
 from raftdoc.node.log_writer import Persister
 from raftdoc.node.node import Node
 from raftdoc.query.derived.library import Library
+from raftdoc.query.reads.columnar import Columns
 from raftdoc.query.spill import MemorySpillStore, SpillStore
 from raftdoc.statemachine.catalog.machine import NodeRecord
 from raftdoc.storage.engine import Engine
@@ -71,6 +74,8 @@ class Platform:
     """The files of derived indexes. None: the node builds none."""
     libraries: Mapping[str, Callable[[], Library]] = field(default_factory=dict)
     """What loads each installed library of derived indexes, by the names in `IndexKind.library`."""
+    columns: Callable[[int, int], Columns] | None = None
+    """What loads the library of columns: see `ColumnsLoader`."""
     reaches: Callable[[str], Awaitable[bool]] = reaches
     """Returns whether something accepts connections at `host:port`."""
     resident_bytes: Callable[[], int] = lambda: 0
@@ -105,6 +110,9 @@ class NodeSettings:
     """The number of groups on one node above which no sharded database is created."""
     search_build_bytes: int = SEARCH_BUILD_BYTES
     """See `DerivedWorker`."""
+    column_bytes_max: int = COLUMN_BYTES_MAX
+    column_documents_min: int = COLUMN_DOCUMENTS_MIN
+    """See `Columns`."""
     memory_bytes_max: int = 0
     """See `MemoryBreaker`."""
     secret: bytes = b""

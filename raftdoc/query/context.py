@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from raftdoc.document import JsonValue
 from raftdoc.errors import QueryOverBudget
@@ -71,6 +71,17 @@ class Described(Protocol):
         """Return the plan in the form of `explain`."""
 
 
+class ColumnUse(NamedTuple):
+    stages: tuple[str, ...]
+    """The names of the stages that ran on columns."""
+    reason: str | None
+    """Why the next one did not."""
+
+    def describe(self) -> dict[str, Any]:
+        """Return it in the form of `explain`."""
+        return {"stages": list(self.stages), "reason": self.reason}
+
+
 @dataclass(slots=True)
 class Budget:
     """The budget of one request, shared by all of its contexts."""
@@ -110,6 +121,12 @@ class Budget:
 
     measured: dict[int, tuple[Any, int]] = field(default_factory=dict)
     """The last large values of computed fields and their bytes, by `id`. After an `$unwind`, documents share them."""
+
+    columns: Any = None
+    """The `query.reads.columnar.Columns` of the node. None: it has none."""
+
+    column_use: ColumnUse | None = None
+    """What columns did for the request's own collection. None: they were not considered."""
 
     def leave_loop(self) -> Iterator[None]:
         """Yield the pause after which a step may be long."""

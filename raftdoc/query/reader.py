@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple, Protocol
 
+from raftdoc.query.derived.columns import ColumnsView
 from raftdoc.query.derived.view import DerivedView
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.definition import IndexDefinition
@@ -93,6 +94,14 @@ class DocumentReader(Estimates, Protocol):
 
     def derived(self, index: IndexDefinition) -> DerivedView:
         """Return what the snapshot sees of a derived index."""
+        ...
+
+    def columns(self) -> ColumnsView:
+        """Return what the snapshot sees of the columns."""
+        ...
+
+    def batch(self, start: bytes, bytes_min: int) -> tuple[list[bytes], list[bytes]]:
+        """Return the id keys and the normal JSON of the documents from an id key on, until they have so many bytes."""
         ...
 
     def get(self, id_key: bytes) -> bytes | None:

@@ -22,6 +22,7 @@ from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.cluster.admission import Admission, Starts
 from raftdoc.cluster.factory import RaftTuning, check_fit, load_machine
+from raftdoc.columns.installed import installed_columns
 from raftdoc.database.assembly import Assembly
 from raftdoc.database.dependencies import NodeSettings, Platform
 from raftdoc.errors import (
@@ -139,6 +140,7 @@ class Runtime:
             spill=_open_spill(settings, data, self._registry),
             segments=SegmentStore(data.path / "derived", reserve_bytes=_reserve_bytes(settings)),
             libraries=installed_libraries(),
+            columns=installed_columns(),
             resident_bytes=resident_bytes,
             object_count=sys.getallocatedblocks,
         )

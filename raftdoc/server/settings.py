@@ -394,6 +394,18 @@ class Settings:
         BYTES,
         "memory for building search indexes, at most; with less, an index has more files and is slower to search",
     )
+    column_bytes_max: int = setting(
+        values.byte_count(0, 1024 * 1024 * limits.MIB),
+        limits.COLUMN_BYTES_MAX,
+        BYTES,
+        "memory for the columns that make reports fast, at most, and at most a quarter of memory_bytes_max; 0: none",
+    )
+    column_documents_min: int = setting(
+        values.count(0, 10**12),
+        limits.COLUMN_DOCUMENTS_MIN,
+        "N",
+        "a collection with fewer documents gets no columns; 0, for tests: every read that can use columns does",
+    )
     block_cache_bytes: int = setting(
         values.byte_count(1 * limits.MIB, 1024 * 1024 * limits.MIB),
         limits.BLOCK_CACHE_BYTES,

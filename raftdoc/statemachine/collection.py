@@ -15,6 +15,7 @@ import orjson
 
 from raftdoc.errors import FormatTooNew, InvalidRequest, StateCorrupt
 from raftdoc.ids import GroupId, Incarnation
+from raftdoc.query.derived.columns import ColumnNotes
 from raftdoc.query.validation.rules import CollectionRules
 from raftdoc.statemachine.capped.order import ORDER_INDEX_ID, ORDER_TOTALS, Order
 from raftdoc.statemachine.documents.validation import rules_of
@@ -58,6 +59,8 @@ class Collection:
     derived: Derived | None = None
     """What this node knows of its derived indexes. None: it has none."""
     has_collation: bool = False
+    columns: ColumnNotes = field(default_factory=ColumnNotes.new, compare=False)
+    """What this node keeps of it for reports."""
     is_described_anew: bool = False
     """Whether this slice has changed the descriptor."""
 
@@ -88,6 +91,7 @@ class Collection:
             self.is_view,
             self.derived,
             self.has_collation,
+            self.columns,
         )
 
     def set_options(self, options: bytes) -> None:

@@ -17,6 +17,7 @@ from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import Fatal, IsView, Moved, NotFound
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.limits import APPLY_WORK_BYTES_MAX, ENTRY_BYTES_MAX, KIB, LONG_COMMAND_US
+from raftdoc.query.derived.columns import ColumnNotes
 from raftdoc.query.derived.view import DerivedInfo
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.raft.messages import Entry
@@ -426,6 +427,9 @@ class DatabaseMachine:
             else:
                 before = self._collections.get(name, collection)
                 self._engine.freed_bytes += max(0, before.document_bytes - collection.document_bytes)
+                # Under another prefix, a collection has other documents, although no batch has written them.
+                notes = collection.columns if collection.prefix == before.prefix else ColumnNotes.new()
+                collection.columns = notes.after(collection.prefix, target.staged.changes)
                 self._collections[name] = collection
                 if collection.indexes or name in self._driven or name in self._claiming:
                     self._note_driven(collection)
@@ -728,6 +732,10 @@ class DatabaseMachine:
     def has_derived(self) -> bool:
         """Whether a collection has a derived index."""
         return bool(self._deriving)
+
+    def largest_document_count(self) -> int:
+        """Return the number of documents in the largest collection."""
+        return max([each.document_count for each in self._collections.values()], default=0)
 
     def derived_collections(self) -> list[Collection]:
         """Return the collections with a derived index. The caller must not change them. A closed database has none."""

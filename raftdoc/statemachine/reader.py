@@ -21,6 +21,7 @@ import orjson
 from raftdoc.document import JsonValue
 from raftdoc.errors import IsView, Moved, NotFound, OnePartOnly
 from raftdoc.limits import SCAN_SLICE_BYTES
+from raftdoc.query.derived.columns import ColumnsView
 from raftdoc.query.derived.view import DerivedInfo, DerivedView
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.definition import IndexDefinition
@@ -230,10 +231,17 @@ class CollectionReader:
         return [index.info() for index in self._collection.indexes]
 
     def derived(self, index: IndexDefinition) -> DerivedView:
-        notes, prefix, snapshot = self._collection.derived, self._collection.prefix, self._snapshot
+        notes = self._collection.derived
         assert notes is not None, index.name
+        return DerivedView(notes.indexes[index.id], notes.mark, self._uncommitted())
+
+    def columns(self) -> ColumnsView:
+        return ColumnsView(*self._collection.columns, self._uncommitted())
+
+    def _uncommitted(self) -> list[bytes]:
+        prefix, snapshot = self._collection.prefix, self._snapshot
         written = snapshot.changed_keys(prefix, prefix_stop(prefix)) if isinstance(snapshot, OverlaidSnapshot) else ()
-        return DerivedView(notes.indexes[index.id], notes.mark, [key[len(prefix) :] for key in written])
+        return [key[len(prefix) :] for key in written]
 
     def derived_infos(self) -> dict[int, DerivedInfo]:
         """Return how far this node is with each derived index, by id."""
@@ -272,6 +280,11 @@ class CollectionReader:
         length = len(self._collection.prefix)
         for key, value in self._snapshot.scan(first, end, reverse=reverse):
             yield key[length:], value[_BODY:]
+
+    def batch(self, start: bytes, bytes_min: int) -> tuple[list[bytes], list[bytes]]:
+        keys, values = self._snapshot.batch(*self._range(start, None), bytes_min)
+        length = len(self._collection.prefix)
+        return [key[length:] for key in keys], [value[_BODY:] for value in values]
 
     def keys(self, index: IndexDefinition | None, start: bytes, stop: bytes | None, count: int) -> list[bytes]:
         first, end = self._range(start, stop, index)

@@ -47,6 +47,10 @@ class EngineSnapshot(Protocol):
         """Return the first keys of start <= key < stop, at most `count`: for RocksDB half the work of a scan."""
         ...
 
+    def batch(self, start: bytes, stop: bytes, bytes_min: int) -> tuple[list[bytes], list[bytes]]:
+        """Return the first keys of start <= key < stop and their values, until the values have `bytes_min` bytes."""
+        ...
+
     def close(self) -> None: ...
 
     def __enter__(self) -> Self: ...
@@ -54,6 +58,17 @@ class EngineSnapshot(Protocol):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None: ...
+
+
+def first_batch(pairs: Iterator[tuple[bytes, bytes]], bytes_min: int) -> tuple[list[bytes], list[bytes]]:
+    """Return the `EngineSnapshot.batch` of a scan."""
+    keys, values = [], []
+    for key, value in pairs:
+        keys.append(key)
+        values.append(value)
+        if (bytes_min := bytes_min - len(value)) <= 0:
+            break
+    return keys, values
 
 
 class EngineReads(Protocol):

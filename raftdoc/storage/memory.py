@@ -12,7 +12,7 @@ from random import Random
 from types import TracebackType
 from typing import Self
 
-from raftdoc.storage.engine import Changes, EngineBusy
+from raftdoc.storage.engine import Changes, EngineBusy, first_batch
 
 DELETE_BATCH_KEYS = 1000
 
@@ -66,6 +66,9 @@ class MemorySnapshot:
 
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         return self._view.scan(start, stop, reverse)
+
+    def batch(self, start: bytes, stop: bytes, bytes_min: int) -> tuple[list[bytes], list[bytes]]:
+        return first_batch(self.scan(start, stop), bytes_min)
 
     def keys(self, start: bytes, stop: bytes, count: int) -> list[bytes]:
         keys = self._view.keys

@@ -206,6 +206,22 @@ class RocksSnapshot:
             iterator.status()
             return found
 
+    def batch(self, start: bytes, stop: bytes, bytes_min: int) -> tuple[list[bytes], list[bytes]]:
+        iterator = self._open_iterator()
+        self._mover = None
+        keys: list[bytes] = []
+        values: list[bytes] = []
+        with self._translated:
+            if start >= stop or self._seek(iterator, start, reverse=False) is None:
+                return keys, values
+            while bytes_min > 0 and (key := iterator.key()) is not None and key < stop:
+                keys.append(key)
+                values.append(value := iterator.value())
+                bytes_min -= len(value)
+                iterator.next()
+            iterator.status()
+        return keys, values
+
     def _scan_forward(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
         iterator = self._open_iterator()
         me, key, is_first = object(), start, True

@@ -100,6 +100,12 @@ def test_a_cluster_that_is_well_has_no_findings() -> None:
             "search_index_lags",
             "shop has a search index that lacks 9,000 documents on n1.",
         ),
+        (
+            with_report(N1, lacks_columns=True),
+            "notice",
+            "columns_missing",
+            "n1 has large collections, but not the libraries for columns.",
+        ),
         (with_report(N2, fsync_ms=80), "warning", "disk_slow", "n2 waits 80 ms for each write to its disk."),
         (with_report(N2, loop_lag_ms=200), "warning", "node_busy", "n2 is overloaded: its loop is 200 ms late."),
         (

@@ -153,6 +153,7 @@ def test_a_snapshot_gives_the_first_keys_of_a_range_beside_a_scan(engine: Engine
         for start, stop in [ALL, (b"c", b"f"), (b"e", b"e"), (b"f", b"b"), (b"g", b"z")]:
             expected = [key for key in (b"b", b"c", b"d", b"f") if start <= key < stop]
             assert snapshot.keys(start, stop, count) == expected[:count]
+            assert snapshot.batch(start, stop, count + 1) == (first := expected[: count + 1], [b"1"] * len(first))
         assert [key for key, _ in scan] == [b"c", b"d", b"f"]
 
 

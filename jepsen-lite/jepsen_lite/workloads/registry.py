@@ -21,7 +21,7 @@ from jepsen_lite.workloads.searches import SearchesWorkload
 from jepsen_lite.workloads.service import AvailabilityWorkload, MembershipWorkload
 from jepsen_lite.workloads.sessions import SessionsWorkload
 from jepsen_lite.workloads.tickets import TicketsWorkload
-from jepsen_lite.workloads.transactions import BankWorkload, ListAppendWorkload
+from jepsen_lite.workloads.transactions import ALWAYS_COLUMNS, BankSumsWorkload, BankWorkload, ListAppendWorkload
 from jepsen_lite.workloads.workload import Workload
 
 WORKLOADS: Final[dict[str, Callable[[], Workload]]] = {
@@ -41,6 +41,7 @@ WORKLOADS: Final[dict[str, Callable[[], Workload]]] = {
     "availability": AvailabilityWorkload,
     "list-append": ListAppendWorkload,
     "bank": BankWorkload,
+    "bank-sums": BankSumsWorkload,
     "change-feed": ChangeFeedWorkload,
     "tickets": TicketsWorkload,
     "expiry": ExpiryWorkload,
@@ -48,5 +49,5 @@ WORKLOADS: Final[dict[str, Callable[[], Workload]]] = {
     "out": OutWorkload,
     "searches": SearchesWorkload,
 }
-WORKLOAD_SETTINGS: Final = {"large-writes": LARGE_LOG}
+WORKLOAD_SETTINGS: Final = {"large-writes": LARGE_LOG, "bank-sums": ALWAYS_COLUMNS}
 """What a workload needs of the nodes. The settings of a fault replace these."""

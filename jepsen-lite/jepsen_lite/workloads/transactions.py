@@ -21,6 +21,7 @@ BANK = "accounts"
 ACCOUNTS = 6
 MONEY = 100
 """The initial balance of each account."""
+ALWAYS_COLUMNS = {"column-documents-min": "0"}
 
 
 class ListAppendWorkload:
@@ -97,7 +98,7 @@ class BankWorkload:
     async def step(self, client: Client) -> None:
         if client.random.random() < 0.5:
             headers = client.random.choice(self._levels)
-            request = Request("POST", command(BANK, "query"), {"filter": {}}, headers)
+            request = self._read(client, headers)
             level = headers.get("Raftdoc-Consistency", "linearizable")
             await client.perform(
                 "read", None, level, request, read=_accounts, revise=lambda one: nothing(one, "collection_not_found")
@@ -113,8 +114,10 @@ class BankWorkload:
         await client.perform("transfer", None, [source, target, amount], request)
 
     async def finish(self, client: Client) -> Any:
-        answer = await insist(client, Request("POST", command(BANK, "query"), {"filter": {}}))
-        return _accounts(answer)
+        return _accounts(await insist(client, self._read(client, {})))
+
+    def _read(self, client: Client, headers: dict[str, str]) -> Request:
+        return Request("POST", command(BANK, "query"), {"filter": {}}, headers)
 
     @staticmethod
     def check(evidence: Evidence) -> list[Report]:
@@ -137,6 +140,15 @@ class BankWorkload:
         if expected != evidence.final:
             illegal.append(f"the accounts are {evidence.final}, and the transfers make {expected}")
         return [report("bank", illegal)]
+
+
+class BankSumsWorkload(BankWorkload):
+    """The same, read by reports over columns: the sum of all accounts, or that of each."""
+
+    def _read(self, client: Client, headers: dict[str, str]) -> Request:
+        key = "all" if headers and client.random.random() < 0.5 else "$_id"
+        pipeline = [{"$group": {"_id": key, "money": {"$sum": "$money"}}}]
+        return Request("POST", command(BANK, "aggregate"), {"pipeline": pipeline}, headers)
 
 
 async def _read_last(client: Client, key: str) -> None:

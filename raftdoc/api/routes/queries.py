@@ -232,6 +232,11 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 "description": "The index that would help, with the number of documents that would be examined; null: "
                 "none would help much.",
             },
+            "columns": {
+                "type": "object",
+                "description": "Of a read of many documents: the `stages` that ran on columns, and the `reason` why "
+                "the next one did not.",
+            },
             "parts": _OBJECTS | {"description": "In a sharded database: the plans and the costs of each shard."},
             "merge": {"type": "object", "description": "What the shards send, and what is done with it."},
         },

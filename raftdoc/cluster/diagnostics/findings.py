@@ -374,6 +374,19 @@ def _search_index_lags(cluster: Cluster) -> Iterator[Finding]:
                 )
 
 
+def _columns_missing(cluster: Cluster) -> Iterator[Finding]:
+    for node, report in cluster.reports.items():
+        if report.lacks_columns:
+            yield Finding(
+                "notice",
+                "columns_missing",
+                f"{node} has large collections, but not the libraries for columns.",
+                "Reports would be many times faster with them: install `raftdoc[search]` there, and restart the node. "
+                "Or set column_bytes_max to 0.",
+                node,
+            )
+
+
 def _work_fails(cluster: Cluster) -> Iterator[Finding]:
     groups = {group.id: group for group in cluster.groups}
     for node, report in cluster.reports.items():
@@ -632,6 +645,7 @@ RULES: Final[tuple[Rule, ...]] = (
     _backup_unready,
     _work_fails,
     _search_index_lags,
+    _columns_missing,
     _disk_slow,
     _node_busy,
     _many_groups,

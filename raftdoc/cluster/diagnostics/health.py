@@ -48,13 +48,15 @@ class ClusterHealth:
         """What the process knows of itself; the server sets it."""
         self.fault: Callable[[NodeId], str | None] = lambda _node: None
         """Why this node has no link to another; the server sets it too."""
+        self.lacks_columns: Callable[[], bool] = lambda: False
+        """See `Report`; the database sets it."""
         self._background_tasks = background_tasks
 
     def report_here(self, _request: Request) -> dict[str, Any]:
         """Return the report of this node."""
         return report(
             self._node, self._directory.nodes(), self.vitals(), self._background_tasks.failing(), LAG_ENTRIES_MIN
-        )
+        ) | {"lacks_columns": self.lacks_columns()}
 
     async def look(self, request: Request) -> HealthInfo:
         """Ask every node, and return what is wrong."""

@@ -78,6 +78,8 @@ class Report(Vitals):
     """Background work that has met a bug on this node recently."""
     derived: Sequence[tuple[GroupId, int, str]] = ()
     """Derived indexes that are behind, or that this node cannot build: the group, the lag and the failure."""
+    lacks_columns: bool = False
+    """It has a collection that would get columns, but not their library."""
 
 
 def report(

@@ -5,6 +5,7 @@
     earlier_states   keeps recent states, so that the reads of a snapshot have little to undo
     views            reads a view, by a pipeline over the collection below it
     results          keeps a computed result until its reader has all pages
+    columns          loads the library of columns when the node first has a large collection
     cursors          encrypts and opens the cursors that clients get
     memory_breaker   ends large queries when the process runs out of memory
 

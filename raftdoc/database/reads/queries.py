@@ -18,6 +18,7 @@ import msgpack
 
 from raftdoc.auth.permissions import PermittedDocuments, permitted, row_filter_of
 from raftdoc.cluster.diagnostics.index_uses import IndexUses
+from raftdoc.database.reads.columns import ColumnsLoader
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.reads.earlier_states import EarlierStates
 from raftdoc.database.reads.memory_breaker import MemoryBreaker, can_hold_much
@@ -72,7 +73,9 @@ class Queries:
         index_uses: IndexUses,
         breaker: MemoryBreaker,
         spill: SpillStore,
+        columns: ColumnsLoader,
     ) -> None:
+        self._columns = columns
         self.spill = spill
         self.earlier_states = EarlierStates(node)
         self._breaker = breaker
@@ -120,6 +123,7 @@ class Queries:
         # The time is as good a seed as any: what is drawn has to be even, not secret.
         context = Context(now=now, seed=started_ns, held=[])
         spill = context.budget.spill = Spill(self.spill)
+        context.budget.columns = self._columns.columns
         try:
             context.reader = reader if caller is None else PermittedDocuments(reader, request, database)
             request.work, context.budget.joined_reads = context.budget, request.joined_reads

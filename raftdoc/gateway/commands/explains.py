@@ -119,6 +119,8 @@ class Explains:
         plans = found.members["plan"], *found.members["rejected"]
         winner, *rejected = (stages_of(plan, keys, name, inner.body) for plan in plans)
         planner |= {"winningPlan": winner, "rejectedPlans": rejected}
+        if "columns" in found.members:
+            planner["columns"] = found.members["columns"]
         return planner, _costs(name, winner, returned, costs, took_ms)
 
     async def _keys(self, command: Command, collection: str) -> Keys:

@@ -13,6 +13,7 @@ documents that are the same in its snapshot, and evaluates the others, the *delt
     merging      which segments are merged
     generation   the segments of an index at one mark
     marks        the ids that apply has written, in their order
+    columns      the marks of columns, which have no definition and no segments
     rows         the id and the revision of each row of a segment
     library      the interface of the libraries; `text` adds what `$text` needs
     ranked       what `$search` needs of its library

@@ -28,6 +28,7 @@ from raftdoc.query.expressions.scope import (
     Value,
 )
 from raftdoc.query.expressions.table import OPERATORS
+from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.extent import check_extent
 
 __all__ = ["MISSING", "Context", "Expression", "Missing", "compile_in", "evaluate", "new_scope", "parse_expression"]
@@ -44,6 +45,9 @@ class Expression(NamedTuple):
     """The value, if it is the same for every frame; else VARIES."""
     slots: list[Value]
     """The part of a frame for bound variables."""
+    spec: Value = VARIES
+    """What it was compiled from, for columns. VARIES: nothing."""
+    collation: Collation | None = None
 
     @property
     def is_constant(self) -> bool:
@@ -90,7 +94,8 @@ def compile_in(scope: Scope, spec: Value, pointer: str) -> Expression:
     run = code.run
     if scope.size.builds and not code.is_constant:
         run = _bounded(run, pointer)
-    return Expression(run, code.constant, [MISSING] * (scope.size.slots - 2) or _NO_SLOTS)
+    slots = [MISSING] * (scope.size.slots - 2) or _NO_SLOTS
+    return Expression(run, code.constant, slots, spec, scope.reading.collation)
 
 
 def _bounded(run: Run, pointer: str) -> Run:

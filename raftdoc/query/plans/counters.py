@@ -25,6 +25,8 @@ class Counters:
     """The first that was run, or the one that has overtaken it."""
     scanned_to: bytes | None = None
     """The id key of the last document that a scan has tested."""
+    is_on_columns: bool = False
+    """Whether columns have answered instead of the plan."""
 
     def begin(self, plan: Plan) -> None:
         """Note that a plan is run, for the diagnostics of running requests."""

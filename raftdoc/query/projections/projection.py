@@ -92,6 +92,11 @@ class Projection:
         return self.mode == "exclude" and not self._root.members
 
     @property
+    def root(self) -> Branch:
+        """The tree of its names. The caller must not change it."""
+        return self._root
+
+    @property
     def may_refuse(self) -> bool:
         """Whether there are documents that it cannot be applied to."""
         return self._positional is not None or self._root.computes

@@ -61,7 +61,9 @@ class Stats(NamedTuple):
 
     @classmethod
     def of(cls, plan: Plan, counters: Counters) -> Stats:
-        return cls(counters.documents_examined, counters.keys_examined, plan.index_name)
+        return cls(
+            counters.documents_examined, counters.keys_examined, None if counters.is_on_columns else plan.index_name
+        )
 
 
 class FindAnswer(NamedTuple):
@@ -314,6 +316,12 @@ def explained_plans(
     return run.plans, run.wanted
 
 
+def described_columns(context: Context) -> dict[str, Any]:
+    """Return the member of an explanation that says what columns did, if they were considered."""
+    use = context.budget.column_use
+    return {} if use is None else {"columns": use.describe()}
+
+
 def explain_work(query: FindQuery | AggregateQuery) -> Work[ValuesAnswer]:
     """Return the work of describing the plans of a request, and of running it to find its actual cost."""
     run = find_work(query) if isinstance(query, FindQuery) else aggregate_work(query, COUNTED)
@@ -333,6 +341,7 @@ def explain_work(query: FindQuery | AggregateQuery) -> Work[ValuesAnswer]:
                 "rejected": [plan.describe() for plan in plans.rejected],
                 "returned": len(step.documents),
                 "advice": None if advice is None else advice.describe(),
+                **described_columns(context),
             }
             yield ValuesAnswer(members, step.stats)
 

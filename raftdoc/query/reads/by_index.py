@@ -40,6 +40,10 @@ class ByIndex:
         """A pipeline that runs for each document is taken apart once."""
 
     @property
+    def reader(self) -> DocumentReader:
+        return self._reader
+
+    @property
     def prefers_whole(self) -> bool:
         reader = self._reader
         return self._examined >= 2 * reader.document_count and reader.document_bytes <= TABLE_BYTES_MAX

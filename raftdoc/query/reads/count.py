@@ -11,7 +11,7 @@ from raftdoc.query.plans.execute import entries_of
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.find import Choose, choose
-from raftdoc.query.reads.selection import Plans, Run, Selection
+from raftdoc.query.reads.selection import Plans, Run, Selection, scan_for
 
 COUNTED_KEYS: Final = 512
 """Between two pauses: some 0.4 ms."""
@@ -45,6 +45,9 @@ def counted(
         counters.begin(plan)
         if (known := (yield from plans.search.count(reader, context, counters))) is not None:
             return known
+    scan = scan_for(plans, query, reader, context, counters) if most is None else None
+    if scan is not None and (known := (yield from scan.columns.count(scan))) is not None:
+        return known
     steps: Iterator[int]
     if plan.is_exact and not plan.branches and plan.has_one_entry_per_document:
         steps = _key_counts(plan, reader, counters)

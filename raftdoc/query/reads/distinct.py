@@ -31,7 +31,7 @@ from raftdoc.query.plans.key_fields import first_fields
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
-from raftdoc.query.reads.selection import Run, Selection, plans_for
+from raftdoc.query.reads.selection import Run, Selection, plans_for, scan_for
 from raftdoc.query.values.collation import Collation, under
 from raftdoc.query.values.extent import encode_result
 
@@ -56,10 +56,16 @@ def distinct(
     plans = plans_for(query, reader, wanted)
     counters = Counters(documents_max=query.documents_max, budget=context.budget)
     values = DistinctValues(collation)
-    if plans.chosen.values_field is None:
-        yield from _add_rows(values, Run(plans, query, reader, context, counters).rows(None), path)
-    else:
+    if plans.chosen.values_field is not None:
         yield from _add_entries(values, plans.chosen, path, reader, counters)
+    elif (scan := scan_for(plans, query, reader, context, counters)) is not None and (
+        batches := (yield from scan.columns.values(scan, path))
+    ) is not None:
+        for batch in batches:
+            values.add_all(batch)
+            yield None
+    else:
+        yield from _add_rows(values, Run(plans, query, reader, context, counters).rows(None), path)
     for found in values.in_order():
         yield None if found is None else (found, plans.chosen, counters)
 

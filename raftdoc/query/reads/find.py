@@ -27,8 +27,8 @@ from raftdoc.query.plans.position_token import KINDS_OF_INDEXES, Position
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.projections.projection import Projection
 from raftdoc.query.reader import DocumentReader, InsertionOrder
-from raftdoc.query.reads.selection import Plans, Run, Selection, plans_for
-from raftdoc.query.reads.sorted_rows import sorted_rows
+from raftdoc.query.reads.selection import Plans, Run, Selection, plans_for, scan_for
+from raftdoc.query.reads.sorted_rows import first_sorted_rows
 from raftdoc.query.sort import Sort
 from raftdoc.query.values.extent import encode_result
 
@@ -213,7 +213,8 @@ def ordered_rows(
     check_origin(query.after, reader.epoch)
     if plans.chosen.sort == "memory":
         run = Run(plans, query, reader, context, counters)
-        rows = sorted_rows(run.rows(None), query, reader, context, plans.chosen.presorted)
+        scan = scan_for(plans, query, reader, context, counters) if query.after is None else None
+        rows = first_sorted_rows(scan, run, query, reader, context)
         return run, skip.rows(rows) if skip is not None and skip.left else rows
     run = Run(plans, query, reader, context, counters, row_count=query.limit + (0 if skip is None else skip.left))
     return run, run.rows(query.after, skip)

@@ -22,14 +22,16 @@ from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.columnar import Scan
 from raftdoc.query.reads.count import counted
 from raftdoc.query.reads.group_ends import Ends, can_leap, ends_of, rows_at_ends
 from raftdoc.query.reads.sample import can_sample, sampled_rows
-from raftdoc.query.reads.selection import Plans, Run, Selection, plans_for, seen
-from raftdoc.query.reads.sorted_rows import sorted_rows
+from raftdoc.query.reads.selection import Plans, Run, Selection, plans_for, scan_for, seen
+from raftdoc.query.reads.sorted_rows import first_sorted_rows
 from raftdoc.query.sort import Sort
 from raftdoc.query.stages import plain
-from raftdoc.query.stages.group import GroupStage
+from raftdoc.query.stages.facet import Facet
+from raftdoc.query.stages.group import Bucket, GroupStage
 from raftdoc.query.stages.rewrite import implied_conditions
 from raftdoc.query.stages.sort import SortStage
 from raftdoc.query.stages.stage import Items, Stage
@@ -47,6 +49,17 @@ class Head:
     skip: int
     limit: int | None
     rest: Pipeline
+
+    @property
+    def stages(self) -> tuple[Stage, ...]:
+        """All stages behind the filter."""
+        row_count = None if self.limit is None else min(self.skip + self.limit, INTEGER_MAX)
+        return (
+            *([] if self.sort is None else [SortStage(self.sort, "/sort", row_count)]),
+            *([plain.Skip(self.skip)] if self.skip else []),
+            *([] if self.limit is None else [plain.Limit(self.limit)]),
+            *self.rest.stages,
+        )
 
     def narrowed(self, node: Node) -> Head:
         """Return the head for the documents that match a node, which is tested first."""
@@ -88,6 +101,10 @@ def only_counts(stages: Sequence[Stage]) -> bool:
     if isinstance(turn, GroupStage):
         return all(each.is_constant for each in (turn.key, *(field.expression for field in turn.fields)))
     return isinstance(turn, plain.Count)
+
+
+def _takes_all(stage: Stage) -> bool:
+    return isinstance(stage, GroupStage | Bucket | plain.Count | SortStage | Facet)
 
 
 def _counting(stage: Stage | None) -> tuple[Document, list[str]] | None:
@@ -165,6 +182,29 @@ class HeadRun:
 
     def output(self) -> tuple[Rows, Pipeline]:
         """Return rows, and the stages that make the result of the whole pipeline from them."""
+        is_report = any(map(_takes_all, self._head.rest.stages)) and _counting(self._next) is None
+        if not is_report or (scan := self.scan()) is None:
+            return self._planned_output()
+        return self._output_of_columns(scan), Pipeline(())
+
+    def scan(self) -> Scan | None:
+        """Return the read for columns. None: it keeps to its plan."""
+        if self._ends is not None or (self.wanted.row_count is not None and self.plans.chosen.sort != "memory"):
+            return None
+        return scan_for(self.plans, self._query, self._reader, self._context, self.counters)
+
+    def _output_of_columns(self, scan: Scan) -> Rows:
+        stages = self._head.stages
+        if (computed := (yield from scan.columns.computed(scan, stages))) is not None:
+            rows, rest = computed.rows, Pipeline(stages[computed.stage_count :])
+        elif self._head.sort is None and (chosen := (yield from scan.columns.chosen(scan, stages))) is not None:
+            rows, rest = chosen, Pipeline(stages)
+        else:
+            rows, rest = self._planned_output()
+        for document in rest.run(decoded(rows), self._context):
+            yield None if document is None else Row(_NO_POSITION, None, document)
+
+    def _planned_output(self) -> tuple[Rows, Pipeline]:
         head, stage = self._head, self._next
         after_next = Pipeline(head.rest.stages[1:])
         counting = _counting(stage)
@@ -199,9 +239,8 @@ class HeadRun:
         if self.plans.chosen.sort != "memory":
             self._run = Run(self.plans, self._query, *reading, row_count=self.wanted.row_count)
             return self._run.rows(None, skip)
-        rows = Run(self.plans, self._query, *reading).rows(None)
-        page = _Page(self._head.sort, self.wanted.row_count or INTEGER_MAX)
-        return skip.rows(sorted_rows(rows, page, self._reader, self._context, self.plans.chosen.presorted))
+        run, page = Run(self.plans, self._query, *reading), _Page(self._head.sort, self.wanted.row_count or INTEGER_MAX)
+        return skip.rows(first_sorted_rows(self.scan(), run, page, self._reader, self._context))
 
     def _counted(self, constant: Document, names: list[str]) -> Rows:
         count = yield from self.count()

@@ -22,6 +22,7 @@ from raftdoc.query.plans.position_token import KINDS_OF_INDEXES, Position
 from raftdoc.query.plans.race import race
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.columnar import Scan, overtaken, scan_of
 from raftdoc.query.reads.derived_search import DerivedSearch
 from raftdoc.query.reads.geo_plans import geo_plan
 from raftdoc.query.reads.ranked_search import ranked_plan
@@ -106,6 +107,15 @@ def plans_for(
     return Plans(chosen, tuple(rejected))
 
 
+def scan_for(
+    plans: Plans, query: Selection, reader: DocumentReader, context: Context, counters: Counters
+) -> Scan | None:
+    """Return the read for columns. None: it keeps to its plan."""
+    if plans.search is not None or query.hint is not None or query.require_index:
+        return None
+    return scan_of(plans.chosen, query.filter, reader, context, counters)
+
+
 class Run:
     """Reads as a plan says: in the promised order, unless the plan leaves that to a sort in memory."""
 
@@ -122,6 +132,7 @@ class Run:
         """`row_count` is the number of rows that the caller needs, with those that it skips. None: all."""
         self._plan = plan = plans.chosen
         self._search = plans.search
+        self._plans, self._query = plans, query
         self._context = context
         self._reader = reader
         self._counters = counters
@@ -153,7 +164,15 @@ class Run:
             rows = race(scan, index, *reading, row_count=self._row_count, skip=skip)
         else:
             rows = run_plan(self._plan, *reading, row_count=self._row_count, skip=skip)
+            if self._plan.is_full_scan and self._plan.needs_predicate and not self._plan.reverse:
+                rows = self._overtaken(rows, after)
         return skip.rows(rows) if skip.left else rows
+
+    def _overtaken(self, rows: Rows, after: Position | None) -> Rows:
+        scan = scan_for(self._plans, self._query, self._reader, self._context, self._counters)
+        if scan is None or not self._plan.is_by_id:
+            return rows
+        return overtaken(rows, scan, b"" if after is None else after.id_key, self._row_count)
 
 
 def _contention(plans: Plans) -> tuple[Plan, Plan] | None:

@@ -13,6 +13,8 @@ from raftdoc.query.external_sort import ExternalSorter
 from raftdoc.query.plans.execute import PAUSE_ROWS, Document, Row, Rows
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.columnar import Scan
+from raftdoc.query.reads.selection import Run
 from raftdoc.query.sort import Sort
 from raftdoc.query.values.extent import encode_result
 
@@ -37,6 +39,14 @@ class Ordered(Protocol):
 
     @property
     def after(self) -> Position | None: ...
+
+
+def first_sorted_rows(scan: Scan | None, run: Run, query: Ordered, reader: DocumentReader, context: Context) -> Rows:
+    """Yield the `sorted_rows` of a run. With a scan, columns first choose the few documents that can be among them."""
+    assert query.sort is not None
+    chosen = None if scan is None else (yield from scan.first(query.sort, query.skip + query.limit + 1))
+    rows, presorted = (run.rows(None), run.plan.presorted) if chosen is None else (chosen, None)
+    yield from sorted_rows(rows, query, reader, context, presorted)
 
 
 def sorted_rows(

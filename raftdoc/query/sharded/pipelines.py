@@ -238,8 +238,7 @@ def aggregate_share(
         counters, between = run.counters, Pipeline(stages[head.filter_count : stage_count])
         sent = None if between.stages else _planned(run, head, form, rest, reader, context)
         if sent is None:
-            passing = Passing()
-            sent = FORMS[form](rest, between.run(passing.documents(run.rows(SkippedRows())), context), passing, context)
+            sent = _sent(run, between.stages, form, rest, context)
         if form in ("all", "first") and only_counts(rest):
             sent = _without_content(sent)
         packer, count, byte_count = Packer(_pointer(stage_count, rest), context.gathered, context.budget), 0, 0
@@ -261,6 +260,24 @@ def aggregate_share(
         yield ShareAnswer(packer.chunks(), Stats.of(run.plan, counters), is_end, (count, examined), more=packer.more())
 
     return work
+
+
+def _sent(
+    run: HeadRun, between: tuple[Stage, ...], form: str, rest: tuple[Stage, ...], context: Context
+) -> Iterator[Row | None]:
+    """Yield the rows of a shard that does some stages between its filter and the turn. Columns do what they can."""
+    scan, rows = run.scan(), None
+    if scan is not None and form in ("groups", "values", "count"):
+        if (computed := (yield from scan.columns.computed(scan, (*between, rest[0]), is_shard=True))) is not None:
+            if computed.groups is not None:
+                yield from computed.groups
+                return
+            rows, between = computed.rows, between[computed.stage_count :]
+    elif scan is not None and form == "sorted":
+        rows = yield from scan.columns.chosen(scan, (*between, *rest))
+    passing = Passing()
+    documents = passing.documents(run.rows(SkippedRows()) if rows is None else rows)
+    yield from FORMS[form](rest, Pipeline(between).run(documents, context), passing, context)
 
 
 def _pointer(stage_count: int, rest: tuple[Stage, ...]) -> str:

@@ -18,7 +18,7 @@ from raftdoc.query.plans.planner import candidates
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads import requests
 from raftdoc.query.reads.advice import Advice, advice_for_all, advise
-from raftdoc.query.reads.answers import COUNTED, Stats, Steps, ValuesAnswer, explained_plans
+from raftdoc.query.reads.answers import COUNTED, Stats, Steps, ValuesAnswer, described_columns, explained_plans
 from raftdoc.query.reads.find import FindQuery, wanted_of
 from raftdoc.query.reads.paging import Paging
 from raftdoc.query.reads.requests import AggregateQuery, ReadRequest
@@ -188,7 +188,7 @@ def _with_plans(query: FindQuery | AggregateQuery, work: ShareWork) -> ShareWork
             context.budget.on_loop = False
             yield None
             advice = yield from advise(wanted, reader, answer.stats.documents_examined)
-            yield answer._replace(plans={**report, ADVICE: advice})
+            yield answer._replace(plans={**report, **described_columns(context), ADVICE: advice})
 
     return explained
 
@@ -216,7 +216,7 @@ def _merge_explained(
             advices.append(None if advice is None else Advice(*advice))
             of_shards.append({"part": shard + 1, **plans, "stats": _reported(answer.stats)})
         # Members that every explanation has are those of the first shard.
-        first = {name: of_shards[0][name] for name in ("plan", "rejected")}
+        first = {name: of_shards[0][name] for name in ("plan", "rejected", "columns") if name in of_shards[0]}
         advice = advice_for_all(advices, step.stats.documents_examined)
         members = {
             **first,

@@ -30,7 +30,7 @@ from raftdoc.query.context import Context
 from raftdoc.query.expressions.expression import Expression, compile_in, evaluate, new_scope
 from raftdoc.query.expressions.operands import check_members
 from raftdoc.query.expressions.scope import VARIES, Frame, Reading, Scope
-from raftdoc.query.sort import parse_sort
+from raftdoc.query.sort import Sort, parse_sort
 from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_whole, is_number
@@ -38,6 +38,14 @@ from raftdoc.query.values.type_names import type_name
 
 Make: TypeAlias = Callable[[Value, Context, Room], Accumulator]
 """Makes the accumulator of a group, given the group's `_id`."""
+
+
+class Ranking(NamedTuple):
+    """Which documents of a group `$top` and its siblings keep."""
+
+    sort: Sort
+    count_spec: Value
+    is_bottom: bool
 
 
 class Field(NamedTuple):
@@ -54,6 +62,8 @@ class Field(NamedTuple):
     """Whether it keeps each value until the end."""
     measures_itself: bool = False
     """Whether it grows, but counts what it keeps: its inputs are not measured."""
+    operator: str = ""
+    ranking: Ranking | None = None
 
 
 _SIMPLE: Final[Mapping[str, tuple[Callable[[str], Accumulator], bool]]] = {
@@ -122,6 +132,11 @@ def parse_field(
     if operator not in ACCUMULATORS:
         raise fault(f"there is no accumulator {shown(operator)}", below, 15952)
     scope = new_scope(variables, is_group=is_group, reading=reading)
+    return _parse_operand(name, operator, operand, scope, below)._replace(operator=operator)
+
+
+def _parse_operand(name: str, operator: str, operand: Value, scope: Scope, below: str) -> Field:
+    reading = scope.reading
     if operator in _SIMPLE:
         make, grows = _SIMPLE[operator]
         return Field(
@@ -208,7 +223,8 @@ def _parse_ranked(name: str, operator: str, operand: Value, scope: Scope, pointe
     def make(group: Value, context: Context, room: Room) -> Accumulator:
         return Ranked(count_of(group, context), room, is_bottom=is_bottom, is_single=is_single)
 
-    return Field(name, output._replace(run=run, constant=VARIES), make, grows=not is_single, measures_itself=True)
+    expression, ranking = output._replace(run=run, constant=VARIES), Ranking(sort, operand.get("n", 1), is_bottom)
+    return Field(name, expression, make, grows=not is_single, measures_itself=True, ranking=ranking)
 
 
 def _parse_percentile(name: str, operator: str, operand: Value, scope: Scope, pointer: str) -> Field:

@@ -174,7 +174,7 @@ class Bucket:
 
     def fold(self, documents: Iterable[Document | None], folder: Folder) -> Iterator[None]:
         """Add documents to the buckets. Yields only pauses."""
-        bucket_of, frame = self._finder(), folder.frame
+        bucket_of, frame = self.finder(), folder.frame
         for document in documents:
             if document is None:
                 yield from folder.settle()
@@ -189,7 +189,8 @@ class Bucket:
         key_of = under(self.collation, encode_key)
         return _in_order(folder, lambda bucket: key_of(bucket["_id"]), self.pointer, context)
 
-    def _finder(self) -> Callable[[Value], Value]:
+    def finder(self) -> Callable[[Value], Value]:
+        """Return the function that gives the `_id` of the bucket for a value."""
         key_of = under(self.collation, order_key)
         keys = [key_of(boundary) for boundary in self.boundaries]
 

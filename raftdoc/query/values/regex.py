@@ -116,6 +116,11 @@ class Pattern:
     backtracker: Backtracker | None = field(default=None, compare=False, repr=False)
     """Set if RE2 refuses the pattern. The caller then searches with it, and not with the methods of this class."""
 
+    @property
+    def translated(self) -> str | None:
+        """The pattern as RE2 takes it. It decides alone, unless a text ends with a newline. None: RE2 is not used."""
+        return None if self._matcher is None else str(self._matcher.pattern)
+
     def reach(self, length: int) -> int:
         """Return the approximate number of the last characters that a search for one more match may read."""
         return length if self.reads_far else min(length, self.position_count)

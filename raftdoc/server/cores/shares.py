@@ -22,6 +22,7 @@ SHARED_OUT: Final = {
     "search_build_bytes": 64 * MIB,
     "log_bytes_max": 128 * MIB,
     "spill_bytes_max": 1,
+    "column_bytes_max": 1,
 }
 """The settings that the processes divide, and the least that each gets, unless the setting itself is lower."""
 

@@ -1,0 +1,38 @@
+"""Reports over columns, with numpy and pyarrow. The extra `raftdoc[search]` installs the libraries.
+
+A query that would examine many documents reads the paths that it needs into columns, and leaves them for the next one.
+That one first brings them to its own snapshot, with the ids that apply has noted (`query.derived.columns`). So a query
+sees one row for each document of its snapshot, in the order of their ids, and the stages need not know of writes.
+
+The answer is that of the ordinary code, by three rules:
+
+1. A column keeps each value as it was written: its type, and the spelling of a date.
+2. A vectorised form takes only the values for which it is exact. The ordinary code gets the others, each different
+   value once. An operator without a vectorised form is run in the same way.
+3. Nothing here reports an error of a query. If the ordinary code raises one, or `Declined` is raised, the stage and all
+   later ones run the ordinary way. That raises the error again, if the query really meets it.
+
+Only `installed` is imported when a node starts. All other code runs in the threads of queries.
+
+    installed     whether the node has the libraries
+    engine        the `Columns` of a node: what a read asks for
+    stages        each stage over columns
+    groups        `$group`, `$sortByCount` and `$bucket`; `accumulators` has their fields, and `sums` adds exactly
+    joins         `$lookup` by equality
+    filters       the rows that match a filter
+    expressions   the value of an expression for each row; `arithmetic`, `dates` and `loops` have its operators
+    order         comparisons, sorts and the first rows of a sort
+    numbering     gives equal values one number
+    store         which columns the node keeps, within its budget
+    extraction    reads columns from documents, and applies the delta: the door to msgspec
+    needs         the paths that stages read
+    encoding      from values to a column
+    column        one value for each row
+    texts         the strings of a column
+    steps         pauses, and `Declined`
+
+Where it is decided:
+- whether a read is worth columns: `query.reads.columnar.scan_of`, `store.ColumnStore.is_worth`
+- which columns are dropped: `store.ColumnStore._evict`, `query.derived.columns.ColumnNotes.after`
+- which stages run on columns: `needs.need_of`, `stages.Runner.run`
+"""

@@ -1,0 +1,217 @@
+"""One accumulated field for all groups at once.
+
+A field gives its results as a column. On a shard, it gives the states that `query.sharded.groups` merges.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+
+from raftdoc.columns.column import BATCH_ROWS, NULLISH, NUMBERS, Column, Kind
+from raftdoc.columns.encoding import concatenated, encoded, integers, null_for_missing, with_nulls
+from raftdoc.columns.expressions import Evaluator
+from raftdoc.columns.numbering import Numbering, equal_key, numbered
+from raftdoc.columns.order import not_plain, plain_key, sort_key
+from raftdoc.columns.steps import Declined, Mask, Numbers, Steps
+from raftdoc.columns.sums import sums_of
+from raftdoc.limits import INTEGER_MAX
+from raftdoc.query.accumulators.accumulator import Accumulator
+from raftdoc.query.stages.accumulators import SORTING, Field
+from raftdoc.query.stages.stage import Meter, evaluator
+
+KEPT_VALUES_MAX: Final = 100_000
+"""To make a column of a longer array would hold the interpreter's lock for too long."""
+SQUARE_MAX: Final = 1e150
+
+
+class Groups(NamedTuple):
+    documents: Column
+    numbering: Numbering
+    ids: Column
+    id_keys: Callable[[Numbers], list[bytes]] | None
+    """On a shard: returns the id keys of some rows of `documents`. The merge orders states by them."""
+
+
+class Accumulated(NamedTuple):
+    results: Column | None = None
+    partials: Callable[[slice], Iterable[Any]] | None = None
+    """Returns the states of some groups. A shard gets these, and any other caller the results."""
+
+
+def accumulated(field: Field, groups: Groups, values: Evaluator) -> Steps[Accumulated]:
+    """Return a field of all groups. Raises Declined, or an error of the ordinary code."""
+    numbers, count = groups.numbering.numbers, groups.numbering.size
+    if field.ranking is not None:
+        return (yield from _ranked(field, groups, values))
+    if field.operator == "$count":
+        counts = np.bincount(numbers, minlength=count)
+        return Accumulated(integers(counts), lambda some: counts[some].tolist())
+    column = yield from values.of(field.expression, groups.documents)
+    match field.operator:
+        case "$sum" | "$avg" if (sums := sums_of(column, numbers, count)) is not None:
+            if not column.has(Kind.OTHER):
+                return Accumulated(sums.totals() if field.operator == "$sum" else sums.means(), sums.partials)
+            return (yield from _folded(field, groups, values, column, column.among(Kind.OTHER), sums.partials))
+        case "$first" | "$last":
+            return _end(column, groups, is_last=field.operator == "$last")
+        case "$min" | "$max":
+            return (yield from _extreme(field, groups, values, column))
+        case "$stdDevPop" | "$stdDevSamp" if not column.has(Kind.OTHER) and np.abs(column.doubles()).max() < SQUARE_MAX:
+            return _deviation(column, groups, is_sample=field.operator == "$stdDevSamp")
+        case "$addToSet":
+            is_new = np.zeros(len(column), bool)
+            is_new[numbered([numbers, *(yield from equal_key(column, None))], len(column)).firsts] = True
+            return (yield from _folded(field, groups, values, column, is_new))
+    return (yield from _folded(field, groups, values, column, np.ones(len(column), bool)))
+
+
+def _end(column: Column, groups: Groups, *, is_last: bool) -> Accumulated:
+    rows = groups.numbering.firsts
+    if is_last:
+        rows = rows.copy()
+        np.maximum.at(rows, groups.numbering.numbers, np.arange(len(column)))
+    return _of_rows(null_for_missing(column.take(rows)), rows, groups, lambda value: [value])
+
+
+def _extreme(field: Field, groups: Groups, values: Evaluator, column: Column) -> Steps[Accumulated]:
+    """Return the first of the least or greatest values of each group, or null."""
+    is_open, is_greatest = (
+        not_plain(column, is_collated=field.expression.collation is not None),
+        field.operator == "$max",
+    )
+    if groups.id_keys is not None and is_open.any():
+        raise Declined(f"{field.operator} meets values that only the ordinary code compares")
+    rows, count = np.flatnonzero(~(column.among(*NULLISH) | is_open)), groups.numbering.size
+    numbers, key = groups.numbering.numbers[rows], plain_key(column.take(rows))
+    while key:
+        part, least = (~key[0] if is_greatest else key[0]).astype(np.int64, copy=False), np.full(count, INTEGER_MAX)
+        np.minimum.at(least, numbers, part)
+        is_least = part == least[numbers]
+        rows, numbers, key = rows[is_least], numbers[is_least], [each[is_least] for each in key[1:]]
+    chosen = np.full(count, len(column))
+    np.minimum.at(chosen, numbers, rows)
+    if is_open.any():
+        is_open[chosen[chosen < len(column)]] = True
+        return (yield from _folded(field, groups, values, column, is_open))
+    chosen = np.where(chosen < len(column), chosen, groups.numbering.firsts)
+    return _of_rows(null_for_missing(column.take(chosen)), chosen, groups, lambda value: value)
+
+
+def _of_rows(results: Column, rows: Numbers, groups: Groups, partial_of: Callable[[Any], Any]) -> Accumulated:
+    """Return results that are each the value of one row."""
+
+    def partials(some: slice) -> Iterator[list[Any]]:
+        assert groups.id_keys is not None
+        values = results.take(np.arange(*some.indices(len(results)))).values()
+        return ([key, partial_of(value)] for key, value in zip(groups.id_keys(rows[some]), values, strict=True))
+
+    return Accumulated(results, partials)
+
+
+def _deviation(column: Column, groups: Groups, *, is_sample: bool) -> Accumulated:
+    is_number, count = column.among(*NUMBERS), groups.numbering.size
+    doubles, numbers = column.doubles()[is_number], groups.numbering.numbers[is_number]
+    counts = np.bincount(numbers, minlength=count)
+    means = np.bincount(numbers, doubles, count) / np.maximum(counts, 1)
+    # The second step makes the mean of equal values exact, so that their deviation is zero.
+    means += np.bincount(numbers, doubles - means[numbers], count) / np.maximum(counts, 1)
+    squares = np.bincount(numbers, (doubles - means[numbers]) ** 2, count).astype(np.float64)
+    deviations = Column.of_kind(Kind.DOUBLE, np.sqrt(squares / np.maximum(counts - is_sample, 1)))
+
+    def partials(some: slice) -> Iterator[list[Any]]:
+        return map(list, zip(counts[some].tolist(), means[some].tolist(), squares[some].tolist(), strict=True))
+
+    return Accumulated(with_nulls(deviations, counts <= is_sample), partials)
+
+
+def _ranked(field: Field, groups: Groups, values: Evaluator) -> Steps[Accumulated]:
+    """Return `$top` or a sibling. The ordinary code gets the documents that can be among its first ones."""
+    assert field.ranking is not None, field.name
+    sort, wanted, is_bottom = field.ranking
+    if type(wanted) is not int or groups.id_keys is not None:
+        raise Declined(f"{field.operator} runs on a shard, or its n is not a plain number")
+    documents, numbers = groups.documents, groups.numbering.numbers
+    # The output of each document may raise an error.
+    yield from values.of(field.expression, documents)
+    key = [~part if is_bottom else part for part in (yield from sort_key(documents, sort))]
+    order, counts = np.lexsort([*key[::-1], numbers]), np.bincount(numbers)
+    lasts = order[np.cumsum(counts) - counts + np.minimum(counts, min(wanted, len(order))) - 1][numbers]
+    is_before, is_tied = np.zeros(len(order), bool), np.ones(len(order), bool)
+    for part in key:
+        is_before, is_tied = is_before | is_tied & (part < part[lasts]), is_tied & (part == part[lasts])
+    value_of = evaluator(field.expression, values.context)
+    return (yield from _folded(field, groups, values, documents, is_before | is_tied, value_of=value_of))
+
+
+def _folded(
+    field: Field,
+    groups: Groups,
+    values: Evaluator,
+    column: Column,
+    is_added: Mask,
+    starts: Callable[[slice], Iterable[Any]] | None = None,
+    value_of: Callable[[Any], Any] | None = None,
+) -> Steps[Accumulated]:
+    """Return what the ordinary accumulator makes of some rows. `starts` gives the state of each group before them."""
+    rows, count = np.flatnonzero(is_added), groups.numbering.size
+    numbers = groups.numbering.numbers[rows]
+    counts = np.bincount(numbers, minlength=count)
+    if field.grows and not field.holds_numbers and counts.max() > KEPT_VALUES_MAX:
+        raise Declined(f"{field.operator} keeps more than {KEPT_VALUES_MAX} values of one group")
+    in_order = column.take(rows[np.argsort(numbers.astype(np.min_scalar_type(count)), kind="stable")])
+    feed, partials, chunks = _Feed(in_order, value_of, values), list[Any](), list[Column]()
+    byte_count = 0
+    for start, ids in zip(range(0, count, BATCH_ROWS), groups.ids.batches(), strict=True):
+        some, results = slice(start, start + BATCH_ROWS), list[Any]()
+        befores, value_count = iter(() if starts is None else starts(some)), 0
+        for left, id_, size in zip(range(len(ids) - 1, -1, -1), ids.values(), counts[some].tolist(), strict=True):
+            state = field.make(id_, values.context, Meter(""))
+            if starts is not None:
+                state.merge(next(befores))
+            yield from feed.into(state, size)
+            if groups.id_keys is not None:
+                partials.append(state.partial())
+                continue
+            results.append(state.result())
+            if (value_count := value_count + size) >= KEPT_VALUES_MAX // 10 or not left:
+                chunks.append(encoded(results))
+                results, value_count, byte_count = [], 0, byte_count + chunks[-1].byte_count
+                if byte_count > values.bytes_max:
+                    raise Declined(f"the results of {field.operator} need too much memory")
+        yield
+    return Accumulated(concatenated(chunks), partials.__getitem__)
+
+
+class _Feed:
+    """Gives the values of a column to one accumulator after the other."""
+
+    def __init__(self, column: Column, value_of: Callable[[Any], Any] | None, values: Evaluator) -> None:
+        self._batches = column.batches()
+        self._value_of = value_of
+        self._budget = values.context.budget
+        self._waiting: list[Any] = []
+
+    def into(self, state: Accumulator, count: int) -> Iterator[None]:
+        """Add the next values. Yields pauses."""
+        while count:
+            if not self._waiting:
+                self._waiting = next(self._batches).values()
+                yield
+            taken, self._waiting = self._waiting[:count], self._waiting[count:]
+            for value in taken if self._value_of is None else map(self._evaluated, taken):
+                if state.add(value):
+                    yield from _settled(state)
+            count -= len(taken)
+        yield from _settled(state)
+
+    def _evaluated(self, document: Any) -> Any:
+        assert self._value_of is not None
+        self._budget.rest()
+        return self._value_of(document)
+
+
+def _settled(state: Accumulator) -> Iterator[None]:
+    return state.settle() if isinstance(state, SORTING) else iter(())

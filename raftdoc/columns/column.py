@@ -1,0 +1,319 @@
+"""A column: one value for each row, as a *kind* and 64 bits. Documents are a column of objects.
+
+    kind                    the 64 bits
+    INT, LONG, BOOL         the number
+    DOUBLE                  its bits. It is finite
+    the three DATES         the milliseconds. The kind is the spelling
+    TEXT, OBJECT_ID         the code of the string or of the hex digits, in `texts`
+    OTHER                   the code of its JSON: a decimal, a binary, NaN, a date in a rare spelling, ...
+    ARRAY                   its first row in `elements`, and its length
+    OBJECT                  the code of its JSON, if the column `is_whole`. Else it consists of the `members`
+    MISSING, NULL           0
+
+A column never changes, so threads share it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from enum import IntEnum
+from typing import Any, Final
+
+import numpy as np
+import orjson
+
+from raftdoc.columns.steps import Mask, Numbers
+from raftdoc.columns.texts import NO_TEXTS, Texts
+from raftdoc.document.path import MISSING
+from raftdoc.document.tagged import date_value, long_value
+from raftdoc.tags import DATE_TAG, OBJECT_ID_TAG
+
+BATCH_ROWS: Final = 256
+"""So many values become Python objects at a time."""
+LENGTH_BITS: Final = 26
+LENGTH_MASK: Final = (1 << LENGTH_BITS) - 1
+
+
+class Kind(IntEnum):
+    MISSING = 0
+    NULL = 1
+    INT = 2
+    LONG = 3
+    DOUBLE = 4
+    TEXT = 5
+    OBJECT = 6
+    ARRAY = 7
+    OBJECT_ID = 8
+    BOOL = 9
+    DATE = 10
+    """`{"$date": {"$numberLong": "0"}}`"""
+    DATE_IN_SECONDS = 11
+    """`{"$date": "1970-01-01T00:00:00Z"}`"""
+    DATE_IN_MS = 12
+    """`{"$date": "1970-01-01T00:00:00.000Z"}`"""
+    OTHER = 13
+
+
+NULLISH: Final = (Kind.MISSING, Kind.NULL)
+INTEGERS: Final = (Kind.INT, Kind.LONG)
+NUMBERS: Final = (*INTEGERS, Kind.DOUBLE)
+STRINGS: Final = (Kind.TEXT, Kind.OBJECT_ID)
+DATES: Final = (Kind.DATE, Kind.DATE_IN_SECONDS, Kind.DATE_IN_MS)
+NO_MEMBERS: Final[Mapping[str, Column]] = {}
+
+
+class Column:
+    """`take` only notes the rows. So a stage pays nothing for the members that no later stage reads."""
+
+    __slots__ = ("_data", "_kinds", "_members", "_present", "_rows", "_taken", "elements", "is_whole", "texts")
+
+    def __init__(
+        self,
+        kinds: Numbers,
+        data: Numbers,
+        texts: Texts = NO_TEXTS,
+        members: Mapping[str, Column] = NO_MEMBERS,
+        elements: Column | None = None,
+        *,
+        is_whole: bool = False,
+    ) -> None:
+        """A member is MISSING in the rows that are not objects."""
+        self._kinds = kinds
+        self._data = data
+        self._members = members
+        self.texts = texts
+        self.elements = elements
+        self.is_whole = is_whole
+        self._present: frozenset[int] | None = None
+        self._rows: Numbers | None = None
+        self._taken: dict[object, Any] = {}
+
+    @classmethod
+    def of_kind(cls, kind: Kind, data: Numbers, texts: Texts = NO_TEXTS) -> Column:
+        """Return values of one kind. `data` has doubles for DOUBLE, and else integers or booleans."""
+        bits = data.view(np.int64) if kind is Kind.DOUBLE else data.astype(np.int64, copy=False)
+        column = cls(np.full(len(data), kind, np.uint8), bits, texts)
+        column._present = frozenset([kind] if len(data) else [])
+        return column
+
+    @classmethod
+    def filled(cls, kind: Kind, count: int) -> Column:
+        """Return values that are all MISSING or NULL."""
+        return cls.of_kind(kind, np.zeros(count, np.int64))
+
+    @classmethod
+    def of_objects(cls, members: Mapping[str, Column], count: int) -> Column:
+        """Return objects with these members in this order. The data of each is its row."""
+        return cls.of_kind(Kind.OBJECT, np.arange(count)).with_members(members)
+
+    @classmethod
+    def of_arrays(cls, elements: Column, lengths: Numbers) -> Column:
+        """Return arrays that have the elements one after the other."""
+        column = cls.of_kind(Kind.ARRAY, array_data(lengths))
+        column.elements = elements
+        return column
+
+    def __len__(self) -> int:
+        return len(self._kinds if self._rows is None else self._rows)
+
+    @property
+    def kinds(self) -> Numbers:
+        if self._rows is None:
+            return self._kinds
+        if self._present is not None and len(self._present) == 1:
+            return np.full(len(self), min(self._present), np.uint8)
+        return self._gathered(0, self._kinds)
+
+    @property
+    def data(self) -> Numbers:
+        return self._data if self._rows is None else self._gathered(1, self._data)
+
+    def _gathered(self, key: int, array: Numbers) -> Numbers:
+        if key not in self._taken:
+            self._taken[key] = array[self._rows]
+        gathered: Numbers = self._taken[key]
+        return gathered
+
+    @property
+    def present(self) -> frozenset[int]:
+        """The kinds that it has."""
+        if self._present is None:
+            kinds = self.kinds
+            if len(kinds) and kinds.min() == kinds.max():
+                self._present = frozenset([int(kinds[0])])
+            else:
+                self._present = frozenset(np.flatnonzero(np.bincount(kinds)).tolist())
+        return self._present
+
+    def has(self, *kinds: int) -> bool:
+        return not self.present.isdisjoint(kinds)
+
+    def has_only(self, *kinds: int) -> bool:
+        return self.present.issubset(kinds)
+
+    def among(self, *kinds: int) -> Mask:
+        """Return the rows that have one of some kinds."""
+        if self.has_only(*kinds):
+            return np.ones(len(self), bool)
+        mask = np.zeros(len(self), bool)
+        for kind in self.present.intersection(kinds):
+            mask |= self.kinds == int(kind)
+        return mask
+
+    def doubles(self) -> Numbers:
+        """Return each number as a double. Other rows have any finite value."""
+        if self.has_only(Kind.DOUBLE):
+            return self.data.view(np.float64)
+        if not self.has(Kind.DOUBLE):
+            return self.data.astype(np.float64)
+        return np.where(self.among(Kind.DOUBLE), self.data.view(np.float64), self.data.astype(np.float64))
+
+    def take(self, rows: Numbers) -> Column:
+        """Return the values of some rows, in their order."""
+        taken = Column(self._kinds, self._data, self.texts, self._members, self.elements, is_whole=self.is_whole)
+        taken._rows = rows if self._rows is None else self._rows[rows]
+        if len(rows) and (self._rows is None or self._present is not None) and len(self.present) == 1:
+            taken._present = self._present
+        return taken
+
+    def where(self, mask: Mask) -> Column:
+        return self if mask.all() else self.take(np.flatnonzero(mask))
+
+    def repeated(self, count: int) -> Column:
+        """Return its only value in so many rows."""
+        kinds, data = np.full(count, self.kinds[0]), np.full(count, self.data[0])
+        members = {name: member.repeated(count) for name, member in self.members().items()}
+        return Column(kinds, data, self.texts, members, self.elements, is_whole=self.is_whole)
+
+    def batches(self) -> Iterator[Column]:
+        for start in range(0, len(self), BATCH_ROWS):
+            yield self.take(np.arange(start, min(start + BATCH_ROWS, len(self))))
+
+    # Objects and arrays ---------------------------------------------------------------------------
+
+    @property
+    def names(self) -> list[str]:
+        return list(self._members)
+
+    def known_member(self, name: str) -> Column:
+        """Return one of the `names`. `encoding.member_of` finds any member."""
+        if self._rows is None:
+            return self._members[name]
+        if name not in self._taken:
+            self._taken[name] = self._members[name].take(self._rows)
+        member: Column = self._taken[name]
+        return member
+
+    def members(self) -> dict[str, Column]:
+        return {name: self.known_member(name) for name in self._members}
+
+    def with_members(self, members: Mapping[str, Column], elements: Column | None = None) -> Column:
+        """Return the column whose objects consist of these members."""
+        column = Column(self.kinds, self.data, self.texts, members, self.elements if elements is None else elements)
+        column._present = self._present
+        return column
+
+    def lengths(self) -> Numbers:
+        """Return the length of each array, and 0 for other values."""
+        lengths: Numbers = self.data & LENGTH_MASK
+        return lengths if self.has_only(Kind.ARRAY) else lengths * self.among(Kind.ARRAY)
+
+    def flattened(self) -> tuple[Column, Numbers]:
+        """Return the elements of all arrays in order, and the row of each."""
+        if self.elements is None:
+            return Column.filled(Kind.MISSING, 0), np.zeros(0, np.int64)
+        lengths = self.lengths()
+        parents = np.repeat(np.arange(len(self)), lengths)
+        shifts = (self.data >> LENGTH_BITS) - (np.cumsum(lengths) - lengths)
+        if len(parents) == len(self.elements) and not shifts[lengths > 0].any():
+            return self.elements, parents
+        return self.elements.take(np.arange(len(parents)) + shifts[parents]), parents
+
+    @property
+    def coded_kinds(self) -> tuple[Kind, ...]:
+        """The kinds whose data is a code of `texts`."""
+        return (*STRINGS, Kind.OTHER, Kind.OBJECT) if self.is_whole else (*STRINGS, Kind.OTHER)
+
+    def settled(self) -> Column:
+        """Return the same values without noted rows, to be kept."""
+        members = {name: member.settled() for name, member in self.members().items()}
+        return Column(self.kinds, self.data, self.texts, members, self.elements, is_whole=self.is_whole)
+
+    @property
+    def byte_count(self) -> int:
+        below = [*self._members.values(), *([] if self.elements is None else [self.elements])]
+        return self._kinds.nbytes + self._data.nbytes + self.texts.byte_count + sum([each.byte_count for each in below])
+
+    # Back to values -------------------------------------------------------------------------------
+
+    def values(self) -> list[Any]:
+        """Return the value of each row. Call it for one of the `batches`: it holds the interpreter's lock."""
+        if len(self.present) == 1:
+            return self._values_of(min(self.present))
+        values: list[Any] = [None] * len(self)
+        for kind in self.present:
+            rows = np.flatnonzero(self.kinds == kind)
+            for row, value in zip(rows.tolist(), self.take(rows)._values_of(kind), strict=True):
+                values[row] = value
+        return values
+
+    def _values_of(self, kind: int) -> list[Any]:
+        if kind in NULLISH:
+            return [MISSING if kind == Kind.MISSING else None] * len(self)
+        if kind in self.coded_kinds:
+            return self._decoded_texts(kind)
+        if kind == Kind.OBJECT:
+            return self._objects()
+        if kind == Kind.ARRAY:
+            elements, stops = self.flattened()[0].values(), np.cumsum(self.lengths()).tolist()
+            return [elements[start:stop] for start, stop in zip([0, *stops], stops, strict=False)]
+        if kind in (Kind.DATE_IN_SECONDS, Kind.DATE_IN_MS):
+            dates = self.data.astype("datetime64[ms]")
+            texts = np.datetime_as_string(dates, "ms" if kind == Kind.DATE_IN_MS else "s", "UTC")
+            return [{DATE_TAG: text} for text in texts.tolist()]
+        data = self.data.view(np.float64) if kind == Kind.DOUBLE else self.data != 0 if kind == Kind.BOOL else self.data
+        plain: list[Any] = data.tolist()
+        if kind in (Kind.LONG, Kind.DATE):
+            return [*map(long_value if kind == Kind.LONG else date_value, plain)]
+        return plain
+
+    def _decoded_texts(self, kind: int) -> list[Any]:
+        # Each string only once: after an `$unwind`, many rows may share a long one.
+        codes, positions = np.unique(self.data, return_inverse=True)
+        values = self.texts.at(codes).to_pylist()
+        if kind != Kind.TEXT:
+            values = [{OBJECT_ID_TAG: each} if kind == Kind.OBJECT_ID else orjson.loads(each) for each in values]
+        return [values[position] for position in positions.tolist()]
+
+    def _objects(self) -> list[Any]:
+        objects: list[dict[str, Any]] = [{} for _ in range(len(self))]
+        for name, member in self.members().items():
+            for each, value in zip(objects, member.values(), strict=True):
+                if value is not MISSING:
+                    each[name] = value
+        return objects
+
+
+def array_data(lengths: Numbers) -> Numbers:
+    """Return the data of arrays whose elements follow each other."""
+    data: Numbers = (np.cumsum(lengths) - lengths) << LENGTH_BITS | lengths
+    return data
+
+
+def stacked(columns: Sequence[Column], members: Mapping[str, Column], elements: Column | None) -> Column:
+    """Return the rows of several columns after each other, given their members and elements in the same way."""
+    row_count = sum(map(len, columns))
+    texts, new_codes = Texts.joined([each.texts for each in columns], row_count)
+    parts, element_count = [], 0
+    for column, codes in zip(columns, new_codes, strict=True):
+        data = column.data
+        if column.has(*column.coded_kinds) and not (isinstance(codes, int) and codes == 0):
+            data, is_coded = data.copy(), column.among(*column.coded_kinds)
+            data[is_coded] = data[is_coded] + codes if isinstance(codes, int) else codes[data[is_coded]]
+        if element_count and column.has(Kind.ARRAY):
+            data = data + column.among(Kind.ARRAY) * (element_count << LENGTH_BITS)
+        element_count += 0 if column.elements is None else len(column.elements)
+        parts.append(data)
+    kinds = np.concatenate([each.kinds for each in columns])
+    is_whole = any(each.is_whole and each.has(Kind.OBJECT) for each in columns)
+    return Column(kinds, np.concatenate(parts), texts, members, elements, is_whole=is_whole)

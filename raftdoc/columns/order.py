@@ -1,0 +1,168 @@
+"""Compares values, and puts rows in the order of a sort.
+
+A value is *plain* if its kind and its data decide its place. The ordinary code places the others.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from raftdoc.columns.column import STRINGS, Column, Kind
+from raftdoc.columns.encoding import member_of, null_for_missing
+from raftdoc.columns.numbering import RANKS, each_different
+from raftdoc.columns.steps import Mask, Numbers, Steps
+from raftdoc.columns.texts import as_numpy, ranks_of
+from raftdoc.document.path import Path
+from raftdoc.limits import INTEGER_MAX
+from raftdoc.query.sort import Sort, SortField
+
+EXACT_MAX: Final = 1 << 53
+"""A double holds each integer up to this one."""
+COMPARISONS: Final[Mapping[str, tuple[Callable[[Any, Any], Any], str]]] = {
+    "$eq": (operator.eq, "equal"),
+    "$ne": (operator.ne, "not_equal"),
+    "$gt": (operator.gt, "greater"),
+    "$gte": (operator.ge, "greater_equal"),
+    "$lt": (operator.lt, "less"),
+    "$lte": (operator.le, "less_equal"),
+}
+"""Each for numbers, and its name in Arrow."""
+_MANY_STRINGS: Final = 4096
+
+
+def beyond_doubles(column: Column) -> Mask:
+    """Return the rows with a long that a double may not hold."""
+    is_long = column.among(Kind.LONG)
+    return is_long & ((column.data > EXACT_MAX) | (column.data < -EXACT_MAX)) if column.has(Kind.LONG) else is_long
+
+
+def ranks_of_types(column: Column) -> Numbers:
+    return RANKS[column.kinds[:1] if len(column.present) == 1 else column.kinds]
+
+
+def compared(op: str, left: Column, right: Column) -> tuple[Mask, Mask]:
+    """Return where a comparison of expressions holds, and where that is not known. `right` may have one row for all."""
+    holds_for, name = COMPARISONS[op]
+    left_ranks, right_ranks = ranks_of_types(left), ranks_of_types(right)
+    is_alike = left_ranks == right_ranks
+    is_open = left.among(Kind.OTHER) | right.among(Kind.OTHER) | (left.among(Kind.OBJECT, Kind.ARRAY) & is_alike)
+    holds = holds_for(left.data, right.data)
+    if left.has(Kind.DOUBLE) or right.has(Kind.DOUBLE):
+        has_double = left.among(Kind.DOUBLE) | right.among(Kind.DOUBLE)
+        holds = holds & ~has_double | holds_for(left.doubles(), right.doubles()) & has_double
+        is_open |= has_double & (beyond_doubles(left) | beyond_doubles(right))
+    if left.has(*STRINGS) and (are_strings := left.among(*STRINGS) & is_alike).any():
+        codes = left.where(are_strings).data
+        if len(right) == 1:
+            text = right.texts.at(right.data)[0]
+            holds[are_strings] = left.texts.tested(codes, lambda strings: pc.call_function(name, [strings, text]))
+        else:
+            pair = [left.texts.at(codes), right.texts.at(right.data[are_strings])]
+            holds[are_strings] = as_numpy(pc.call_function(name, pair))
+    return holds & is_alike | holds_for(left_ranks, right_ranks) & ~is_alike, is_open
+
+
+def not_plain(column: Column, *, is_collated: bool) -> Mask:
+    mask = column.among(Kind.OTHER, Kind.OBJECT, Kind.ARRAY, *([Kind.TEXT] if is_collated else []))
+    return mask | beyond_doubles(column) if column.has(Kind.DOUBLE) else mask
+
+
+def plain_key(column: Column) -> list[Numbers]:
+    """Return arrays that are in the order of plain values. The first counts most."""
+    data = column.data
+    if column.has(Kind.DOUBLE):
+        # The sum turns a negative zero into zero.
+        bits = (column.doubles() + 0.0).view(np.int64)
+        ordered = bits ^ (bits >> 63 & INTEGER_MAX)
+        data = (
+            ordered if column.has_only(Kind.DOUBLE) else np.where(RANKS[column.kinds] == RANKS[Kind.INT], ordered, data)
+        )
+    if column.has(*STRINGS):
+        data, are_strings = data.copy(), column.among(*STRINGS)
+        data[are_strings] = column.texts.ranks(data[are_strings])
+    return [data] if len({RANKS[kind] for kind in column.present}) <= 1 else [RANKS[column.kinds], data]
+
+
+def through_objects(documents: Column, path: Path) -> tuple[Column, Mask]:
+    """Return the values at a path that leads only through objects, and the rows in which it meets an array instead."""
+    column, meets_array = documents, np.zeros(len(documents), bool)
+    for name in path:
+        if column.has(Kind.ARRAY):
+            meets_array |= column.among(Kind.ARRAY)
+        column = member_of(column, name)
+    return column, meets_array
+
+
+def _sorted_values(documents: Column, sort: Sort, field: SortField) -> tuple[Column, Mask]:
+    """Return the values of a field of a sort, and the rows in which they are not plain."""
+    column, meets_array = through_objects(documents, field.path)
+    return null_for_missing(column), meets_array | not_plain(column, is_collated=sort.collation is not None)
+
+
+def sort_key(documents: Column, sort: Sort) -> Steps[list[Numbers]]:
+    """Return arrays that are in the order of a sort. The first counts most."""
+    key = []
+    for field in sort.fields:
+        column, is_open = _sorted_values(documents, sort, field)
+        if is_open.any():
+            read = documents.with_members({field.path[0]: member_of(documents, field.path[0])})
+            keys, positions = yield from each_different(read, sort._replace(fields=(field,)).key)
+            key.append(ranks_of(pa.array(keys, pa.large_binary()))[positions])
+        else:
+            key += [~part if field.is_descending else part for part in plain_key(column)]
+        yield
+    return key
+
+
+def sorted_rows(documents: Column, sort: Sort, count: int | None) -> Steps[Numbers]:
+    """Return the rows in the order of a sort, or so many first ones. Equal rows keep their order."""
+    rows = np.arange(len(documents))
+    if count is not None and count < len(documents):
+        rows = _candidates(documents, sort, count)
+        documents = documents.take(rows)
+        yield
+    key = yield from sort_key(documents, sort)
+    return rows[np.lexsort(key[::-1])[:count]]
+
+
+def _candidates(documents: Column, sort: Sort, count: int) -> Numbers:
+    """Return ascending rows that include the first ones of a sort: the first plain rows, and those that are not."""
+    tied, chosen = np.arange(len(documents)), []
+    for field in sort.fields:
+        if len(tied) <= count:
+            break
+        column, is_open = _sorted_values(
+            documents if len(tied) == len(documents) else documents.take(tied), sort, field
+        )
+        if is_open.any():
+            chosen.append(tied[is_open])
+            tied, column = tied[~is_open], column.where(~is_open)
+        key = _rough_key(column, count, is_descending=field.is_descending)
+        while key and len(tied) > count:
+            part, last = key[0], np.partition(key[0], count - 1)[count - 1]
+            chosen.append(tied[part < last])
+            is_tied = part == last
+            count, tied, key = count - len(chosen[-1]), tied[is_tied], [each[is_tied] for each in key[1:]]
+    return np.sort(np.concatenate([*chosen, tied[:count]]))
+
+
+def _rough_key(column: Column, count: int, *, is_descending: bool) -> list[Numbers]:
+    """Return a key that tells at least which plain values are before, at and behind the one at a place."""
+    if (
+        len(column.present) > 1
+        or not column.has(*STRINGS)
+        or min(len(column.texts), len(column) - count) < _MANY_STRINGS
+    ):
+        key = plain_key(column)
+    else:
+        # To find one string takes a tenth of the time of a sort.
+        strings, place = column.texts.at(column.data), len(column) - count if is_descending else count - 1
+        last = strings[pc.partition_nth_indices(strings, pivot=place)[place].as_py()]
+        key = [as_numpy(pc.greater(strings, last)).astype(np.int64) - as_numpy(pc.less(strings, last))]
+    return [~part for part in key] if is_descending else key

@@ -1,0 +1,237 @@
+"""The columns that a node keeps. Each member at the top of a collection's documents has its own.
+
+A query brings only those up to date that it reads. So a write costs nothing but its note until a report needs it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import count
+from threading import RLock
+from typing import Final
+from weakref import WeakSet
+
+import numpy as np
+
+from raftdoc.columns.column import Column
+from raftdoc.columns.extraction import NotKept, Table, TooLarge, extracted, too_large, with_delta
+from raftdoc.columns.needs import PATHS_MAX, Need
+from raftdoc.columns.steps import Declined, Numbers, Steps
+from raftdoc.query.context import Budget
+from raftdoc.query.derived.columns import LAG_MIN, ColumnsView, KeptColumns, lag_max
+from raftdoc.query.derived.marks import Mark
+from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.columnar import COST_SHARE
+
+BUILD_SHARE: Final = 3
+"""To make columns of so many documents costs about as much as one document of a plan (`Plan.cost`)."""
+BUILDS_MAX: Final = 2
+"""At a time. Each can take the whole budget before it is known to fit."""
+REFUSED_QUERIES: Final = 64
+"""After columns did not fit, so many queries for the same paths do not try again."""
+REFUSALS_MAX: Final = 64
+ROW_BYTES: Final = 9
+
+
+@dataclass(slots=True)
+class Held:
+    """One member of all documents, at one mark."""
+
+    need: Need
+    column: Column
+    ids: Numbers
+    mark: Mark
+    lost_count: int = 0
+    """The rows that writes have replaced or deleted. Their strings and elements are still there."""
+    used_at: int = 0
+    byte_count: int = 0
+
+
+class ColumnStore:
+    """The threads of queries share it."""
+
+    def __init__(self, bytes_max: int, *, is_forced: bool) -> None:
+        self.bytes_max = bytes_max
+        self.is_forced = is_forced
+        # A finalizer can close a query in a thread that has the lock.
+        self._lock = RLock()
+        self._collections: WeakSet[KeptColumns] = WeakSet()
+        self._building: set[KeptColumns] = set()
+        self._clock = count(1)
+
+    @property
+    def byte_count(self) -> int:
+        with self._lock:
+            return _bytes_of([each for kept in self._collections for each in kept.held.values()])
+
+    def table(self, reader: DocumentReader, need: Need, cost: float, budget: Budget) -> Steps[Table]:
+        """Return at least the needed paths of all documents of a snapshot. `cost` is that of the ordinary way.
+
+        Raises:
+            Declined: the ordinary way costs less, or the columns do not fit.
+        """
+        view = reader.columns()
+        self._check(view, need, cost, reader.document_count)
+        view.ask_for_notes(reader.document_count)
+        yield from budget.leave_loop()
+        try:
+            held = yield from self._current(view, reader, need, budget)
+        except TooLarge:
+            refusals = view.kept.refusals if len(view.kept.refusals) < REFUSALS_MAX else {}
+            view.kept.refusals = {**refusals, repr(need): REFUSED_QUERIES}
+            raise
+        ids = next(iter(held.values())).ids
+        assert len(ids) == reader.document_count, (len(ids), reader.document_count)
+        return Table(ids, {name: _narrowed(held[name].column, below) for name, below in need.members.items()})
+
+    def _check(self, view: ColumnsView, need: Need, cost: float, document_count: int) -> None:
+        kept = view.kept
+        if not 0 < need.path_count <= PATHS_MAX:
+            raise Declined(f"the query reads no field, or more than {PATHS_MAX}")
+        if need.path_count * ROW_BYTES * document_count > self.bytes_max:
+            raise too_large(self.bytes_max)
+        if kept.refusals and kept.refusals.get(key := repr(need), 0) > 0:
+            kept.refusals[key] -= 1
+            raise NotKept("the columns were too large for an earlier query")
+        if not self.is_forced and not self.is_worth(view, need, cost, document_count):
+            raise NotKept("the plan costs less than to make the columns")
+
+    def is_worth(self, view: ColumnsView, need: Need, cost: float, document_count: int) -> bool:
+        """Return whether to use columns. They are made once the queries without them have cost as much as that."""
+        if cost * COST_SHARE < document_count:
+            return False
+        usable = _usable(view, need, document_count)
+        lags = [view.lag(each.mark) or 0 for each in usable.values()]
+        price = max(lags) if len(usable) == len(need.members) else document_count / BUILD_SHARE
+        if cost < price:
+            view.kept.missed_cost += cost
+            if view.kept.missed_cost < price:
+                return False
+            view.kept.missed_cost = 0
+        return True
+
+    def _current(self, view: ColumnsView, reader: DocumentReader, need: Need, budget: Budget) -> Steps[dict[str, Held]]:
+        while len(usable := _usable(view, need, reader.document_count)) < len(need.members):
+            with self._turn_to_build(view.kept) as has_turn:
+                if has_turn:
+                    return (yield from self._completed(view, reader, need, usable))
+            # The query that has the turn probably makes the same columns.
+            budget.is_waiting = True
+            yield
+        return (yield from self._completed(view, reader, need, usable))
+
+    @contextmanager
+    def _turn_to_build(self, kept: KeptColumns) -> Iterator[bool]:
+        with self._lock:
+            if has_turn := kept not in self._building and len(self._building) < BUILDS_MAX:
+                self._building.add(kept)
+        try:
+            yield has_turn
+        finally:
+            if has_turn:
+                self._building.discard(kept)
+
+    def _completed(
+        self, view: ColumnsView, reader: DocumentReader, need: Need, usable: Mapping[str, Held]
+    ) -> Steps[dict[str, Held]]:
+        """Return the usable columns at the snapshot, and the others made from it."""
+        held: dict[str, Held] = {}
+        for mark in dict.fromkeys([each.mark for each in usable.values()]):
+            same = {name: each for name, each in usable.items() if each.mark is mark}
+            held |= yield from self._advanced(view, reader, same, mark)
+        if lacking := {name: Need().add(below) for name, below in need.members.items() if name not in held}:
+            for name, below in lacking.items():
+                # Otherwise two queries with other paths in one member would replace each other's column.
+                if (earlier := view.kept.held.get(name)) is not None and earlier.need.path_count < PATHS_MAX:
+                    below.add(earlier.need)
+            table = yield from extracted(reader, lacking, self.bytes_max - _bytes_of(list(held.values())))
+            table = table._replace(ids=_shared(table.ids, view.kept))
+            held |= {name: _held(lacking[name], table, name, view.mark) for name in lacking}
+        ids = next(iter(held.values())).ids
+        for each in held.values():
+            each.ids, each.used_at = ids, next(self._clock)
+        if not view.uncommitted:
+            self._keep(view, held, reader.document_count)
+        return held
+
+    def _advanced(
+        self, view: ColumnsView, reader: DocumentReader, held: Mapping[str, Held], mark: Mark
+    ) -> Steps[Mapping[str, Held]]:
+        """Return columns of one mark at the snapshot. There are none if apply has just stopped its notes."""
+        if not (delta := view.delta(mark)):
+            return {} if delta is None else held
+        before = Table(next(iter(held.values())).ids, {name: each.column for name, each in held.items()})
+        needs = {name: each.need for name, each in held.items()}
+        table = yield from with_delta(before, needs, reader, delta, self.bytes_max)
+        lost_counts = {name: len(delta) * (table.columns[name] is not each.column) for name, each in held.items()}
+        return {
+            name: _held(each.need, table, name, view.mark, each.lost_count + lost_counts[name])
+            for name, each in held.items()
+        }
+
+    def _keep(self, view: ColumnsView, held: Mapping[str, Held], document_count: int) -> None:
+        """Leave columns for later queries, unless newer ones are there."""
+        with self._lock:
+            before = view.kept.held
+            if all(before.get(name) is each for name, each in held.items()):
+                return
+            # A column holds all marks since its own.
+            oldest = max(view.mark.position - lag_max(document_count), view.kept.noted_from)
+            kept = {name: each for name, each in before.items() if each.mark.position >= oldest}
+            for name, each in held.items():
+                known = kept.get(name)
+                if known is None or known.mark.position <= each.mark.position or not known.need.covers(each.need):
+                    kept[name] = each
+            view.kept.held = kept
+            self._collections.add(view.kept)
+            self._evict()
+
+    def _evict(self) -> None:
+        """Drop the columns that were used longest ago, until the others fit."""
+        entries = [(each, kept, name) for kept in self._collections for name, each in kept.held.items()]
+        entries.sort(key=lambda entry: entry[0].used_at, reverse=True)
+        seen, byte_count = set(), 0
+        for each, kept, name in entries:
+            byte_count += each.byte_count + (0 if id(each.ids) in seen else each.ids.nbytes)
+            seen.add(id(each.ids))
+            if byte_count > self.bytes_max:
+                kept.held = {other: held for other, held in kept.held.items() if other != name}
+
+
+def _held(need: Need, table: Table, name: str, mark: Mark, lost_count: int = 0) -> Held:
+    column = table.columns[name]
+    return Held(need, column, table.ids, mark, lost_count, byte_count=column.byte_count)
+
+
+def _shared(ids: Numbers, kept: KeptColumns) -> Numbers:
+    """Return equal ids that another column has already, or else these."""
+    known = {id(each.ids): each.ids for each in kept.held.values()}
+    return next((each for each in known.values() if np.array_equal(each, ids)), ids)
+
+
+def _bytes_of(held: list[Held]) -> int:
+    return sum([each.byte_count for each in held]) + sum({id(each.ids): each.ids.nbytes for each in held}.values())
+
+
+def _usable(view: ColumnsView, need: Need, document_count: int) -> dict[str, Held]:
+    """Return the kept columns that have the needed paths, and that cost less to bring up to date than to make."""
+    usable, all_held = {}, view.kept.held
+    for name, below in need.members.items():
+        held: Held | None = all_held.get(name)
+        if held is None or not held.need.covers(below) or held.lost_count > max(LAG_MIN, document_count):
+            continue
+        if (lag := view.lag(held.mark)) is not None and lag <= 2 * lag_max(document_count):
+            usable[name] = held
+    return usable
+
+
+def _narrowed(column: Column, need: Need) -> Column:
+    """Return a column without what only other queries have needed, so that they do not change how this one runs."""
+    if need.is_whole or (not column.names and not column.is_whole and column.elements is None):
+        return column
+    members = {
+        name: _narrowed(each, need.members[name]) for name, each in column.members().items() if name in need.members
+    }
+    return column.with_members(members, None if column.elements is None else _narrowed(column.elements, need))

@@ -1,0 +1,124 @@
+"""The strings of a column, as Arrow arrays. A row has the *code* of its string, which is its position here."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final, TypeAlias
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from raftdoc.columns.steps import Mask, Numbers
+
+Strings: TypeAlias = Any
+"""An Arrow array of large strings."""
+
+STRING: Final = pa.large_string()
+FEW: Final = 8192
+"""So many strings are made distinct again after each change."""
+TAIL_SHARE: Final = 8
+
+
+def strings_of(values: Sequence[str]) -> Strings:
+    return pa.array(values, STRING)
+
+
+def as_numpy(array: Any) -> Numbers:
+    """Return an Arrow array without nulls."""
+    numbers: Numbers = array.to_numpy(zero_copy_only=False)
+    return numbers
+
+
+class Texts:
+    """It never changes. A few new strings go into the tail, so a write does not copy all the others."""
+
+    __slots__ = ("_head", "_tail", "is_distinct")
+
+    def __init__(self, head: Strings, tail: Strings | None = None, *, is_distinct: bool) -> None:
+        self._head = head
+        self._tail = tail
+        self.is_distinct = is_distinct
+
+    @classmethod
+    def of(cls, strings: Strings) -> tuple[Texts, Numbers]:
+        """Return the different ones of some strings, and the code of each."""
+        encoded = strings.dictionary_encode()
+        return cls(encoded.dictionary, is_distinct=True), as_numpy(encoded.indices).astype(np.int64)
+
+    @classmethod
+    def joined(cls, parts: Sequence[Texts], row_count: int) -> tuple[Texts, list[Numbers | int]]:
+        """Return the strings of several columns together. For each part, return its new codes, or what to add."""
+        used = [part for part in parts if len(part)]
+        if all(part is used[0] for part in used):
+            return used[0] if used else NO_TEXTS, [0] * len(parts)
+        first, starts = used[0], np.cumsum([0, *map(len, parts)]).tolist()
+        pieces = [piece for part in used for piece in part._pieces()]
+        if starts[-1] > FEW and starts[-1] - len(first._head) <= len(first._head) // TAIL_SHARE:
+            return cls(first._head, pa.concat_arrays(pieces[1:]), is_distinct=False), starts[:-1]
+        if starts[-1] > max(FEW, row_count * 9 // 10):
+            # Hardly any string is repeated, so it does not pay to look for them.
+            return cls(pa.concat_arrays(pieces), is_distinct=False), starts[:-1]
+        texts, codes = cls.of(pa.concat_arrays(pieces))
+        return texts, [
+            0 if part is first and first.is_distinct else codes[start : start + len(part)]
+            for part, start in zip(parts, starts, strict=False)
+        ]
+
+    def _pieces(self) -> list[Strings]:
+        return [self._head] if self._tail is None else [self._head, self._tail]
+
+    def __len__(self) -> int:
+        return sum(map(len, self._pieces()))
+
+    @property
+    def byte_count(self) -> int:
+        return sum([piece.nbytes for piece in self._pieces()])
+
+    def at(self, codes: Numbers) -> Strings:
+        """Return the string of each code."""
+        if self._tail is None:
+            return self._head.take(codes)
+        is_late = codes >= len(self._head)
+        early, late = self._head.take(codes[~is_late]), self._tail.take(codes[is_late] - len(self._head))
+        positions = np.where(is_late, len(early) + np.cumsum(is_late), np.cumsum(~is_late)) - 1
+        return pa.concat_arrays([early, late]).take(positions)
+
+    def used_by(self, codes: Numbers) -> tuple[Strings, Numbers]:
+        """Return the strings of some codes, each code once, and the position of each code among them."""
+        if len(codes) * TAIL_SHARE < len(self):
+            used, positions = np.unique(codes, return_inverse=True)
+            return self.at(used), positions
+        is_used = np.zeros(len(self), bool)
+        is_used[codes] = True
+        if self._tail is None and is_used.all():
+            return self._head, codes
+        return self.at(np.flatnonzero(is_used)), (np.cumsum(is_used) - 1)[codes]
+
+    def tested(self, codes: Numbers, test: Callable[[Strings], Any]) -> Mask:
+        """Return for each code what an Arrow function says of its string."""
+        strings, positions = self.used_by(codes)
+        passed: Mask = as_numpy(test(strings))[positions]
+        return passed
+
+    def identities(self, codes: Numbers) -> Numbers:
+        """Return numbers that are equal for equal strings only."""
+        if self.is_distinct:
+            return codes
+        strings, positions = self.used_by(codes)
+        identities: Numbers = as_numpy(strings.dictionary_encode().indices)[positions]
+        return identities
+
+    def ranks(self, codes: Numbers) -> Numbers:
+        """Return numbers in the order of the strings' bytes, which is that of their code points."""
+        strings, positions = self.used_by(codes)
+        ranks: Numbers = ranks_of(strings)[positions]
+        return ranks
+
+
+def ranks_of(array: Any) -> Numbers:
+    """Return numbers in the order of an Arrow array. Equal elements have the same."""
+    return as_numpy(pc.rank(array, tiebreaker="dense")).astype(np.int64)
+
+
+NO_TEXTS: Final = Texts(strings_of([]), is_distinct=True)

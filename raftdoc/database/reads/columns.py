@@ -1,0 +1,65 @@
+"""Loads the library of columns when the node first has a large collection.
+
+The import takes half a second and tens of MiB. A node with small collections should not pay that, and the first report
+should not wait for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from raftdoc.database.dependencies import NodeSettings
+from raftdoc.node.node import Node
+from raftdoc.query.reads.columnar import Columns
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.threads import finished
+
+log = logging.getLogger("raftdoc.database")
+
+MEMORY_SHARE: Final = 4
+"""Columns take at most one part in so many of the memory of the process."""
+LOOK_INTERVAL_S: Final = 1.0
+LOOK_INTERVAL_S_PER_REPLICA: Final = 0.01
+"""A node with thousands of replicas looks less often."""
+
+
+class ColumnsLoader:
+    def __init__(self, node: Node, load: Callable[[int, int], Columns] | None, settings: NodeSettings) -> None:
+        """`load` takes the budget in bytes, and `Columns.documents_min`. None: the library is not installed."""
+        self._node = node
+        self._load = load
+        self._bytes_max = min(
+            settings.column_bytes_max, settings.memory_bytes_max // MEMORY_SHARE or settings.column_bytes_max
+        )
+        self._documents_min = settings.column_documents_min
+        self.columns: Columns | None = None
+        """None: queries take the ordinary way."""
+
+    def byte_count(self) -> int:
+        """Return the memory of all columns."""
+        return 0 if self.columns is None else self.columns.byte_count
+
+    def lacks_library(self) -> bool:
+        """Return whether a collection of this node would get columns if the library were installed."""
+        return self._load is None and self._is_wanted()
+
+    async def run(self) -> None:
+        """Load the library when it is due; runs until cancelled."""
+        if self._load is not None and self._bytes_max:
+            while not self._is_wanted():  # noqa: ASYNC110 - apply should not pay for an event
+                await asyncio.sleep(LOOK_INTERVAL_S + LOOK_INTERVAL_S_PER_REPLICA * len(self._node.replicas))
+            try:
+                loading = self._node.executors.derive(self._load, self._bytes_max, self._documents_min)
+                self.columns = await finished(loading)
+            except ImportError as error:
+                log.error("could not load the library of columns reason=%s", error)
+                self._load = None
+        await asyncio.Event().wait()
+
+    def _is_wanted(self) -> bool:
+        machines = (replica.machine for replica in self._node.replicas.values())
+        counts = (each.largest_document_count() for each in machines if isinstance(each, DatabaseMachine))
+        return bool(self._bytes_max) and max(counts, default=0) >= self._documents_min

@@ -1,0 +1,261 @@
+"""Columns stay true for every snapshot, and stay within their budget."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import orjson
+import pytest
+
+from raftdoc.columns import extraction
+from raftdoc.columns.engine import ColumnEngine
+from raftdoc.document import id_key
+from raftdoc.query.context import Budget, Context
+from raftdoc.query.derived.columns import LAG_MIN
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.reads.prepared import KINDS
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents import update_steps
+from tests.columns.asking import ask, forced, put
+from tests.conformance.database import Database
+
+SUM = {"pipeline": [{"$group": {"_id": None, "n": {"$sum": "$n"}}}]}
+
+
+class Counting:
+    """A reader that counts the documents which are read."""
+
+    def __init__(self, reader):
+        self._reader, self.read_count = reader, 0
+
+    def __getattr__(self, name):
+        return getattr(self._reader, name)
+
+    def get(self, key):
+        self.read_count += 1
+        return self._reader.get(key)
+
+    def batch(self, start, bytes_min):
+        keys, bodies = self._reader.batch(start, bytes_min)
+        self.read_count += len(keys)
+        return keys, bodies
+
+
+def filled(count, document=lambda number: {"n": 1}):
+    database = Database()
+    write_many(database, [{"_id": number, **document(number)} for number in range(count)])
+    return database
+
+
+def write_many(database, documents, collection="c"):
+    for start in range(0, len(documents), 500):
+        writes = [update_steps.insert(each["_id"], orjson.dumps(each)) for each in documents[start : start + 500]]
+        assert database.apply(commands.transaction([], [(collection, write) for write in writes])).is_ok
+
+
+def steps_of(reader, columns, body=SUM):
+    parse, work = KINDS["aggregate"]
+    return work(parse(body).query)(reader, Context(budget=Budget(columns=columns)))
+
+
+def total(reader, columns):
+    """Return the sum, and how many documents were read for it."""
+    counting = Counting(reader)
+    (document,) = next(filter(None, steps_of(counting, columns))).documents
+    return orjson.loads(document)["n"], counting.read_count
+
+
+def now(database, row_filter=None):
+    return database.machine.reader().collection("c", row_filter)
+
+
+def test_a_later_report_reads_only_what_was_written_meanwhile():
+    database, columns = filled(10), forced()
+    assert total(now(database), columns) == (10, 10)
+    assert total(now(database), columns) == (10, 0)
+    put(database, {"_id": 3, "n": 5})
+    put(database, {"_id": "longer than the other ids", "n": 100})
+    database.apply(commands.delete("c", 0))
+    assert total(now(database), columns) == (113, 3)
+    assert total(now(database), columns) == (113, 0)
+
+
+def test_an_earlier_snapshot_neither_sees_later_writes_nor_turns_the_columns_back():
+    database, columns = filled(10), forced()
+    earlier = now(database)
+    total(earlier, columns)
+    put(database, {"_id": 10, "n": 7})
+    database.apply(commands.delete("c", 0))
+    assert total(now(database), columns) == (16, 2)
+    assert total(earlier, columns) == (10, 2)
+    assert total(now(database), columns) == (16, 0)
+
+
+def test_a_write_before_the_notes_begin_is_not_lost():
+    database, columns = filled(10), forced()
+    pinned = now(database)
+    put(database, {"_id": 3, "n": 5})
+    assert total(pinned, columns) == (10, 10)
+    assert total(now(database), columns) == (14, 10)
+
+
+def test_a_write_during_the_build_is_not_lost(monkeypatch):
+    monkeypatch.setattr(extraction, "BATCH_BYTES", 1)
+    database, columns = filled(10), forced()
+    for number, _ in enumerate(steps_of(now(database), columns)):
+        put(database, {"_id": 0, "n": number})
+    assert total(now(database), columns) == (9 + number, 1)
+
+
+def test_a_second_report_waits_for_the_columns_of_the_first():
+    database, columns = filled(10), forced()
+    first, counting = steps_of(now(database), columns), Counting(now(database))
+    second = steps_of(counting, columns)
+    assert [next(first), next(second), next(second)] == [None] * 3
+    assert next(filter(None, first)).documents == next(filter(None, second)).documents
+    assert counting.read_count == 0
+
+
+def test_a_report_that_is_ended_during_its_build_lets_the_next_one_build():
+    database, columns = filled(10), forced()
+    first = steps_of(now(database), columns)
+    next(first)
+    first.close()
+    assert total(now(database), columns) == (10, 10)
+
+
+@pytest.mark.parametrize("has_columns", [True, False])
+def test_only_a_transaction_sees_its_pending_writes(has_columns):
+    database, columns = filled(10), forced()
+    if has_columns:
+        total(now(database), columns)
+    draft = database.machine.draft()
+    writes = [update_steps.delete(id_key(0)), update_steps.insert(99, b'{"_id":99,"n":50}')]
+    assert draft.do(commands.transaction([], [("c", write) for write in writes])).is_ok
+    assert total(draft.reader().collection("c"), columns)[0] == 59
+    assert total(now(database), columns)[0] == 10
+
+
+def test_a_row_filter_hides_rows_of_columns_that_another_user_has_left():
+    database, columns = filled(10, lambda number: {"n": 1, "of": number % 2}), forced()
+    assert total(now(database), columns)[0] == 10
+    assert total(now(database, parse_filter({"of": 1})), columns)[0] == 5
+
+
+def test_a_join_sees_only_what_the_row_filter_of_its_collection_leaves():
+    class Permitted:
+        def finder(self, name):
+            return database.machine.reader().finder(name, parse_filter({"open": True}))
+
+    database = filled(4)
+    write_many(database, [{"_id": number, "open": number < 3} for number in range(4)], "other")
+    join = {"$lookup": {"from": "other", "localField": "_id", "foreignField": "_id", "as": "o"}}
+    parse, work = KINDS["aggregate"]
+    context = Context(reader=Permitted(), budget=Budget(columns=forced()))
+    steps = work(parse({"pipeline": [join, {"$unwind": "$o"}, {"$count": "n"}]}).query)(now(database), context)
+    assert next(filter(None, steps)).documents == [b'{"n":3}']
+    assert context.budget.column_use.stages == ("$lookup", "$count")
+
+
+def test_a_new_collection_of_the_same_name_has_its_own_columns():
+    database, columns = filled(10), forced()
+    total(now(database), columns)
+    database.drop_collection("c")
+    put(database, {"_id": 0, "n": 3})
+    assert total(now(database), columns) == (3, 1)
+
+
+def test_many_writes_without_a_report_drop_the_columns_and_end_the_notes():
+    database, columns = filled(10), forced()
+    total(now(database), columns)
+    write_many(database, [{"_id": 10 + number, "n": 1} for number in range(LAG_MIN)])
+    assert columns.byte_count
+    put(database, {"_id": 0, "n": 2})
+    assert not columns.byte_count
+    assert total(now(database), columns) == (LAG_MIN + 11, LAG_MIN + 10)
+
+
+def test_the_column_that_was_used_longest_ago_goes_first():
+    database, columns = filled(100, lambda number: dict.fromkeys("abc", 1)), forced(bytes_max=3500)
+    for name in "abac":
+        ask(database, "count", {"filter": {name: 1}}, columns)
+        assert columns.byte_count <= 3500
+    assert now(database).columns().kept.held.keys() == {"a", "c"}
+
+
+def test_columns_that_do_not_fit_are_not_tried_again_by_the_next_report(monkeypatch):
+    monkeypatch.setattr(extraction, "CHUNK_ROWS", 1)
+    monkeypatch.setattr(extraction, "BATCH_BYTES", 500)
+    database, columns = filled(100, lambda number: {"n": f"{number:100}"}), forced(bytes_max=5000)
+    assert total(now(database), columns)[1] < 10
+    assert total(now(database), columns) == (0, 0)
+    assert columns.byte_count == 0
+    assert "too large" in ask(database, "aggregate", SUM, columns)[1].reason
+
+
+def test_only_the_needed_members_of_a_large_document_count(monkeypatch):
+    monkeypatch.setattr(extraction, "MEMBERS_BYTES_MAX", 100)
+    database, columns = filled(3, lambda number: {"n": 1, "text": "x" * 100 * number}), forced()
+    assert ask(database, "aggregate", SUM, columns)[1].stages == ("$group",)
+    answer, use = ask(database, "count", {"filter": {"text": ""}}, columns)
+    assert (answer.members, use.stages) == ({"count": 1}, ())
+
+
+@pytest.mark.extended
+def test_many_different_strings_stay_right_under_writes():
+    database, columns = filled(9000, lambda number: {"t": f"t{number:05}"}), forced()
+    top = {"sort": {"t": -1}, "limit": 3}
+    groups = {"pipeline": [{"$sortByCount": "$t"}, {"$limit": 2}]}
+    for number in range(3):
+        for kind, body in (("find", top), ("find", top | {"sort": {"t": 1}}), ("aggregate", groups)):
+            assert ask(database, kind, body, columns)[0].documents == ask(database, kind, body, None)[0].documents
+        assert (
+            ask(database, "count", {"filter": {"t": {"$regex": "00007$"}}}, columns)[0].members["count"] == number + 1
+        )
+        put(database, {"_id": 100 + number, "t": "t00007"})
+        put(database, {"_id": -1 - number, "t": f"u{number}"})
+
+
+@pytest.mark.extended
+class TestWhenColumnsPay:
+    @pytest.fixture
+    def database(self):
+        database = filled(6000, lambda number: {"n": number, "k": number % 1000})
+        database.add_index("c", {"name": "n", "fields": {"n": 1}})
+        return database
+
+    @pytest.fixture
+    def columns(self):
+        return ColumnEngine(1 << 24, documents_min=5000)
+
+    def test_a_small_range_of_an_index_keeps_to_its_plan(self, database, columns):
+        answer, use = ask(
+            database, "aggregate", {"pipeline": [{"$match": {"n": {"$lt": 50}}}, *SUM["pipeline"]]}, columns
+        )
+        assert (use, answer.stats.index_name) == (None, "n")
+
+    def test_a_large_range_gets_columns_of_all_documents_when_it_is_asked_again(self, database, columns):
+        body = {"pipeline": [{"$match": {"n": {"$lt": 600}}}, {"$group": {"_id": None, "k": {"$max": "$k"}}}]}
+        for stats in ((600, 600, "n"), (6000, 0, None)):
+            answer, use = ask(database, "aggregate", body, columns)
+            assert (answer.documents, use.stages) == ([b'{"_id":null,"k":599}'], ("$match", "$group"))
+            assert answer.stats == stats
+
+    def test_a_scan_that_soon_has_its_documents_makes_no_columns(self, database, columns):
+        assert ask(database, "find", {"filter": {"k": {"$gt": 5}}, "limit": 1000}, columns)[1] is None
+
+    def test_a_scan_that_finds_little_goes_on_with_columns(self, database, columns):
+        answer, use = ask(database, "find", {"filter": {"k": 7}}, columns)
+        assert [orjson.loads(each)["_id"] for each in answer.documents] == [*range(7, 6000, 1000)]
+        assert use.stages == ("$match",)
+
+    def test_a_small_collection_gets_no_columns(self, columns):
+        assert ask(filled(1000), "aggregate", SUM, columns)[1] is None
+
+
+def test_explain_names_the_stages_on_columns_and_why_the_next_one_is_not():
+    pipeline = [{"$match": {"n": 1}}, {"$unwind": "$n"}, {"$set": {"a.b": "$n"}}, {"$sortByCount": "$a"}]
+    answer, _ = ask(filled(3), "explain", {"pipeline": pipeline}, forced())
+    described = orjson.dumps({"columns": answer.members["columns"]})
+    guide = (Path(__file__).parents[2] / "docs/guide/reports.md").read_text()
+    assert orjson.loads(described) == orjson.loads(guide.partition("```json")[2].partition("```")[0])
