@@ -177,6 +177,8 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "log: the commands PIECE and ASSEMBLE, which bring a large command in several entries",
                 "idempotency: the command REMEMBER, by which the attempts of an insert agree on ids that rise",
                 "indexes: unique ones over shards; the commands PERMITTED, TAKE_CLAIMS, REVOKE and FAIL_INDEX",
+                "collections: one that spans shards can be renamed; ALIGN follows by its id",
+                "peers: the RPC that finds the holders of unique keys; the share of a shard names its collection",
             ),
         ),
     }

@@ -33,6 +33,7 @@ from raftdoc.database.reads.queries import Queries
 from raftdoc.database.reads.results import Results
 from raftdoc.database.request_status import RequestStatuses
 from raftdoc.database.shards.bulks import ShardedBulks
+from raftdoc.database.shards.capping import ShardedCapping
 from raftdoc.database.shards.feeds import ShardedFeeds
 from raftdoc.database.shards.operations import ShardedOperations
 from raftdoc.database.shards.queries import ShardedQueries
@@ -168,6 +169,7 @@ class Components:
         joined = JoinedBulks(cross_shard, router, reads.replay_here, sizes.mean_bytes)
         bulk, bulk_writes = Bulk(directory, router, placements), BulkWrites(writes, reads.replay_here)
         self.bulks = ShardedBulks(placements, primary, bulk, bulk_writes, joined)
+        self.capping = ShardedCapping(placements, dispatcher, primary, writes, self.bulks, self.random.randbytes)
         self.snapshots = snapshots = SnapshotCoordinator(node, router, placements, dispatcher, janitor.begin)
         self.history = History(
             node, directory, router, placements, dispatcher, reads, self.feeds, snapshots, queries.earlier_states
@@ -178,7 +180,7 @@ class Components:
         )
         self.sharded_feeds = ShardedFeeds(placements, dispatcher, primary, snapshots, now_ns)
         self.found_changes = FoundChanges(
-            dispatcher, router, placements, cross_shard, self.updates, reads, queries, self.sharded.change
+            dispatcher, router, placements, primary, cross_shard, self.updates, reads, queries, self.sharded.change
         )
         self.restores = Restores(self.catalog, placements, dispatcher, snapshots, writes, queries)
 

@@ -192,6 +192,7 @@ STATE: Final[Kind[tuple[Index, int, bool]]] = Kind("state", unchanged, unchanged
 STATE_AT: Final[Kind[Index]] = Kind("state_at", unchanged, unchanged)
 START_AT: Final[Kind[Index]] = Kind("start_at", unchanged, unchanged)
 OUTDATED: Final[Kind[bool]] = Kind("outdated", unchanged, unchanged)
+HOLDERS: Final[Kind[Sequence[bytes | None]]] = Kind("holders", unchanged, unchanged)
 INTEND: Final[Kind[bool]] = Kind("intend", unchanged, unchanged, is_of_node=True)
 ARE_WRITING: Final[Kind[bool]] = Kind("are_writing", unchanged, unchanged, is_of_node=True)
 TAKE_SNAPSHOT: Final[Kind[ConsistentSnapshot]] = Kind(

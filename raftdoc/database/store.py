@@ -40,6 +40,7 @@ from raftdoc.errors import (
     DeadlineExceeded,
     InvalidRequest,
     IsView,
+    Moved,
     NotFound,
     RaftdocError,
     Unavailable,
@@ -357,7 +358,7 @@ class Store:
 
         Raises:
             Conflict: there is another collection of the new name.
-            IsView, LimitReached, OnePartOnly: this collection cannot be copied.
+            IsView, LimitReached: this collection cannot be copied.
         """
         if request.caller is not None:
             require_rename(request.caller, database, name, to)
@@ -365,7 +366,11 @@ class Store:
         if to in FILE_COLLECTIONS:
             raise InvalidRequest(f"{to} is part of the files of the database, and cannot be capped")
         command = commands.copy_capped(name, to, bytes_max, idempotency=request.idempotency)
-        return await self.components.collection_writes.write(request, database, name, command, new_name=to)
+        try:
+            return await self.components.collection_writes.write(request, database, name, command, new_name=to)
+        except Moved:
+            copy = self._placements.bound(self.components.capping.copy)
+            return await copy(request, database, name, to, bytes_max)
 
     async def set_order(self, request: Request, database: str, name: str, numbers: Sequence[tuple[bytes, int]]) -> None:
         """Give documents of a capped collection that is being restored the numbers of their inserts."""
@@ -392,7 +397,7 @@ class Store:
         Raises:
             Conflict: there is a collection of the new name.
             InvalidRequest: this collection cannot have this name.
-            OnePartOnly: the database is sharded.
+            OnePartOnly: the database is sharded, and the cluster version is below 3.
         """
         if request.caller is not None:
             require_rename(request.caller, database, name, to)

@@ -101,6 +101,7 @@ class Dispatcher:
         self, database: Database, settings: GatewaySettings, parser: Parser, random: Random, audit: Audit | None
     ) -> None:
         self._database = database
+        self._shard_count = settings.mongo_shards
         self._audit = audit
         self._random = random
         self._is_exposed = settings.is_exposed
@@ -167,7 +168,7 @@ class Dispatcher:
         body = message.body
         if body.get("explain") is True and next(iter(body)) == "aggregate":
             body = as_explain(body)
-        command = Command(body, session, self._database.now_ns(), size)
+        command = Command(body, session, self._database.now_ns(), size, self._shard_count)
         command.converted = message.converted
         row = self._rows.get(command.name)
         if row is None:

@@ -28,6 +28,8 @@ class GatewaySettings:
     """Where clients reach the members of the set, as host:port."""
     mongo_unenforced_users: bool = False
     """Whether drivers create users that restrict nobody, while the cluster is open."""
+    mongo_shards: int = 1
+    """The number of shards of a database that a driver's first write creates."""
     port: int = 0
     """The port of the members that `mongo_advertise` does not list."""
     is_exposed: bool = False

@@ -142,6 +142,12 @@ class Settings:
         "for test suites: while the cluster has no users, `createUser` makes users that can log in but restrict "
         "nobody, as in a MongoDB without `--auth`. The same on every node",
     )
+    mongo_shards: int = setting(
+        values.count(1, limits.SHARDS_MAX),
+        1,
+        "COUNT",
+        "number of shards of a database that a MongoDB client creates by its first write. The same on every node",
+    )
     mongo_advertise: Mapping[NodeId, str] = setting(
         values.node_addresses,
         MappingProxyType({}),

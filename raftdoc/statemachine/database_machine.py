@@ -84,7 +84,7 @@ from raftdoc.statemachine.indexes.reads import (
     next_stop,
 )
 from raftdoc.statemachine.indexes.records import IndexInfo, entries_digest
-from raftdoc.statemachine.indexes.unique_lookup import Lookup, look_up
+from raftdoc.statemachine.indexes.unique_lookup import Lookup, holder_in, look_up
 from raftdoc.statemachine.outcome import (
     ChangesInfo,
     CollectionInfo,
@@ -481,6 +481,11 @@ class DatabaseMachine:
             return None
         return look_up(self._engine, found, filter)
 
+    def holders(self, collection: str, keys: Iterable[tuple[str, bytes]]) -> list[bytes | None]:
+        """Return the id key of a document that has each key (name of an index, value key) here; None: none has it."""
+        found = self._collections.get(collection)
+        return [None if found is None else holder_in(self._engine, found, *key) for key in keys]
+
     def list_documents(
         self, collection: str, *, after: bytes | None = None, limit: int, bytes_max: int
     ) -> tuple[list[StoredDocument], bytes | None]:
@@ -532,7 +537,9 @@ class DatabaseMachine:
         if service is None:
             return []
         found: list[tuple[str, Described | None]] = []
-        for name in sorted(service.unsettled):
+        # Safety: a shard that heard of the old name of a renamed collection first would drop it.
+        first = service.arriving | {EVERYTHING, LOG_SETTINGS}
+        for name in sorted(service.unsettled, key=lambda name: (name not in first, name)):
             described = describe(self._collections.get(name), service)
             if name == LOG_SETTINGS:
                 described = describe_log(self._log, service)

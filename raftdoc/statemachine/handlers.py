@@ -119,9 +119,11 @@ DATABASE_HANDLERS: Final[Mapping[Op, Handlers]] = {
         database.drop_collection, on_primary=shards.noted(shards.when_closed(database.drop_collection))
     ),
     Op.RENAME_COLLECTION: Handlers(
-        database.rename_collection, on_primary=shards.refuse_to_rename, on_shard=shards.refuse_to_rename
+        database.rename_collection,
+        on_primary=shards.when_both_closed(database.rename_collection),
+        on_shard=shards.refuse_to_rename,
     ),
-    Op.COPY_CAPPED: Handlers(capped.copy_capped, on_primary=capped.refuse_to_copy),
+    Op.COPY_CAPPED: Handlers(capped.copy_capped, on_primary=shards.when_whole(capped.copy_capped)),
     Op.SET_ORDER: Handlers(capped.set_order),
     Op.SWEEP: Handlers(database.sweep),
     Op.CREATE_INDEX: Handlers(

@@ -38,7 +38,7 @@ from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
 from raftdoc.statemachine.shards.service import LOG_SETTINGS, Distribution, Service, distribution_of
 from raftdoc.storage.engine import Engine, EngineSnapshot
 from raftdoc.storage.keyspace import prefix_stop
-from raftdoc.storage.overlay import OverlaidSnapshot
+from raftdoc.storage.overlay import LentSnapshot, OverlaidSnapshot
 
 _BODY: Final = DOCUMENT_HEADER.size
 _SCAN_AGAIN_AFTER: Final = 64
@@ -102,6 +102,10 @@ class DatabaseReader:
         """Whether all shards of the database have the collections of this primary shard."""
         # The settings of the log do not count: a full shard cannot take them, and backups have to go on.
         return self._service is None or self._service.unsettled.keys() <= {LOG_SETTINGS}
+
+    def lend(self) -> EngineSnapshot:
+        """Return the snapshot for a user that closes it. It stays open as long as this reader."""
+        return LentSnapshot(self._snapshot, lambda: None)
 
     def whole(self, name: str) -> CollectionReader:
         """Return the reader of what this group has of a collection that exists."""

@@ -73,12 +73,55 @@ async def test_documents_are_changed_in_their_order(spread: Any) -> None:
     assert await spread.count_documents({"n": 1}) == COUNT - 2
 
 
-async def test_a_collection_of_several_shards_keeps_its_name_and_the_reason_is_reported(spread: Any) -> None:
-    await spread.insert_one({"_id": 1})
-    with pytest.raises(OperationFailure, match="several parts cannot be renamed: copy its documents") as refused:
+async def test_a_collection_of_several_shards_is_renamed_with_its_indexes(spread: Any) -> None:
+    await spread.create_index("n", unique=True)
+    await spread.insert_many([{"n": number} for number in range(COUNT)])
+    await spread.database.old.insert_one({"n": -1})
+    with pytest.raises(OperationFailure) as refused:
         await spread.rename("old")
-    assert refused.value.code == 115
-    assert await spread.database.list_collection_names() == ["orders"]
+    assert refused.value.code == 48
+    await spread.rename("old", dropTarget=True)
+    assert await spread.database.list_collection_names() == ["old"]
+    assert sorted(await spread.database.old.distinct("n")) == [*range(COUNT)]
+    with pytest.raises(DuplicateKeyError):
+        await spread.database.old.insert_one({"n": 3})
+    await spread.insert_one({"n": 3})
+
+
+@pytest.mark.extended
+async def test_a_collection_of_several_shards_becomes_a_capped_one(spread: Any) -> None:
+    await spread.insert_many([{"_id": number, "text": "x" * 1000} for number in range(COUNT)])
+    await spread.database.command({"cloneCollectionAsCapped": "orders", "toCollection": "last", "size": 4096})
+    for size in (8192, 2048):
+        await spread.database.command({"convertToCapped": "orders", "size": size})
+    assert sorted(await spread.database.list_collection_names()) == ["last", "orders"]
+    assert [each["_id"] async for each in spread.database.last.find()] == [36, 37, 38, 39]
+    assert [each["_id"] async for each in spread.find()] == [38, 39]
+
+
+@pytest.mark.extended
+async def test_a_statement_of_a_transaction_reports_its_duplicate_in_any_shard(client: Any, spread: Any) -> None:
+    await spread.create_index("n", unique=True)
+    await spread.insert_many([{"_id": number, "n": number} for number in range(6)])
+    async with client.start_session() as session:
+        for number in range(7):
+            await session.start_transaction()
+            await spread.insert_one({"_id": "other", "n": 6}, session=session)
+            with pytest.raises(DuplicateKeyError) as refused:
+                await spread.insert_one({"_id": 10 + number, "n": number}, session=session)
+            assert refused.value.details["keyValue"] == {"n": number}
+            await session.abort_transaction()
+        async with await session.start_transaction():
+            await spread.delete_many({}, session=session)
+            await spread.insert_many([{"_id": 10 + number, "n": number} for number in range(6)], session=session)
+    assert await spread.distinct("_id") == [*range(10, 16)]
+
+
+@pytest.mark.extended
+async def test_upserts_by_one_unique_value_at_the_same_time_make_one_document(spread: Any) -> None:
+    await spread.create_index("name", unique=True)
+    await asyncio.gather(*[spread.update_one({"name": "ada"}, {"$inc": {"n": 1}}, upsert=True) for _ in range(6)])
+    assert [each["n"] async for each in spread.find()] == [6]
 
 
 async def test_a_unique_index_holds_over_all_shards(world: World, spread: Any) -> None:

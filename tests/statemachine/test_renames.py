@@ -152,8 +152,8 @@ def test_a_transaction_that_waits_for_its_decision_keeps_both_names(runner: Runn
 
 
 @pytest.mark.parametrize("span", [None, spans(2)[0]])
-def test_a_sharded_database_refuses_and_says_what_to_use(span) -> None:
-    runner = Runner()
+def test_a_sharded_database_refuses_below_cluster_version_3_and_says_what_to_use(span) -> None:
+    runner = Runner(level=2)
     runner.one(commands.serve(span))
     outcome = runner.one(TO_D)
     assert outcome.code == "one_part_only"

@@ -295,10 +295,11 @@ class _Writer:
             Compacted: the documents would be missing under the new name, and the snapshot is past it.
         """
         old, new, reached = change.collection, change.new_name, watermark[0]
-        operation = None
-        if self._scope.collection == old or (old < reached and new < reached):
+        # Each shard has a watermark of its own, so no one event would be right for all.
+        operation, is_alone = None, not self._scope.subject.shard_count
+        if is_alone and (self._scope.collection == old or (old < reached and new < reached)):
             operation = "rename"
-        elif new >= reached:
+        elif is_alone and new >= reached:
             # The snapshot comes to them, or begins the collection again. What had this name was dropped just before.
             operation = "drop" if self._scope.collection is None else None
             watermark = (new, b"") if new == reached else watermark

@@ -9,7 +9,8 @@ shard that it has followed. So the order is:
     3. the changes of the shard after it has followed
 
 So a `drop` waits until every shard has reported its changes of the collection, and a shard's changes of the next
-collection of that name wait for the `drop`. Everything else comes as soon as it is known, the oldest first.
+collection of that name wait for the `drop`. So it is with a `rename`. Everything else comes as soon as it is known,
+the oldest first.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from raftdoc.statemachine.changes.retention import end_of
 
 ALIGN = "align"
 """The operation by which a shard says that it follows the primary shard. Readers do not see it."""
+OF_THE_PRIMARY = ("drop", "rename")
 
 
 class _Group:
@@ -92,7 +94,7 @@ def join(first_hashes: Sequence[int | None], starts: Sequence[Reached], feed_bat
         if not group.events:
             assert isinstance(group.end, Reached)
             reached[number] = group.end
-        elif group.events[0].operation == ("drop" if group is primary else ALIGN):
+        elif group.events[0].operation in (OF_THE_PRIMARY if group is primary else (ALIGN,)):
             held.add(number)
         else:
             heappush(ready, (group.events[0].time_ms, number))
@@ -118,8 +120,8 @@ def join(first_hashes: Sequence[int | None], starts: Sequence[Reached], feed_bat
         assert isinstance(event.reached, Reached)
         reached[number] = event.reached
         now = joint(number)
-        # The primary shard alone reports a drop, and the last group that is through with its documents says `ready`.
-        is_for_primary = event.operation == "drop" and groups[number] is not primary
+        # The primary shard alone reports these, and the last group that is through with its documents says `ready`.
+        is_for_primary = event.operation in OF_THE_PRIMARY and groups[number] is not primary
         if event.operation != ALIGN and not is_for_primary and (event.operation != "ready" or now.watermark is None):
             events.append(event._replace(reached=now))
         look_at(number)

@@ -58,7 +58,7 @@ class Holds:
         self._check(replica, hold)
         machine = database_machine(replica)
         for ticket in range(ticket_count):
-            self._pins.keep(Pin(name, ticket), replica, machine.reader(), keep_ms)
+            self._pins.keep(Pin(name, ticket), replica, keep_ms)
         self._release(replica, hold)
         return Pinned(replica.group, self._node.node, machine.applied_index)
 

@@ -12,7 +12,9 @@ from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
+from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Pin, Request
+from raftdoc.statemachine.draft import Draft, DraftSource
 from raftdoc.statemachine.reader import DatabaseReader
 
 KEPT_MS_MAX: Final = 60_000
@@ -22,9 +24,12 @@ KEPT_MS_MAX: Final = 60_000
 class _Kept:
     """The state of one group for one request."""
 
-    __slots__ = ("alarm", "index", "is_over", "is_read", "reader", "replica")
+    __slots__ = ("alarm", "index", "is_over", "is_read", "reader", "replica", "source")
 
-    def __init__(self, replica: Replica, index: Index, reader: DatabaseReader, alarm: asyncio.TimerHandle) -> None:
+    def __init__(
+        self, replica: Replica, index: Index, reader: DatabaseReader, source: DraftSource, alarm: asyncio.TimerHandle
+    ) -> None:
+        self.source = source
         self.replica = replica
         self.index = index
         self.reader = reader
@@ -42,12 +47,15 @@ class Pins:
     def __len__(self) -> int:
         return sum(map(len, self._kept.values()))
 
-    def keep(self, pin: Pin, replica: Replica, reader: DatabaseReader, keep_ms: int) -> None:
-        """Keep a reader of the present state, at most for some time."""
+    def keep(self, pin: Pin, replica: Replica, keep_ms: int) -> None:
+        """Keep the present state, at most for some time."""
+        machine = database_machine(replica)
+        source, unused = machine.draft_source()
+        unused.close()
         loop, group = asyncio.get_running_loop(), replica.group
         delay_s = min(keep_ms, KEPT_MS_MAX) * NS_PER_MS / NS_PER_S
         alarm = loop.call_later(delay_s, self._drop, pin, group)
-        self._kept.setdefault(pin, {})[group] = _Kept(replica, replica.machine.applied_index, reader, alarm)
+        self._kept.setdefault(pin, {})[group] = _Kept(replica, machine.applied_index, machine.reader(), source, alarm)
 
     @contextmanager
     def reading(self, request: Request, group: GroupId) -> Iterator[DatabaseReader]:
@@ -68,6 +76,13 @@ class Pins:
             kept.is_read = False
             if kept.is_over:
                 kept.reader.close()
+
+    def draft(self, request: Request, group: GroupId) -> Draft:
+        """Return a draft of the state that `reading` has given out. It ends with that."""
+        assert request.snapshot is not None, request
+        kept = self._kept.get(request.snapshot.pin, {}).get(group)
+        assert kept is not None, group
+        return kept.source.draft(kept.reader.lend())
 
     def let_go(self, pin: Pin) -> None:
         """Forget everything that is kept for a request."""

@@ -156,8 +156,7 @@ class ShardedOperations:
             return await self._dispatcher.do_in(primary, CHANGE, request, database, collection, spec)
         except Moved as moved:
             self._placements.learn(database, collection, moved)
-            options = " and ".join(["atomic"] * spec.atomic + ["upsert"] * spec.upsert)
-            advice = f"leave out {options}, use a transaction, or " if spec.multi else ""
+            advice = "leave out atomic, use a transaction, or " if spec.atomic else ""
             raise OnePartOnly(
                 f"the documents of {collection} are in several groups, and this does not work over several yet: "
                 f"{advice}name one document by its _id"

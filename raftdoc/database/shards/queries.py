@@ -8,8 +8,8 @@ with the consistency `snapshot`, all of them answer from one consistent snapshot
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import aclosing, closing
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import aclosing, asynccontextmanager, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from traceback import clear_frames
@@ -32,6 +32,7 @@ from raftdoc.errors import (
     InvalidCursor,
     InvalidQuery,
     InvalidRequest,
+    Locked,
     Moved,
     NoLeader,
     NotFound,
@@ -40,6 +41,7 @@ from raftdoc.errors import (
     RaftdocError,
 )
 from raftdoc.ids import GroupId, Index, NodeId
+from raftdoc.levels import CLAIMS_SINCE
 from raftdoc.limits import KIB, NS_PER_MS
 from raftdoc.query.context import Budget, Context, Gathered
 from raftdoc.query.early_results import computed_at
@@ -60,6 +62,7 @@ from raftdoc.routing.placement import Placement, Placements, numbered
 from raftdoc.routing.requests import ConsistentSnapshot, Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.reader import DatabaseReader
 from raftdoc.statemachine.shards.service import Distribution
 
@@ -122,11 +125,12 @@ class ShardedQueries:
         """Return the answer to a read request, merged from those of the shards.
 
         Raises:
-            OnePartOnly: it has pending writes, and is to be from one point in time.
+            OnePartOnly: it has pending writes, and is to be from one point in time, below cluster version 3.
             RaftdocError: whatever a shard or the merge raises.
         """
         value = work.value
-        if value.pending is not None and request.consistency == "snapshot" and not request.at:
+        is_drafted = value.pending is not None and request.consistency == "snapshot" and not request.at
+        if is_drafted and self._directory.level < CLAIMS_SINCE:
             raise OnePartOnly(f"{database} is sharded, and a read with pending writes cannot use a consistent snapshot")
         started_ns = self._reads.now_ns()
         subrequest = request
@@ -337,7 +341,11 @@ class ShardedQueries:
         attempt = 0
         while True:
             try:
-                return await self._ask_each(request, reading, terms)
+                answers = await self._ask_each(request, reading, terms)
+                if len({answer.epoch for answer in answers.values()} - {0}) < 2:
+                    return answers
+                await self._wait_for_rename(request, reading, attempt)
+                attempt += 1
             except NotFound as missing:
                 groups = [reading.placements[shard].group for shard in terms]
                 if missing.what != "collection":
@@ -355,6 +363,12 @@ class ShardedQueries:
                 if attempt:
                     await self._router.back_off(attempt, request.deadline_ns, missing)
                 attempt += 1
+
+    async def _wait_for_rename(self, request: Request, reading: _Reading, attempt: int) -> None:
+        """Wait because some shards still have the collection that another one has replaced."""
+        if request.snapshot is not None:
+            await self._snapshots.check_settled(request, reading.database)
+        await self._router.back_off(attempt, request.deadline_ns, Locked(f"{reading.collection} is being replaced"))
 
     async def _is_missing(self, request: Request, database: str, collection: str, groups: Sequence[GroupId]) -> bool:
         """Return whether no group has a collection. The first that said so was enough to refuse the query; but a
@@ -493,7 +507,7 @@ class ShardedQueries:
             own.shard, own.snapshot, own.barriers = group, request.snapshot, request.barriers
             request.check_bound(database, group)
             if own.snapshot is not None:
-                with self._snapshots.pins.reading(own, group) as pinned:
+                async with self._in_pinned(request, own, database, pending) as pinned:
                     states.append(own)
                     return await work(group, pinned, shard, terms)
             states.append(own)
@@ -504,10 +518,8 @@ class ShardedQueries:
             elif pending is None:
                 reader = await self._reads.pinned(own, database, DatabaseMachine.reader)
             else:
-                writes, numbers = PendingShare(*pending)
-                command = permitted(request, database, writes)
                 draft = await self._reads.pinned(own, database, DatabaseMachine.draft)
-                reader = await self._queries.with_pending(draft, writes, command, numbers)
+                reader = await self._with_pending(request, database, draft, pending)
             with closing(reader):
                 return await work(group, reader, shard, terms)
 
@@ -524,6 +536,7 @@ class ShardedQueries:
                             steps, context.budget, request.deadline_ns, group, request.cancellation
                         )
                 self._queries.index_uses.note(group, documents, context.budget)
+                share = share._replace(epoch=documents.epoch if self._directory.level >= CLAIMS_SINCE else 0)
                 if not isinstance(share.more, Rest):
                     return share
                 spill.hand_over(share.more.spool.file)
@@ -547,6 +560,32 @@ class ShardedQueries:
             raise
         finally:
             request.take_in_all(states)
+
+    @asynccontextmanager
+    async def _in_pinned(
+        self, request: Request, own: Request, database: str, share: Sequence[Any] | None
+    ) -> AsyncIterator[DatabaseReader]:
+        """Give out the state of one group in a consistent snapshot, after its pending writes. `own` names the group."""
+        assert own.shard is not None, database
+        pins = self._snapshots.pins
+        with pins.reading(own, own.shard) as pinned:
+            if share is None:
+                yield pinned
+                return
+            with closing(await self._with_pending(request, database, pins.draft(own, own.shard), share)) as reader:
+                yield reader
+
+    async def _with_pending(
+        self, request: Request, database: str, draft: Draft, share: Sequence[Any]
+    ) -> DatabaseReader:
+        """Return the state of a draft after the pending writes of its group. The draft is closed with the reader."""
+        writes, numbers = PendingShare(*share)
+        try:
+            command = permitted(request, database, writes)
+        except RaftdocError:
+            draft.close()
+            raise
+        return await self._queries.with_pending(draft, writes, command, numbers)
 
     def _at_level(self, shared: Shared, steps: Steps[T]) -> Steps[T]:
         return computed_at(self._directory.level, shared.value.body, steps)

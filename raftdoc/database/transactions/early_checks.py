@@ -5,6 +5,7 @@ This only reads. A yes means that the commit would be refused. A no promises not
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from typing import Any
@@ -13,14 +14,16 @@ from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import filter_of, permitted
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.reads.queries import Queries
-from raftdoc.database.rpcs import OUTDATED
+from raftdoc.database.rpcs import HOLDERS, OUTDATED
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead
 from raftdoc.database.transactions.transactions import permitted_check
 from raftdoc.document import DocumentId, encode_json
 from raftdoc.errors import Moved, NotFound, NotHosted
 from raftdoc.ids import GroupId, Index
+from raftdoc.levels import CLAIMS_SINCE
 from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.pacing import SLICE_COUNT
 from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -84,6 +87,30 @@ class EarlyChecks:
         if outcome.is_ok:
             request.take_in(subrequest)
         return outcome.is_ok
+
+    async def holders(
+        self, request: Request, database: str, collection: str, keys: Sequence[tuple[str, bytes]]
+    ) -> list[bytes | None] | None:
+        """Return the id key of a document that has each key (name of an index, value key), in whichever shard.
+
+        None: one group has all documents, so a trial sees them. Like an index, this needs no right to read.
+        """
+        if self._directory.level < CLAIMS_SINCE or len(shards := self._placements.all(database, collection)) < 2:
+            return None
+        own, groups = self._dispatcher.own_step(request), [shard.group for shard in shards]
+        answers = await self._dispatcher.do_in_each(groups, HOLDERS, own, database, collection, keys)
+        return [next(filter(None, found), None) for found in zip(*answers, strict=True)]
+
+    async def holders_here(
+        self, request: Request, database: str, collection: str, keys: Sequence[tuple[str, bytes]]
+    ) -> list[bytes | None]:
+        replica = await self._reads.barrier(request, database)
+        found: list[bytes | None] = []
+        for start in range(0, len(keys), SLICE_COUNT):
+            await asyncio.sleep(0)
+            self._reads.check_here(replica)
+            found += database_machine(replica).holders(collection, keys[start : start + SLICE_COUNT])
+        return found
 
     async def are_outdated(
         self,

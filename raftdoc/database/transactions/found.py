@@ -30,6 +30,7 @@ from raftdoc.database.updates.reservation import Reservation
 from raftdoc.database.updates.results import FORGOTTEN, Changed, change_of_one
 from raftdoc.database.updates.updates import Updates
 from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, JsonValue, check_id, encode_json, id_key, id_text, id_value
 from raftdoc.document.document import id_json
 from raftdoc.document.pieces import decode_json
@@ -54,6 +55,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.documents.guards import filter_of_grants
 from raftdoc.statemachine.documents.update_steps import MISSED, ReturnDocument
+from raftdoc.statemachine.idempotency.records import PART_MARK
 from raftdoc.statemachine.outcome import OK, Outcome, StoredDocument
 
 Change: TypeAlias = Callable[[Request, str, str, UpdateSpec], Awaitable[Changed]]
@@ -61,6 +63,8 @@ Change: TypeAlias = Callable[[Request, str, str, UpdateSpec], Awaitable[Changed]
 NOTHING: Final = b"null"
 REFUSALS: Final = (InvalidRequest, DuplicateKey, NotFound)
 """What a document that was found, or the one of an upsert, does not allow; or there is no such collection."""
+FORESTALLED_MAX: Final = 2
+"""How often an upsert looks for its document again after a duplicate. One more time is for a document deleted since."""
 
 
 class FoundChanges:
@@ -69,6 +73,7 @@ class FoundChanges:
         dispatcher: RpcDispatcher,
         router: Router,
         placements: Placements,
+        primary: PrimaryShard,
         transactions: CrossShardTransactions,
         updates: Updates,
         reads: Reads,
@@ -79,6 +84,7 @@ class FoundChanges:
         self._dispatcher = dispatcher
         self._router = router
         self._placements = placements
+        self._primary = primary
         self._transactions = transactions
         self._updates = updates
         self._reads = reads
@@ -93,9 +99,13 @@ class FoundChanges:
             UpdateRefused: it does not take the change, and nothing was done.
             AnswerForgotten: an earlier attempt did it, and its large document is not remembered.
         """
+        if spec.multi and spec.upsert and not spec.atomic and spec.only_id is None:
+            info = await self._primary.learn(request, database, collection, creates=False)
+            if info is None or not info.options.get("whole"):
+                return await self._change_many_or_insert(request, database, collection, spec)
         plan: Plan | None = None
         is_elsewhere = spec.multi or spec.only_id is not None
-        attempt = 0
+        attempt, forestalled = 0, list[Outcome]()
         reservation = self._updates.reservation(request, database, collection)
         async with AsyncExitStack() as turn:
             while True:
@@ -112,7 +122,7 @@ class FoundChanges:
                     if attempt == 1:
                         await turn.enter_async_context(self._contention.turn(database, collection, request.deadline_ns))
                     try:
-                        outcome = await self._attempt(request, database, collection, plan, reservation)
+                        outcome = await self._attempt(request, database, collection, plan, reservation, forestalled)
                     except REFUSALS as error:
                         # An earlier attempt may have found another document, or the collection was dropped since then.
                         outcome = await self._transactions.refuse(request, database, error)
@@ -127,6 +137,24 @@ class FoundChanges:
                         return await _changed(self._queries, redacted, collection, plan)
                     await self._rest(request, attempt)
                 attempt += 1
+
+    async def _change_many_or_insert(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec
+    ) -> Changed:
+        """Change all documents that match. If none does, do the upsert of one, under a key of its own."""
+        try:
+            changed = await self._change_elsewhere(request, database, collection, replace(spec, upsert=False))
+            if changed.matched:
+                return changed
+        except NotFound as error:
+            if error.what != "collection":
+                raise
+        key = request.idempotency
+        step = replace(request, idempotency=key and key._replace(key=f"{key.key}{PART_MARK}upsert"), is_key_fresh=False)
+        try:
+            return await self.change(step, database, collection, replace(spec, multi=False))
+        finally:
+            request.take_in(step)
 
     async def _rest(self, request: Request, attempt: int) -> None:
         """Wait a little before the next attempt, unless it is the second one.
@@ -157,9 +185,18 @@ class FoundChanges:
             raise
 
     async def _attempt(
-        self, request: Request, database: str, collection: str, plan: Plan, reservation: Reservation
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        plan: Plan,
+        reservation: Reservation,
+        forestalled: list[Outcome],
     ) -> Outcome:
-        """Return the outcome for the document that matches now. With a code of MISSED, nothing is decided."""
+        """Return the outcome for the document that matches now. With a code of MISSED, nothing is decided.
+
+        `forestalled` collects the refusals of upserts by unique indexes: the filter may match the other document.
+        """
         spec, commit = plan.spec, partial(self._transactions.commit, request, database, [])
         spec.check_not_refused()
         found = await self._find(request, database, collection, plan, reservation)
@@ -181,7 +218,12 @@ class FoundChanges:
             return Outcome(PreconditionFailed.code)
         write = TransactionWrite(collection, BulkItem(id, step, None, len(after)))
         await reservation.admit([step])
-        outcome = await commit([write], bytes_max=spec.bytes_max, answer=remembered, undecided=MISSED)
+        looks_again = found is None and len(forestalled) < FORESTALLED_MAX
+        undecided = {*MISSED, DuplicateKey.code} if looks_again else MISSED
+        outcome = await commit([write], bytes_max=spec.bytes_max, answer=remembered, undecided=undecided)
+        if looks_again and outcome.code == DuplicateKey.code and not outcome.replayed:
+            forestalled.append(outcome)
+            return Outcome(PreconditionFailed.code)
         if not outcome.is_ok or outcome.replayed:
             return outcome
         return outcome._replace(data={**outcome.data, "answer": answer})

@@ -16,7 +16,17 @@ from weakref import WeakValueDictionary
 from raftdoc.database.descriptions import RequestStatus, has_succeeded, is_done
 from raftdoc.database.rpcs import COLLECTION, COLLECTIONS, REQUEST, UNSETTLED, Unsettled
 from raftdoc.document import DocumentId
-from raftdoc.errors import NOT_NOW, DeadlineExceeded, KeyExpired, KeyReused, KeysFull, Moved, NotFound, RaftdocError
+from raftdoc.errors import (
+    NOT_NOW,
+    Conflict,
+    DeadlineExceeded,
+    KeyExpired,
+    KeyReused,
+    KeysFull,
+    Moved,
+    NotFound,
+    RaftdocError,
+)
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
@@ -383,15 +393,19 @@ class PrimaryShard:
         await self.settle(record, deadline_ns)
 
     async def drop(
-        self, request: Request, record: DatabaseRecord, collection: str, drop: Callable[[], Awaitable[Outcome]]
+        self,
+        request: Request,
+        record: DatabaseRecord,
+        collections: Sequence[str],
+        drop: Callable[[], Awaitable[Outcome]],
     ) -> Outcome:
-        """Drop a collection. `drop` sends the command to the primary shard, which refuses it until every shard takes no
-        more documents: one that cannot follow would drop them later, with the others.
+        """Drop or rename a collection. `drop` sends the command to the primary shard, which refuses it until no shard
+        takes documents for `collections` any more: one that cannot follow would drop them later, with the others.
 
         Raises:
             NoLeader, DeadlineExceeded: a shard cannot be reached. Nothing was dropped.
         """
-        await self._reach_shards(request, record, collection)
+        await self._reach_shards(request, record, collections[0])
         attempt = 0
         while True:
             try:
@@ -403,12 +417,16 @@ class PrimaryShard:
                 if missing.what == "collection":
                     await self.finish_drop(record, request.deadline_ns)
                 raise
+            except Conflict:
+                if attempt:
+                    await self._open(record, collections)
+                raise
             try:
                 if attempt:
                     await self._router.back_off(attempt, request.deadline_ns, refusal)
                 await self.settle(record, request.deadline_ns)
             except RaftdocError as error:
-                await self._open(record, collection)
+                await self._open(record, collections)
                 error.outcome = "not_applied"
                 raise
             attempt += 1
@@ -418,11 +436,12 @@ class PrimaryShard:
         with not_applied():
             await self.settle(record, deadline_ns)
 
-    async def _open(self, record: DatabaseRecord, collection: str) -> None:
-        """Have the primary shard take back that a collection is about to be dropped. Its janitor tells the shards."""
+    async def _open(self, record: DatabaseRecord, collections: Sequence[str]) -> None:
+        """Have the primary shard take back that collections are about to be dropped. Its janitor tells the shards."""
         deadline_ns = self._now_ns() + OPENING_MS * NS_PER_MS
         try:
-            await self._router.write(record.group, commands.set_collection(collection, {}), deadline_ns, has_key=True)
+            for name in collections:
+                await self._router.write(record.group, commands.set_collection(name, {}), deadline_ns, has_key=True)
         except (*NOT_NOW, NotFound) as error:
             log.debug("a collection is closed: the primary shard opens it later reason=%s", error)
 

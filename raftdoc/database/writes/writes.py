@@ -135,9 +135,9 @@ class Writes:
         if commands.is_about_collections(command):
             record = await self._placements.record(database, deadline_ns=request.deadline_ns)
             act = partial(self._send, request, record.group, command, names)
-            is_drop = commands.drops_documents(command)
+            closed = commands.closed_by(command)
             try:
-                outcome = await (self._primary.drop(request, record, collection, act) if is_drop else act())
+                outcome = await (self._primary.drop(request, record, closed, act) if closed else act())
             except NotFound as missing:
                 if missing.what == "index":
                     # Safety: a shard may not have followed an earlier drop, and still deletes documents by the index.

@@ -156,14 +156,15 @@ class Command:
         "reads_snapshot",
         "request",
         "session",
+        "shard_count",
         "size",
         "started_ns",
         "time_member",
         "to",
     )
 
-    def __init__(self, body: Body, session: Session, now_ns: int, size: int) -> None:
-        """`size`: of the message, in bytes.
+    def __init__(self, body: Body, session: Session, now_ns: int, size: int, shard_count: int = 1) -> None:
+        """`size`: of the message, in bytes. `shard_count`: of a database that the command creates.
 
         Raises:
             CommandRefused: it names no database, or one of its fields is JavaScript code.
@@ -173,6 +174,7 @@ class Command:
         self.session = session
         self.request = Request(now_ns + REQUEST_TIMEOUT_MS_MAX * NS_PER_MS, caller=session.caller)
         self.size = size
+        self.shard_count = shard_count
         self.converted: Converted | None = None
         """See `convert_ahead`."""
         self.nodes_wanted = 0

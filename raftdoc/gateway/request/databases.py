@@ -31,9 +31,10 @@ async def in_database(database: Database, command: Command, write: Callable[[], 
     caller = command.request.caller
     if caller is not None:
         caller.rights.require(Verb.SCHEMA, name or command.database)
+    options: dict[str, object] = {"parts": command.shard_count} if command.shard_count > 1 else {}
     try:
         with not_applied():
-            await database.create_database(command.step(), name or command.database, {})
+            await database.create_database(command.step(), name or command.database, options)
     except Conflict as conflict:
         if conflict.code != Conflict.code:
             raise
@@ -42,7 +43,7 @@ async def in_database(database: Database, command: Command, write: Callable[[], 
 
 
 async def _after_conflict(conflict: Conflict, write: Callable[[], Awaitable[T]]) -> T:
-    """Do a write if another client has created its database as a sharded one. Otherwise the database is being
+    """Do a write if another client has created its database with other options. Otherwise the database is being
     dropped."""
     try:
         return await write()

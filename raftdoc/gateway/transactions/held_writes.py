@@ -31,6 +31,7 @@ from raftdoc.gateway.request.command import Command
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.first_committer import check_unchanged
 from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions, Unchecked, overtaken, seeing
+from raftdoc.gateway.transactions.other_shards import first_duplicate
 from raftdoc.gateway.transactions.pending import Pending, Search
 from raftdoc.gateway.transactions.unique_values import NO_MOVE, Move, UniqueValues, unique_values
 from raftdoc.gateway.transactions.write_conflicts import check_conflicts, take_intents, watch_driver
@@ -234,6 +235,9 @@ class HeldWrites:
             refused = await self._try(transaction, command, written, writes, moves)
         if transaction.snapshot:
             refused = await self._in_snapshot(transaction, command, written, writes, moves, refused)
+        tried = len(writes) if refused is None else refused.position
+        if duplicate := await first_duplicate(self._database, command, written, writes[:tried], moves[:tried]):
+            return _Refused(*duplicate)
         if refused is None:
             self._transactions.add_written(transaction, written, writes, moves)
         return refused

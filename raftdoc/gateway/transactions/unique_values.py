@@ -8,10 +8,11 @@ from typing import Final, NamedTuple
 
 from raftdoc.database.database import Database
 from raftdoc.document.pieces import decode_json
-from raftdoc.errors import NotFound, NotIndexable
+from raftdoc.errors import DuplicateKey, NotFound, NotIndexable
 from raftdoc.gateway.request.command import Command
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.work import DocumentWork
+from raftdoc.statemachine.indexes.maintenance import shown_key
 
 
 class Move(NamedTuple):
@@ -24,12 +25,27 @@ class Move(NamedTuple):
 NO_MOVE: Final = Move()
 
 
+def index_key_of(value: bytes) -> tuple[str, bytes]:
+    """Return the name of the index of a value, and its key there."""
+    _, name, value_key = value.split(b"\0", 2)
+    return name.decode(), value_key
+
+
 class UniqueValues:
     """The unique indexes of a collection."""
 
     def __init__(self, indexes: Sequence[IndexDefinition]) -> None:
         self.index_count = len(indexes)
         self._makers = [(index.name.encode(), index.key_maker()) for index in indexes]
+        self._indexes = {index.name: index for index in indexes}
+
+    def duplicate(self, value: bytes, text: bytes) -> DuplicateKey:
+        """Return the error for a document that has a value of another one."""
+        name, value_key = index_key_of(value)
+        index, document = self._indexes[name], decode_json(text)
+        maker = index.key_maker()
+        key = shown_key(index, maker, value_key, maker.entries(document).entries[value_key], document)
+        return DuplicateKey(f"another document has this key of the unique index {name}", index=name, key=key)
 
     def move(self, before: bytes | None, after: bytes | None) -> Move:
         if not self._makers:

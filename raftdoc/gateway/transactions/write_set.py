@@ -125,6 +125,13 @@ class WriteSet:
         keys += [self._takers[value] for value in values if value in self._takers]
         return self.writes_for(dict.fromkeys(keys), values)
 
+    def holder_of(self, value: bytes, stored: bytes | None) -> bytes | None:
+        """Return the id key of the document that has a unique value after the writes. `stored` has it before them."""
+        taker = self._takers.get(value)
+        if taker is not None and value in self.documents[taker].taken:
+            return taker
+        return None if self._givers.get(value) == stored else stored
+
     def candidates(self, required: dict[str, set[bytes]]) -> Iterator[Collection[bytes] | None]:
         """Yield pauses, then the documents of which a version may have the values that a filter requires."""
         if "_id" in required:

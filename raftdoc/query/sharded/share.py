@@ -54,18 +54,20 @@ class ShareAnswer(NamedTuple):
     """See `SharedValue.explains`."""
     more: Rest | Bookmark | None = None
     """The chunks after `chunks`, instead of documents. The merge needs them on its own node."""
+    epoch: int = 0
+    """Tells the collection from others that have had its name. 0 below cluster version 3."""
 
 
 def plain_answer(answer: ShareAnswer) -> Sequence[Any]:
-    """Return an answer for msgpack. Nodes of version 2 accept no `more`, and shards have none at that version."""
-    return answer[:-1] if answer.more is None else answer
+    """Return an answer for msgpack. Nodes of version 2 accept neither `more` nor `epoch`, and get none."""
+    return answer[:-2] if answer.more is None and not answer.epoch else answer
 
 
 def read_answer(value: Sequence[Any]) -> ShareAnswer:
     """Return the ShareAnswer that msgpack made a list of."""
     chunks, stats, *others = value
     answer = ShareAnswer(chunks, Stats(*stats), *others)
-    return answer if answer.more is None else answer._replace(more=Bookmark(*others[-1]))
+    return answer if answer.more is None else answer._replace(more=Bookmark(*others[3]))
 
 
 ShareWork: TypeAlias = Callable[[DocumentReader, Context], Steps[ShareAnswer]]

@@ -6,7 +6,7 @@ from typing import Final
 
 import orjson
 
-from raftdoc.errors import IsView, LimitReached, OnePartOnly
+from raftdoc.errors import IsView, LimitReached
 from raftdoc.limits import MIB
 from raftdoc.query.collections.options import RULING
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, revision_of
@@ -47,11 +47,7 @@ def copy_capped(target: DatabaseSlice, command: Command) -> Outcome:
         return _refusal(target, IsView.code, "a view or a time series cannot be capped")
     if other is not None and other is not source:
         return _refusal(target, "conflict", f"there is a collection {to} already")
-    if source.document_count > COPIED_DOCUMENTS_MAX or source.document_bytes > COPIED_BYTES_MAX:
-        detail = (
-            f"{name} has more than {COPIED_DOCUMENTS_MAX} documents or {COPIED_BYTES_MAX} bytes: create a capped "
-            "collection, and insert the documents that it is to have"
-        )
+    if detail := too_large_to_copy(name, source.document_count, source.document_bytes):
         return _refusal(target, LimitReached.code, detail)
     documents = _newest(target, source, bytes_max)
     if other is not None:
@@ -69,9 +65,14 @@ def copy_capped(target: DatabaseSlice, command: Command) -> Outcome:
     return Outcome(OK, created=True, data=collection.id, time_ms=staged.time_ms)
 
 
-def refuse_to_copy(target: DatabaseSlice, _: Command) -> Outcome:
-    detail = "a collection of a sharded database cannot be capped later: create a capped one, and insert the documents"
-    return _refusal(target, OnePartOnly.code, detail)
+def too_large_to_copy(name: str, document_count: int, document_bytes: int) -> str:
+    """Return why a collection of this size is not copied. Empty: it is."""
+    if document_count <= COPIED_DOCUMENTS_MAX and document_bytes <= COPIED_BYTES_MAX:
+        return ""
+    return (
+        f"{name} has more than {COPIED_DOCUMENTS_MAX} documents or {COPIED_BYTES_MAX} bytes: create a capped "
+        "collection, and insert the documents that it is to have"
+    )
 
 
 def _newest(target: DatabaseSlice, source: Collection, bytes_max: int) -> list[tuple[bytes, bytes]]:

@@ -94,9 +94,13 @@ def is_about_collections(command: bytes) -> bool:
     return command[1] in DEFINING_OPS
 
 
-def drops_documents(command: bytes) -> bool:
-    """Return whether a command drops a collection."""
-    return command[1] == Op.DROP_COLLECTION
+def closed_by(command: bytes) -> Sequence[str]:
+    """Return the collections that shards have to close before a command drops or renames them."""
+    op = OPS[command[1]]
+    if op not in (Op.DROP_COLLECTION, Op.RENAME_COLLECTION):
+        return ()
+    assert op.row.collections is not None, op
+    return op.row.collections(msgpack.unpackb(command))
 
 
 def bulk_size(command: bytes) -> tuple[Sequence[str], int]:

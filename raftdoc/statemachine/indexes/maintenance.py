@@ -27,6 +27,8 @@ from raftdoc.errors import DuplicateKey, NotIndexable
 from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
 from raftdoc.limits import INDEX_KEY_BYTES_MAX, INDEX_SHARE_MAX
 from raftdoc.query.indexes.collated import as_written
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.entries import KeyMaker
 from raftdoc.query.indexes.keys import decode_values
 from raftdoc.query.indexes.work import LARGE_LEVEL, SHORT_KEY_BYTES, DocumentWork
 from raftdoc.statemachine.claims.keys import value_keys
@@ -449,7 +451,7 @@ def _check_unique(
         if other is not None:
             assert other != id_key, (index.definition.name, id_key)
             # The refusal is stored under the idempotency key, so it must be short.
-            shown = _shown_key(index, value_key, exact, document) if len(value_key) <= SHORT_KEY_BYTES else None
+            shown = shown_key(index.definition, index.maker, value_key, exact, document)
             what = shown or f"of {len(value_key)} bytes"
             raise DuplicateKey(
                 f"the key {what} of the unique index {index.definition.name} belongs to document {shown_id(other)}",
@@ -459,12 +461,16 @@ def _check_unique(
             )
 
 
-def _shown_key(index: CollectionIndex, value_key: bytes, exact: bytes, document: dict[str, Any]) -> str | None:
-    """Return the values of an entry. None: they are long, although a collation has given them a short key."""
-    paths = [path for path, _ in index.definition.fields]
-    values = as_written(index.maker, decode_values(value_key, exact), document)
+def shown_key(
+    index: IndexDefinition, maker: KeyMaker, value_key: bytes, exact: bytes, document: dict[str, Any]
+) -> str | None:
+    """Return the values of an entry. None: they are long, also if a collation has given them a short key."""
+    if len(value_key) > SHORT_KEY_BYTES:
+        return None
+    paths = [path for path, _ in index.fields]
+    values = as_written(maker, decode_values(value_key, exact), document)
     text = encode_json({path: None if value is MISSING else value for path, value in zip(paths, values, strict=True)})
-    return text.decode() if index.definition.collation is None or len(text) <= SHORT_KEY_BYTES else None
+    return text.decode() if index.collation is None or len(text) <= SHORT_KEY_BYTES else None
 
 
 def _refusal(fault: NotIndexable | DuplicateKey, time_ms: int) -> Outcome:

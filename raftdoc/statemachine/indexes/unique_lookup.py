@@ -12,6 +12,7 @@ from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.indexes.records import CollectionIndex, parse_entry
 from raftdoc.statemachine.reader import collection_epoch
 from raftdoc.storage.engine import Engine
+from raftdoc.storage.keyspace import prefix_stop
 from raftdoc.tags import REGEX_TAG
 
 
@@ -34,6 +35,15 @@ def look_up(engine: Engine, collection: Collection, filter: Mapping[str, JsonVal
                 id_key = None if value is None else parse_entry(index, key, value).id_key
                 return Lookup(collection_epoch(collection.id, collection.created_ms), definition.name, id_key)
     return None
+
+
+def holder_in(engine: Engine, collection: Collection, name: str, value_key: bytes) -> bytes | None:
+    """Return the id key of a document that has a key in an index. None: none has it, or there is no such index."""
+    index = collection.index(name)
+    if index is None:
+        return None
+    start = index.prefix + value_key
+    return next((parse_entry(index, *pair).id_key for pair in engine.scan(start, prefix_stop(start))), None)
 
 
 def _entry_key(index: CollectionIndex, filter: Mapping[str, JsonValue]) -> bytes | None:

@@ -263,8 +263,60 @@ def set_changes_on_primary(target: DatabaseSlice, command: Command) -> Outcome:
     return set_changes(target, command)
 
 
+def when_both_closed(rename: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
+    """Return a handler that closes a collection and the one that it replaces, and renames it when every shard has."""
+
+    def handle(target: DatabaseSlice, command: Command) -> Outcome:
+        _, _, _, name, to, drops_target = command
+        service, collection, other = target.service, target.collection(name), target.collection(to)
+        assert service is not None, name
+        if _lacks_claims(target):
+            return refuse_to_rename(target, command)
+        is_in_the_way = other is not None and (other is collection or other.is_view or not drops_target)
+        if collection is None or collection.is_view or is_in_the_way:
+            return rename(target, command)
+        names = [name] if other is None else [name, to]
+        if to in service.unsettled or not all(map(service.may_drop, names)):
+            for each in names:
+                if each not in service.closed:
+                    _note(target, each, is_closed=True)
+            raise Undecided(Outcome(MOVED, time_ms=target.staged.time_ms))
+        _note(target, name)
+        _note_arrival(target, to)
+        return rename(target, command)
+
+    return handle
+
+
+def when_whole(copy: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
+    """Return a handler that makes a capped collection of a `whole` one. The proposer has to copy any other itself."""
+
+    def handle(target: DatabaseSlice, command: Command) -> Outcome:
+        _, _, _, name, to, _ = command
+        service, source = target.service, target.collection(name)
+        assert service is not None, name
+        if to in service.unsettled:
+            raise Undecided(Outcome(LOCKED, time_ms=target.staged.time_ms))
+        savepoint = target.savepoint()
+        outcome = copy(target, command)
+        if source is not None and outcome.is_ok:
+            if not distribution_of(source.options).is_whole:
+                target.roll_back(savepoint)
+                raise Undecided(Outcome(MOVED, time_ms=target.staged.time_ms))
+            _note_arrival(target, to)
+        return outcome
+
+    return handle
+
+
+def _note_arrival(target: DatabaseSlice, name: str) -> None:
+    _note(target, name)
+    assert target.service is not None, name
+    target.set_service(target.service._replace(arriving=target.service.arriving | {name}))
+
+
 def refuse_to_rename(target: DatabaseSlice, _: Command) -> Outcome:
-    """Refuse a rename: shards are aligned one after the other, so a reader would find the collection in only some."""
+    """Refuse a rename below cluster version 3, and in a shard, to which none is sent."""
     detail = "a collection of a database with several parts cannot be renamed: copy its documents with $merge"
     return Outcome(OnePartOnly.code, data={"detail": detail}, time_ms=target.staged.time_ms)
 
@@ -363,6 +415,7 @@ def align(target: DatabaseSlice, command: Command) -> Outcome:
         if (epoch, decided) > (service.epoch, service.aligned):
             set_changes(target, (Op.SET_CHANGES, level, None, *orjson.loads(fields)), is_part=True)
     closed = set(service.closed)
+    _follow_renames(target, collections)
     for name, described in collections:
         _align(target, name, described)
         closed.discard(name)
@@ -389,6 +442,17 @@ def _check_removed(target: DatabaseSlice, collections: Iterable[tuple[str, Descr
     made = tuple([documents_name(each[0]) for _, each in collections if each is not None and each[0] not in known])
     if any(name.startswith(made) for name in target.dropped):
         raise Undecided(Outcome(LOCKED, time_ms=target.staged.time_ms))
+
+
+def _follow_renames(target: DatabaseSlice, collections: Iterable[tuple[str, Described | None]]) -> None:
+    """Give collections the names that their ids have in the primary shard. The old names come in no earlier ALIGN."""
+    names = {collection.id: name for name, collection in target.collections().items()}
+    for name, described in collections:
+        old = name if described is None else names.get(described[0], name)
+        if old != name and (collection := target.collection(old)) is not None:
+            if (other := target.collection(name)) is not None:
+                target.drop_collection(other)
+            target.rename_collection(collection, name)
 
 
 def _align(target: DatabaseSlice, name: str, described: Described | None) -> None:

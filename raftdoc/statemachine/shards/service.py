@@ -17,6 +17,10 @@ lose them when it catches up. Whatever else is done to the collection in the pri
 A `near` or `whole` collection is created in two steps too: it is closed until every shard has it (`arriving`). A shard
 that lacks it takes it for an ordinary one, and would tell reads and checks that documents of other groups do not exist.
 
+A rename does both: the collection and the one that it replaces are closed first, and the new name is then `arriving`.
+A shard knows the collection by its id. So a write never meets a shard with the old name, and a read that meets both
+collections of the new name is repeated.
+
 If a group has lost the end of its log (BEGIN_EPOCH), the primary shard and the shards may know different collections.
 Then the primary shard begins another epoch, whose indexes count as later than all before, and has every shard aligned
 completely (EVERYTHING).
@@ -93,7 +97,8 @@ class Service(NamedTuple):
     closed: frozenset[str] = frozenset()
     """The collections that are about to be dropped; in a shard, also those that are arriving."""
     arriving: frozenset[str] = frozenset()
-    """In the primary shard: the new `near` and `whole` collections that a shard may still lack. All are unsettled."""
+    """In the primary shard: the new `near` and `whole` collections, and the renamed ones, that a shard may still
+    lack. All are unsettled."""
     requested: frozenset[tuple[str, str]] = frozenset()
     """In the primary shard: (collection, index) for each CREATE_INDEX that is not settled. The primary shard does not
     know whether a build has failed in a shard, so it tells the shards which ones the user wants to start again."""

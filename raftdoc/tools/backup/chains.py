@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import combinations, count
 from typing import NamedTuple, TypeAlias
 
-from raftdoc.tools.backup.manifest import WHOLE, Manifest, StoredCollection
+from raftdoc.tools.backup.manifest import PRIMARY, WHOLE, Manifest, StoredCollection
 from raftdoc.tools.backup.records import Record
 from raftdoc.tools.backup.renames import named_before
 
@@ -239,7 +239,8 @@ class RestorePoint(NamedTuple):
         if self.end_of is not None:
             return self.end_of.collections
         last = self.chain.backups[-1]
-        later = [each for each in last.renames if not self._reaches(WHOLE, each.position, each.time_ms, last)]
+        decider = PRIMARY if PRIMARY in self.positions else WHOLE
+        later = [each for each in last.renames if not self._reaches(decider, each.position, each.time_ms, last)]
         younger = self._younger_ids()
         named = named_before({each.name: each for each in last.collections if each.id not in younger}, later)
         return tuple([collection._replace(name=name) for name, collection in named.items()])

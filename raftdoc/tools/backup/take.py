@@ -579,14 +579,15 @@ class BackupReader:
             each["name"]: each["options"] for each in response.member("collections", list)
         }
         positions = await self.positions_of(response)
-        # With shards nothing is renamed. Most options can be set later.
-        if PRIMARY in positions or not any(map(first_options, options.values())):
+        decider = PRIMARY if PRIMARY in positions else WHOLE
+        # Most options can be set later.
+        if not any(map(first_options, options.values())):
             return {}
         ahead = BackupReader(self._client, self._database, token=self.token)
         # Not with `until`: the feed refuses that while it has documents to send.
         async with aclosing(ahead.records(patience_s=PAUSE_S)) as records:
             async for record in records:
-                if record.position >= positions[WHOLE]:
+                if record.position >= positions[record.shard] and record.shard == decider:
                     break
                 if record.collection == collection and record.operation == "drop":
                     return {}

@@ -148,6 +148,8 @@ async def test_reads_see_pending_writes_as_in_one_shard(world: World) -> None:
         expected = told(await ask(world, "n1", "one", path, body, pending=pending))
         for node in ("n1", "n4"):
             assert told(await ask(world, node, "shop", path, body, pending=pending)) == expected, (node, path, body)
+        at_once = replace(world.request(), consistency="snapshot")
+        assert told(await ask(world, "n2", "shop", path, body, request=at_once, pending=pending)) == expected, body
     assert told(await ask(world, "n2", "shop", "orders/count", {})) == {"count": 200}
     with pytest.raises(NotFound, match="collection"):
         await ask(world, "n2", "shop", "fresh/find", {})

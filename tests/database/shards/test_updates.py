@@ -109,8 +109,15 @@ async def test_refusals_are_evaluated_over_all_shards(world: World) -> None:
         await change(world, "n1", filter={"text": "x"}, update={"$inc": {"text": 1}})
 
 
+async def test_an_upsert_of_many_inserts_once_if_no_shard_has_a_match(world: World) -> None:
+    wanted = {"filter": {"n": -5}, "update": {"$inc": {"n": 1}}, "upsert": True, "new_id": "new"}
+    first, again = await change(world, "n1", "k", **wanted), await change(world, "n2", "k", **wanted)
+    assert (first.upserted_id, again.upserted_id, again.replayed) == ("new", "new", True)
+    changed = await change(world, "n3", filter={"n": {"$lt": 9}}, update={"$set": {"n": 0}}, upsert=True, new_id="no")
+    assert (changed.matched, changed.upserted_id) == (10, None)
+
+
 async def test_what_needs_all_shards_at_one_moment_is_refused(world: World) -> None:
-    for wanted in ({"atomic": True}, {"upsert": True}):
-        with pytest.raises(OnePartOnly, match=f"leave out {next(iter(wanted))},"):
-            await change(world, "n1", filter={"n": {"$gte": 0}}, update={"$inc": {"n": 1}}, **wanted)
+    with pytest.raises(OnePartOnly, match="leave out atomic,"):
+        await change(world, "n1", filter={"n": {"$gte": 0}}, update={"$inc": {"n": 1}}, atomic=True)
     assert await numbers(world) == [*range(60)]

@@ -570,7 +570,7 @@ def test_a_copy_ends_the_earlier_attempt_before_it_deletes_documents(cluster: Lo
 
 
 @pytest.mark.extended
-def test_a_copy_with_shards_cannot_follow_a_rename_and_starts_again(
+def test_a_copy_with_shards_follows_a_rename(
     cluster: LocalCluster, client: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:
     plain = client.create_database("plain")
@@ -581,7 +581,7 @@ def test_a_copy_with_shards_cannot_follow_a_rename_and_starts_again(
         await copy_database.fill(client, "plain", new, Progress("records"), 2)
 
     _run(cluster, work)
-    assert "orders was renamed to sales, which a copy with several shards cannot follow" in capsys.readouterr().err
+    assert "cannot follow" not in capsys.readouterr().err
     assert _contents(client["spread"]) == _contents(plain)
 
 

@@ -134,6 +134,25 @@ def test_one_shard_becomes_several(client: Client, run: Callable[..., None], tmp
                 client[name]["texts"].put(f"new {number}", {"name": str(number)})
 
 
+def test_backups_follow_a_rename_in_a_sharded_database(
+    client: Client, run: Callable[..., None], tmp_path: Path
+) -> None:
+    swap = client.create_database("swap", {"parts": 3})
+    for name in ("live", "new"):
+        swap[name].create_index({"n": 1}, unique=True)
+        swap[name].insert_many([{"_id": f"{name} {number}", "n": number} for number in range(20)])
+    run("backup", "create", "swap", str(tmp_path))
+    swap["new"].put("before", {"n": -1})
+    swap["new"].rename("live", drop_target=True)
+    swap["live"].delete("new 3")
+    swap["new"].put("after", {"n": -1})
+    run("backup", "create", "swap", str(tmp_path))
+    assert main(["backup", "verify", str(tmp_path), "swap"]) == 0
+    run("backup", "restore", "swap", str(tmp_path), "--as", "swap-2", "--parts", "2")
+    assert _contents(client["swap-2"]) == _contents(swap)
+    assert [index["name"] for index in client["swap-2"]["live"].indexes()] == ["n_1"]
+
+
 def test_a_copy_says_that_it_is_neither_backed_up_nor_spread(
     cluster: LocalCluster, client: Client, run: Callable[..., None], folder: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -1,0 +1,123 @@
+"""Makes a capped collection of one that spans shards. A capped one is in the primary shard, so the documents move.
+
+They are copied into a temporary collection, which then gets the name. If that replaces the source, the source is
+compared again while it is closed, so no write is lost. No shard knows the order of all inserts: the ids stand for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+import orjson
+
+from raftdoc.database import rpcs
+from raftdoc.database.shards.bulks import ShardedBulks
+from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.writes.primary_shard import PrimaryShard
+from raftdoc.database.writes.writes import Writes
+from raftdoc.document.document import id_json
+from raftdoc.document.value import stored_as_id
+from raftdoc.errors import NOT_NOW, Conflict, LimitReached, NotFound
+from raftdoc.limits import DOCUMENT_BYTES_MAX, LIST_LIMIT_MAX
+from raftdoc.query.collections.options import RULING
+from raftdoc.query.reads.answers import find_work
+from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.requests import go_on, parse_find
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.outcomes import applied, error_of, not_applied
+from raftdoc.routing.pacing import paced
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.capped.handlers import too_large_to_copy
+from raftdoc.statemachine.documents.update_steps import Mode, insert
+from raftdoc.statemachine.outcome import CollectionInfo, Outcome
+
+NEWEST_FIRST: Final = {"sort": {"_id": -1}, "limit": LIST_LIMIT_MAX, "collation": {"locale": "simple"}}
+
+
+class ShardedCapping:
+    def __init__(
+        self,
+        placements: Placements,
+        dispatcher: RpcDispatcher,
+        primary: PrimaryShard,
+        writes: Writes,
+        bulks: ShardedBulks,
+        random_bytes: Callable[[int], bytes],
+    ) -> None:
+        self._placements = placements
+        self._dispatcher = dispatcher
+        self._primary = primary
+        self._writes = writes
+        self._bulks = bulks
+        self._random_bytes = random_bytes
+
+    async def copy(
+        self, request: Request, database: str, name: str, to: str, bytes_max: int
+    ) -> tuple[Outcome, CollectionInfo]:
+        """Do what COPY_CAPPED does in one group. The caller has checked the rights.
+
+        Raises:
+            Conflict: the collection was written meanwhile, and would be replaced. Nothing was done.
+            LimitReached: it is too large.
+        """
+        own, temporary = self._dispatcher.own_step(request), f"tmp-capped-{self._random_bytes(8).hex()}"
+        record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+        source = await self._dispatcher.do(rpcs.COLLECTION, own, database, name)
+        if detail := too_large_to_copy(name, source.document_count, source.document_bytes):
+            raise LimitReached(detail)
+        command = commands.rename_collection(temporary, to, drop_target=to == name, idempotency=request.idempotency)
+
+        async def rename() -> Outcome:
+            if to == name and (await self._dispatcher.do(rpcs.COLLECTION, own, database, name)) != source:
+                raise Conflict(f"{name} was changed while it was copied: stop its writers, and try again")
+            return await self._writes.write(request.in_shard(record.group), database, command, collection=temporary)
+
+        try:
+            with not_applied():
+                await self._fill(own, database, source, temporary, bytes_max)
+            outcome = await self._primary.drop(request, record, [temporary, to], rename)
+        finally:
+            # After the rename it is gone. If the cluster does not answer now, the user finds it in the list.
+            with suppress(NotFound, *NOT_NOW):
+                await self._writes.write(own, database, commands.drop_collection(temporary), collection=temporary)
+        with applied():
+            await self._primary.settle(record, request.deadline_ns)
+            return outcome, await self._dispatcher.do(rpcs.COLLECTION, request, database, to)
+
+    async def _fill(self, own: Request, database: str, source: CollectionInfo, name: str, bytes_max: int) -> None:
+        options = {"cap_bytes": bytes_max, "whole": True}
+        options |= {each: source.options[each] for each in ("collation",) if each in source.options}
+        await self._writes.write(own, database, commands.create_collection(name, options), collection=name)
+        texts = await self._newest(own, database, source.name, bytes_max)
+        items = [_inserting(text) async for text in paced(texts)]
+        if items:
+            done = await self._bulks.write(own, database, name, items, mode=Mode.ORDERED, bytes_max=DOCUMENT_BYTES_MAX)
+            if not done.is_ok:
+                raise error_of(done.results[-1].code, {"collection": name}, done.results[-1].reason)
+        # The rules come last: the documents may be older than they are.
+        if rules := {each: source.options[each] for each in RULING if each in source.options}:
+            await self._writes.write(own, database, commands.set_collection(name, rules), collection=name)
+
+    async def _newest(self, own: Request, database: str, name: str, bytes_max: int) -> list[bytes]:
+        """Return the documents with the highest ids that fit into a cap, the lowest first."""
+        read, kept = parse_find(NEWEST_FIRST), list[bytes]()
+        while True:
+            page = await self._dispatcher.do(rpcs.QUERY, own, database, name, PreparedRead.of(read, find_work), None)
+            for text in page.documents:
+                bytes_max -= len(text)
+                if bytes_max < 0 and kept:
+                    return kept[::-1]
+                kept.append(text)
+            if page.after is None:
+                return kept[::-1]
+            read = replace(read, query=go_on(read.query, page.after))
+
+
+def _inserting(text: bytes) -> BulkItem:
+    id = stored_as_id(orjson.loads(id_json(text)))
+    return BulkItem(id, insert(id, text), None, len(text))

@@ -1,0 +1,37 @@
+"""Finds the duplicates that the trial of a write cannot see in a sharded database: those in other shards.
+
+The commit would refuse them anyway. But clients expect the error from the statement that causes it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from raftdoc.database.database import Database
+from raftdoc.errors import DuplicateKey
+from raftdoc.gateway.request.command import Command
+from raftdoc.gateway.transactions.unique_values import Move, index_key_of
+from raftdoc.gateway.transactions.write_set import HeldWrite, WriteSet
+
+
+async def first_duplicate(
+    database: Database, command: Command, written: WriteSet, writes: Sequence[HeldWrite], moves: Sequence[Move]
+) -> tuple[int, DuplicateKey] | None:
+    """Return the first of some new writes that takes the value of another document, with its error."""
+    values = [value for move in moves for value in move.taken]
+    if not values or written.unique is None:
+        return None
+    stored = await database.early_checks.holders(
+        command.request, command.database, written.collection, [*map(index_key_of, values)]
+    )
+    if stored is None:
+        return None
+    holders = {value: written.holder_of(value, holder) for value, holder in zip(values, stored, strict=True)}
+    for position, (write, move) in enumerate(zip(writes, moves, strict=True)):
+        holders |= {value: None for value in move.given_up if holders.get(value) == write.key}
+        for value in move.taken:
+            if holders[value] not in (None, write.key):
+                assert write.after is not None, write.key
+                return position, written.unique.duplicate(value, write.after)
+            holders[value] = write.key
+    return None
