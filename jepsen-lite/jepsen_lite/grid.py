@@ -75,6 +75,8 @@ SHARDED: Final = (
     ("out", "partition-leader"),
     ("searches", "moves,kill"),
     ("bank-sums", "moves,kill"),
+    ("unique", "moves,kill"),
+    ("unique", "partition,pause"),
 )
 """The same in a sharded database. Mostly its groups move. Where they stay, some node lacks a replica of each."""
 SHARDS: Final = 4
@@ -100,8 +102,8 @@ class Cell(NamedTuple):
 def cells() -> list[Cell]:
     """Return all cells: first every fault alone, with the workloads in turn, then the pairs."""
     # A workload with settings of its own meets only the faults that were chosen for it. So does `out`, which is slow,
-    # and `searches`, which older releases refuse.
-    workloads = [name for name in WORKLOADS if name not in {*WORKLOAD_SETTINGS, "out", "searches"}]
+    # and `searches` and `unique`, which older releases refuse.
+    workloads = [name for name in WORKLOADS if name not in {*WORKLOAD_SETTINGS, "out", "searches", "unique"}]
     alone = [Cell(workloads[at % len(workloads)], (name,)) for at, name in enumerate(FAULTS)]
     pairs = [Cell(workload, tuple(names.split(","))) for workload, names in PAIRS]
     return alone + pairs + [Cell(workload, tuple(names.split(",")), SHARDS) for workload, names in SHARDED]

@@ -43,7 +43,7 @@ class Want(NamedTuple):
     owner: bytes
     is_shared: bool = False
     position: int = 0
-    """Of the document's last write in a transaction."""
+    """Of the write in its transaction."""
 
 
 class Shards(NamedTuple):
@@ -60,11 +60,11 @@ class NotNow(Exception):
     and sends its command again."""
 
 
-def wants_of(group: GroupId, refusal: Outcome) -> list[Want]:
-    """Return what a command lacks that was refused as `unclaimed`."""
+def wants_of(group: GroupId, refusal: Outcome, positions: Sequence[int] = (0,)) -> list[Want]:
+    """Return what a command lacks that was refused as `unclaimed`. `positions` are those of the writes of a PREPARE."""
     return [
-        Want(group, table, key, owner, is_shared)
-        for fields, is_shared, holdings in refusal.data["needs"]
+        Want(group, table, key, owner, is_shared, positions[step])
+        for fields, is_shared, step, holdings in refusal.data["needs"]
         for table in [TableRef(*fields)]
         for key, owner in unpack_holdings(holdings)
     ]
@@ -79,8 +79,8 @@ class Claimer:
         """It is made when it is first needed."""
         self._granted: dict[GroupId, list[Holding]] = {}
         self._taken: dict[GroupId, dict[bytes, bytes]] = {}
-        self._first: dict[bytes, Want] = {}
-        """By claim key. Invariant: the ticket lists only documents of this want's shard in that claim."""
+        self._admitted: dict[bytes, list[Want]] = {}
+        """By claim key. Invariant: those of all shards but one are in `handed_over`."""
         self.handed_over: set[Holding] = set()
         """Safety: a transaction may commit only if its votes say that documents give up these keys."""
 
@@ -96,11 +96,11 @@ class Claimer:
     def begin_again(self, log_ms: int) -> None:
         """Give up all permits, and take another ticket."""
         self._ticket = self._new_ticket(log_ms)
-        self._granted, self._taken, self._first, self.handed_over = {}, {}, {}, set()
+        self._granted, self._taken, self._admitted, self.handed_over = {}, {}, {}, set()
 
     async def take_ahead(self, wants: Sequence[Want]) -> None:
         """Take the keys that are free, before a shard has asked for them. It decides nothing about the others."""
-        firsts = [want async for want in paced(wants) if self._first.setdefault(want.key, want) is want]
+        firsts = [want for want in wants if self._admitted.setdefault(want.key, [want])[0] is want]
         try:
             await self._take({want: Take(want.key, want.owner) for want in firsts})
         except NotNow:
@@ -121,19 +121,25 @@ class Claimer:
             if refusal.data["is_over"]:
                 self.begin_again(refusal.time_ms)
                 raise NotNow
-        own = {}
-        async for want in paced(wants):
-            first = self._first.setdefault(want.key, want)
-            if first.group == want.group or want.is_shared:
-                own[want] = Take(want.key, want.owner)
-            else:
-                self._taken.setdefault(want.group, {})[want.key] = first.owner
+        own = {want: Take(want.key, want.owner) async for want in paced(wants) if self._admit(want, given_up)}
         blocked = await self._take(own)
         entries = [(want.table, want.key, entry) for want, in_the_way in blocked.items() for entry in in_the_way]
         tenures = await revoke(self._shards, entries)
-        decided = [(want, self._decide(want, blocked[want], tenures, given_up)) async for want in paced(blocked)]
-        if await self._take({want: take for want, take in decided if take is not None}):
+        decided = {want: self._decide(want, in_the_way, tenures, given_up) for want, in_the_way in blocked.items()}
+        if await self._take({want: take for want, take in decided.items() if take is not None}):
             raise NotNow
+
+    def _admit(self, want: Want, given_up: Mapping[Holding, int]) -> bool:
+        """Return whether no write of this transaction in another shard keeps the key. Else note the duplicate."""
+        admitted = self._admitted.setdefault(want.key, [])
+        others = [(want.key, each.owner) for each in admitted if each.group != want.group and not want.is_shared]
+        for holding in others:
+            if given_up.get(holding, want.position) >= want.position:
+                self._taken.setdefault(want.group, {})[want.key] = holding[1]
+                return False
+        self.handed_over.update(others)
+        admitted.append(want)
+        return True
 
     def _decide(
         self,

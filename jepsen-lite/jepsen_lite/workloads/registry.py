@@ -22,6 +22,7 @@ from jepsen_lite.workloads.service import AvailabilityWorkload, MembershipWorklo
 from jepsen_lite.workloads.sessions import SessionsWorkload
 from jepsen_lite.workloads.tickets import TicketsWorkload
 from jepsen_lite.workloads.transactions import ALWAYS_COLUMNS, BankSumsWorkload, BankWorkload, ListAppendWorkload
+from jepsen_lite.workloads.unique import UniqueWorkload
 from jepsen_lite.workloads.workload import Workload
 
 WORKLOADS: Final[dict[str, Callable[[], Workload]]] = {
@@ -48,6 +49,7 @@ WORKLOADS: Final[dict[str, Callable[[], Workload]]] = {
     "large-writes": LargeWritesWorkload,
     "out": OutWorkload,
     "searches": SearchesWorkload,
+    "unique": UniqueWorkload,
 }
 WORKLOAD_SETTINGS: Final = {"large-writes": LARGE_LOG, "bank-sums": ALWAYS_COLUMNS}
 """What a workload needs of the nodes. The settings of a fault replace these."""

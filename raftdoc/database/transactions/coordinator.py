@@ -241,7 +241,7 @@ class Coordinator:
         finally:
             claimer.forget_duplicates()
         is_possible = claimer.handed_over and all(vote.is_ok for vote in votes.values())
-        if is_possible and not claimer.handed_over <= given_up(votes.values()):
+        if is_possible and not claimer.handed_over <= given_up(work.participants, votes).keys():
             claimer.begin_again(0)
             raise _Lost("another write has changed a document whose key of a unique index goes to another one")
         return votes

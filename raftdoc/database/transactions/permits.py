@@ -6,12 +6,11 @@ document to another within the transaction.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 from raftdoc.ids import GroupId
 from raftdoc.routing.claims import Claimer, Want, wants_of
 from raftdoc.routing.directory import Directory
-from raftdoc.routing.pacing import paced
 from raftdoc.routing.router import FORESEEN_BYTES_MAX
 from raftdoc.statemachine.claims.keys import inserted
 from raftdoc.statemachine.claims.ledger import UNCLAIMED
@@ -40,23 +39,18 @@ async def satisfy_votes(
     claimer: Claimer, participants: Mapping[GroupId, ParticipantShare], votes: Mapping[GroupId, Outcome]
 ) -> None:
     """Get what the shards lack that have voted `unclaimed`. Raises as `Claimer.satisfy` does."""
-    first: dict[bytes, int] = {}
-    last: dict[tuple[str, bytes], int] = {}
-    for share in participants.values():
-        async for (name, step), position in paced(zip(share.writes, share.numbers[1], strict=True)):
-            first[step[1]] = min(position, first.get(step[1], position))
-            last[name, step[1]] = position
     lacking = {group: vote for group, vote in votes.items() if vote.code == UNCLAIMED}
-    wants = [
-        want._replace(position=last[want.table.collection, want.owner])
-        for group, vote in lacking.items()
-        async for want in paced(wants_of(group, vote))
-    ]
+    wants = [want for group, vote in lacking.items() for want in wants_of(group, vote, participants[group].numbers[1])]
     wants.sort(key=lambda want: want.position)
-    await claimer.satisfy(wants, lacking.values(), {each: first[each[1]] for each in given_up(votes.values())})
+    await claimer.satisfy(wants, lacking.values(), given_up(participants, votes))
 
 
-def given_up(votes: Iterable[Outcome]) -> set[Holding]:
-    """Return the keys that documents lose if the transaction commits."""
-    told = [vote.data.get("given_up", ()) for vote in votes if vote.is_ok or vote.code == UNCLAIMED]
-    return {holding for holdings in told for holding in unpack_holdings(holdings)}
+def given_up(participants: Mapping[GroupId, ParticipantShare], votes: Mapping[GroupId, Outcome]) -> dict[Holding, int]:
+    """Return the keys that documents lose if the transaction commits, with the positions of these writes."""
+    return {
+        holding: participants[group].numbers[1][step]
+        for group, vote in votes.items()
+        if vote.is_ok or vote.code == UNCLAIMED
+        for step, holdings in vote.data.get("given_up", ())
+        for holding in unpack_holdings(holdings)
+    }

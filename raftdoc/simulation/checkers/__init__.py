@@ -11,6 +11,7 @@ sets, sessions    sets and counters; and what one client may expect after its ow
 list_append       transactions, by the lists that they append to and read; cycles finds contradictions in their
                   order
 feeds             checks readers of changes, by the list of all changes
+unique            the values of a unique index
 outputs, merges   collections whose documents `$out` replaces, or to which `$merge` adds
 swaps             requests under a name that goes from one database to another
 sanity            whether enough happened for the other verdicts to mean something

@@ -21,6 +21,7 @@
     searches     clients that compare a derived index with its documents; `copies` is the library of that index
     readers      readers of feeds, and the operator who decides how long changes are kept
     shards       clients of a sharded database
+    unique       clients that compete for the values of a unique index over shards
     shard_readers  readers who follow a sharded database
     probes       clients that show whether a node serves while faults last
     ledger       all changes in their order, by which feeds are judged

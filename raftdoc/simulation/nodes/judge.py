@@ -13,6 +13,7 @@ from raftdoc.simulation.checkers.sanity import check_sanity
 from raftdoc.simulation.checkers.sessions import check_sessions
 from raftdoc.simulation.checkers.sets import check_counter
 from raftdoc.simulation.checkers.swaps import check_swaps
+from raftdoc.simulation.checkers.unique import check_unique
 from raftdoc.simulation.checkers.verdict import Verdict
 from raftdoc.simulation.checkers.witness import check_witness
 from raftdoc.simulation.history import Operation, RaftPosition, operations
@@ -23,6 +24,7 @@ from raftdoc.simulation.nodes.outputs import REPORT, OutClient
 from raftdoc.simulation.nodes.searches import SearchClient
 from raftdoc.simulation.nodes.shards import OWN
 from raftdoc.simulation.nodes.swaps import LIVE, SwapClient, Swapper
+from raftdoc.simulation.nodes.unique import UNIQUE, UniqueClient
 from raftdoc.simulation.nodes.world import World
 from raftdoc.statemachine.idempotency.records import PART_MARK
 
@@ -41,7 +43,9 @@ def judge(world: World) -> None:
         world.ledger.check()
     history = operations(events)
     resolution = resolve(history, _effects_to_resolve(world))
-    registers = [operation for operation in history if operation.key not in {COUNTER, LISTS, DUTY, OWN, REPORT, LIVE}]
+    registers = [
+        operation for operation in history if operation.key not in {COUNTER, LISTS, DUTY, OWN, REPORT, LIVE, UNIQUE}
+    ]
     strong = [operation for operation in registers if operation.f not in WEAK_READS]
     counted = [operation for operation in history if operation.key == COUNTER]
     reports = (
@@ -52,6 +56,7 @@ def judge(world: World) -> None:
         check_list_append(history),
         check_outputs(history),
         check_swaps(history),
+        check_unique(history),
         check_feeds(world.ledger.changes, [reading for reader in world.readers for reading in reader.readings]),
         *[check_feeds(ledger.changes, [one]) for reader in world.shard_readers for ledger, one in reader.readings()],
         check_sessions(history, _session_of),
@@ -70,7 +75,9 @@ def _effects_to_resolve(world: World) -> dict[str, list[RaftPosition]]:
         InvariantBroken: one of those took effect twice.
     """
     senders = [
-        client for client in world.clients if isinstance(client, OutClient | SwapClient | Swapper | SearchClient)
+        client
+        for client in world.clients
+        if isinstance(client, OutClient | SwapClient | Swapper | SearchClient | UniqueClient)
     ]
     sent = {key for client in senders for key in client.idempotency_keys}
     # No other client sends a write without a key.

@@ -111,6 +111,8 @@ class Plan:
     """The shard counts of each of the databases that take turns with one name. Additional clients use that name."""
     search_client_count: int = 0
     """The number of additional clients of a collection with a derived index."""
+    unique_client_count: int = 0
+    """The number of additional clients of a unique index over shards."""
     key_count: int = 4
     padding_bytes: int = 0
     """The size of the padding in every document."""
@@ -183,6 +185,7 @@ SWAPS_FIRST: Final = 18
 REPLACEMENTS_FIRST: Final = 14
 SEARCHES_FIRST: Final = 15
 QUIESCENT_FIRST: Final = 10
+UNIQUE_FIRST: Final = 9
 
 
 def plan_of(seed: int, random: Random) -> Plan:
@@ -201,6 +204,8 @@ def plan_of(seed: int, random: Random) -> Plan:
         return draw_searches(random)
     if seed % OUTS_EVERY == QUIESCENT_FIRST:
         return draw_quiescent(random)
+    if seed % OUTS_EVERY == UNIQUE_FIRST:
+        return draw_unique(random)
     if seed % LASTING_EVERY == 0:
         return replace(draw(random), lasting_faults=LASTING_FAULTS)
     number, rest = divmod(seed, SITUATION_EVERY)
@@ -299,6 +304,23 @@ def draw_quiescent(random: Random) -> Plan:
         fault_interval_ns=choice((500, 1_500)) * MS,
         lasting_faults=choice(((), LASTING_FAULTS)),
         old_count=0,
+    )
+
+
+def draw_unique(random: Random) -> Plan:
+    """Return a plan with clients that compete for the values of a unique index. Messages overtake each other."""
+    return Plan(
+        node_count=random.choice((3, 3, 4)),
+        heartbeat_interval_ms=100,
+        delay_ns=random.choice((2, 10)) * MS,
+        delay_tail_ns=random.choice((0, 100)) * MS,
+        client_count=1,
+        unique_client_count=6,
+        think_ns=20 * MS,
+        fault_interval_ns=random.choice((600, 1_200)) * MS,
+        faults=("isolate_leader", "crash", *random.sample(FAULTS, 3)),
+        has_index=False,
+        has_collections=False,
     )
 
 

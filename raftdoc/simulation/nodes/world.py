@@ -49,6 +49,7 @@ from raftdoc.simulation.nodes.searches import SearchClient
 from raftdoc.simulation.nodes.shard_readers import LASTING, ShardedFeedReader
 from raftdoc.simulation.nodes.shards import WIDE, ShardClient, ShardedListClient
 from raftdoc.simulation.nodes.swaps import SwapClient, Swapper
+from raftdoc.simulation.nodes.unique import UniqueClient
 from raftdoc.simulation.nodes.watch import Watch
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
 
@@ -114,12 +115,7 @@ class World:
         self._add_clients(ListClient, plan.list_client_count, random)
         self._add_clients(DutyClient, DUTY_CLIENTS if plan.reader_count else 0, random)
         self.readers = [FeedReader(self, number, Random(random.getrandbits(62))) for number in range(plan.reader_count)]
-        self._shard_clients = self._add_clients(ShardClient, plan.shard_client_count, random)
-        self._add_clients(ShardedListClient, plan.shard_list_client_count, random)
-        self._add_clients(MergeClient if plan.has_merges else OutClient, plan.out_client_count, random)
-        self._swappers = self._add_clients(Swapper, 1 if plan.swapped_shard_counts else 0, random)
-        self._add_clients(SwapClient, SWAP_CLIENTS if plan.swapped_shard_counts else 0, random)
-        self._add_clients(SearchClient, plan.search_client_count, random)
+        self._add_clients_of_features(plan, random)
         self.shard_readers = [
             ShardedFeedReader(self, number, Random(random.getrandbits(62))) for number in range(plan.shard_reader_count)
         ]
@@ -128,6 +124,15 @@ class World:
         """The ledgers of the groups of sharded databases."""
         self._wide: DatabaseRecord | None = None
         self._tasks: list[asyncio.Task[None]] = []
+
+    def _add_clients_of_features(self, plan: Plan, random: Random) -> None:
+        self._shard_clients = self._add_clients(ShardClient, plan.shard_client_count, random)
+        self._add_clients(ShardedListClient, plan.shard_list_client_count, random)
+        self._add_clients(MergeClient if plan.has_merges else OutClient, plan.out_client_count, random)
+        self._swappers = self._add_clients(Swapper, 1 if plan.swapped_shard_counts else 0, random)
+        self._add_clients(SwapClient, SWAP_CLIENTS if plan.swapped_shard_counts else 0, random)
+        self._add_clients(SearchClient, plan.search_client_count, random)
+        self._unique_clients = self._add_clients(UniqueClient, plan.unique_client_count, random)
 
     def _add_clients(self, kind: type[AnyClient], count: int, random: Random) -> list[AnyClient]:
         added = [kind(self, len(self.clients) + number, Random(random.getrandbits(62))) for number in range(count)]
@@ -268,6 +273,8 @@ class World:
             await reader.drain()
         for swapper in self._swappers:
             await self._complete("I16: reads after renames are not answered", swapper.take_census())
+        for competitor in self._unique_clients[:1]:
+            await self._complete("I16: the values of a unique index are not answered", competitor.take_census())
         if self.plan.has_index:
             for process in list(self.processes.values()):
                 if process.directory.replica(DATABASE) is not None:

@@ -48,7 +48,9 @@ def with_ledger(
     """
     staged, is_eager = target.staged, command[0] in _OF_ONE_WRITE
     names = {collection.id: collection.name for collection in collections}
-    ledger = target.ledger = Ledger(staged, target.permits, names, is_eager=is_eager)
+    ledger = target.ledger = Ledger(
+        staged, target.permits, names, is_eager=is_eager, counts_steps=command[0] == Op.PREPARE
+    )
     savepoint = None if is_eager else target.savepoint()
     try:
         try:

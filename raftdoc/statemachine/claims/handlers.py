@@ -56,7 +56,7 @@ def _take(staged: Staged, table: ClaimTable, ticket: bytes, take: Take, *, is_sh
     new = [entry for entry in old if entry not in cleared]
     if take.owner is not None and (take.owner, ticket) not in new:
         if not is_shared:
-            # The proposer gives the entries of its own ticket to one shard only, whose index decides between them.
+            # The proposer answers for the entries of its own ticket.
             in_the_way = [entry for entry in new if entry[1] != ticket and entry not in take.beside]
             if in_the_way:
                 return in_the_way

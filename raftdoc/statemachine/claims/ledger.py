@@ -8,15 +8,15 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from raftdoc.statemachine.claims.table import ClaimTable
-from raftdoc.statemachine.commands.claims import Holding, TableRef, pack_holdings
+from raftdoc.statemachine.commands.claims import Holding, Holdings, pack_holdings
 from raftdoc.statemachine.effort import INDEX_ENTRY
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import Undecided
 from raftdoc.statemachine.staging import Staged
 
 UNCLAIMED: Final = "unclaimed"
-"""The code for a command that lacks permits. It decides nothing. Its data have `needs`: [[table, is shared, holdings]];
-`given_up`: holdings; and `is_over`: whether its ticket has ended."""
+"""The code for a command that lacks permits. It decides nothing. Its data have `needs`: [[table, is shared, step,
+holdings]]; `given_up`: [[step, holdings]]; and `is_over`: whether its ticket has ended."""
 
 
 class Permits(NamedTuple):
@@ -30,23 +30,44 @@ class Permits(NamedTuple):
 NO_PERMITS: Final = Permits()
 
 
+class _Need(NamedTuple):
+    collection_id: int
+    table_id: int
+    is_shared: bool
+    """Whether other documents may have the key too."""
+    step: int
+
+
 class Ledger:
-    """Only the effect of the whole command counts: a key that a document gets and loses again needs no permit."""
+    """A key needs a permit even if the same command takes it away again: in one group it could be a duplicate too."""
 
-    __slots__ = ("_gained", "_is_eager", "_names", "_permits", "_staged", "given_up", "met")
+    __slots__ = ("_gained", "_given_up", "_is_eager", "_names", "_permits", "_staged", "_step", "_stride", "met")
 
-    def __init__(self, staged: Staged, permits: Permits, names: Mapping[int, str], *, is_eager: bool) -> None:
+    def __init__(
+        self, staged: Staged, permits: Permits, names: Mapping[int, str], *, is_eager: bool, counts_steps: bool
+    ) -> None:
         """`names` are those of the collections, by id. A command of one write `is_eager`: it is checked before it
-        changes anything, so it needs no savepoint."""
+        changes anything, so it needs no savepoint. A PREPARE `counts_steps`, for the order among all shards."""
         self._staged = staged
         self._permits = permits
         self._names = names
         self._is_eager = is_eager
-        self._gained: dict[Holding, tuple[int, int, bool]] = {}
-        """The ids of the collection and of the table, and whether other documents may have the key too."""
-        self.given_up: dict[Holding, None] = {}
+        self._step, self._stride = (-1, 1) if counts_steps else (0, 0)
+        self._gained: dict[Holding, _Need] = {}
+        self._given_up: dict[Holding, int] = {}
+        """With the step after which the document does not have the key any more."""
         self.met: list[tuple[str, bytes]] = []
         """The documents of this shard whose keys were in the way of a write."""
+
+    def begin_step(self) -> None:
+        self._step += self._stride
+
+    def given_up(self) -> tuple[tuple[int, Holdings], ...]:
+        """Return the keys that documents have had before or during the command, and not after it, by step."""
+        by_step: dict[int, list[Holding]] = {}
+        for holding, step in self._given_up.items():
+            by_step.setdefault(step, []).append(holding)
+        return tuple([(step, pack_holdings(holdings)) for step, holdings in by_step.items()])
 
     @property
     def has_taken(self) -> bool:
@@ -66,20 +87,16 @@ class Ledger:
         self, table: ClaimTable, id_key: bytes, removed: Iterable[bytes], made: Iterable[bytes], *, is_shared: bool
     ) -> None:
         """Note the value keys that a document loses, and then those that it gets."""
-        gained, given_up, key_of = self._gained, self.given_up, table.key_of
-        scope = table.collection_id, table.id, is_shared
+        gained, given_up, key_of = self._gained, self._given_up, table.key_of
+        need = _Need(table.collection_id, table.id, is_shared, self._step)
         for value_key in removed:
             self._staged.spend(INDEX_ENTRY)
-            holding = key_of(value_key), id_key
-            if gained.pop(holding, None) is None:
-                given_up[holding] = None
+            given_up[key_of(value_key), id_key] = self._step
         for value_key in made:
             self._staged.spend(INDEX_ENTRY)
             holding = key_of(value_key), id_key
-            if holding in given_up:
-                del given_up[holding]
-            else:
-                gained[holding] = scope
+            if given_up.pop(holding, None) is None:
+                gained.setdefault(holding, need)
 
     def end_write(self) -> None:
         """Say that all keys of a write are noted, and that it has changed nothing yet. Raises as `check` does."""
@@ -88,15 +105,15 @@ class Ledger:
 
     def check(self) -> None:
         """Raises: Undecided: a document gets a key without a permit."""
-        granted, lacking = self._permits.granted, dict[tuple[int, int, bool], list[Holding]]()
-        for holding, scope in self._gained.items():
+        granted, lacking = self._permits.granted, dict[_Need, list[Holding]]()
+        for holding, need in self._gained.items():
             if holding not in granted:
-                lacking.setdefault(scope, []).append(holding)
+                lacking.setdefault(need, []).append(holding)
         if not lacking:
             return
         needs = [
-            (tuple(TableRef(self._names[collection_id], collection_id, table_id)), is_shared, pack_holdings(holdings))
-            for (collection_id, table_id, is_shared), holdings in lacking.items()
+            ((self._names[collection_id], collection_id, table_id), is_shared, step, pack_holdings(holdings))
+            for (collection_id, table_id, is_shared, step), holdings in lacking.items()
         ]
-        data = {"needs": tuple(needs), "given_up": pack_holdings(self.given_up), "is_over": self._permits.is_over}
+        data = {"needs": tuple(needs), "given_up": self.given_up(), "is_over": self._permits.is_over}
         raise Undecided(Outcome(UNCLAIMED, data=data, time_ms=self._staged.time_ms))

@@ -129,6 +129,8 @@ class Run:
 
     def do(self, step: Step, answer: ReturnDocument = ReturnDocument.NONE) -> tuple[StepResult, bytes | None]:
         """Do one step, or nothing. Return its result, and the document for the answer."""
+        if self._target.ledger is not None:
+            self._target.ledger.begin_step()
         try:
             return self._do(step, answer)
         except Refused as refusal:

@@ -18,7 +18,6 @@ import msgpack
 
 from raftdoc.statemachine.changes.log import with_commit_time
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
-from raftdoc.statemachine.commands.claims import pack_holdings
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.commands.transactions import Verdict
 from raftdoc.statemachine.database_slice import DatabaseSlice
@@ -93,9 +92,9 @@ def prepare(target: DatabaseSlice, command: Command) -> Outcome:
         name: None if (found := target.collection(name)) is None else found.id for name in fields.collections
     }
     vote = {**outcome.data, "collections": collections}
-    if target.ledger is not None and target.ledger.given_up:
+    if target.ledger is not None and (given_up := target.ledger.given_up()):
         # The transaction may give these keys to documents in other shards.
-        vote["given_up"] = pack_holdings(target.ledger.given_up)
+        vote["given_up"] = given_up
     _hold(target, id, locks, earlier, fields, vote, byte_count=staged.work_bytes + staged.index_bytes - work_before)
     return outcome._replace(data=vote)
 

@@ -154,6 +154,8 @@ def some_write(random: Random, value: Callable[[], Any]) -> Callable[[Users], Aw
             lambda users: users.bulk(lines, Mode.ATOMIC),
             lambda users: users.bulk([insert(each, email=email) for each in (id, other)], Mode.ORDERED),
             lambda users: users.transact(replace(other, email=second), replace(id, email=email)),
+            lambda users: users.transact(replace(id, email=email), *lines[1:], replace(id, email=second)),
+            lambda users: users.bulk([replace(id, email=email), replace(other, email=email), lines[0]], Mode.ORDERED),
         ]
     )
 
@@ -201,6 +203,7 @@ async def test_a_duplicate_in_another_shard_is_named_and_remembered_like_any_oth
 async def test_a_transaction_hands_keys_from_one_document_to_another(users: Users) -> None:
     await users.transact(insert(A, email="a"), insert(B, email="b"))
     await users.transact(replace(A, email="spare"), replace(B, email="a"), replace(A, email="b"))
+    await users.transact(replace(A, email="x"), replace(A, email="b"), replace(B, email="x"), replace(B, email="a"))
     with pytest.raises(DuplicateKey):
         await users.transact(insert(C, email="a"), delete(B))
     with pytest.raises(NotFound):
