@@ -168,7 +168,7 @@ class Components:
         sizes = DocumentSizes(placements, dispatcher, now_ns)
         joined = JoinedBulks(cross_shard, router, reads.replay_here, sizes.mean_bytes)
         bulk, bulk_writes = Bulk(directory, router, placements), BulkWrites(writes, reads.replay_here)
-        self.bulks = ShardedBulks(placements, primary, bulk, bulk_writes, joined)
+        self.bulks = ShardedBulks(directory, placements, primary, bulk, bulk_writes, joined)
         self.capping = ShardedCapping(placements, dispatcher, primary, writes, self.bulks, self.random.randbytes)
         self.snapshots = snapshots = SnapshotCoordinator(node, router, placements, dispatcher, janitor.begin)
         self.history = History(

@@ -118,6 +118,22 @@ async def test_a_statement_of_a_transaction_reports_its_duplicate_in_any_shard(c
 
 
 @pytest.mark.extended
+async def test_a_merge_and_an_out_end_at_a_duplicate_in_another_shard(spread: Any) -> None:
+    await spread.insert_many([{"_id": number, "n": number} for number in range(6)])
+    await spread.database.target.create_index("n", unique=True)
+    await spread.database.target.insert_many([{"_id": 10 + number, "n": number} for number in range(6)])
+    for number in range(6):
+        with pytest.raises(DuplicateKeyError):
+            await spread.aggregate([{"$match": {"_id": number}}, {"$merge": "target"}])
+    with pytest.raises(DuplicateKeyError):
+        await spread.aggregate([{"$set": {"n": 1}}, {"$out": "target"}])
+    await spread.aggregate([{"$unset": "_id"}, {"$set": {"seen": 1}}, {"$merge": {"into": "target", "on": "n"}}])
+    assert await spread.database.target.count_documents({"seen": 1}) == 6
+    await spread.aggregate([{"$out": "target"}])
+    assert await spread.database.target.distinct("_id") == [*range(6)]
+
+
+@pytest.mark.extended
 async def test_upserts_by_one_unique_value_at_the_same_time_make_one_document(spread: Any) -> None:
     await spread.create_index("name", unique=True)
     await asyncio.gather(*[spread.update_one({"name": "ada"}, {"$inc": {"n": 1}}, upsert=True) for _ in range(6)])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
@@ -39,6 +40,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.outcome import StoredDocument
 
+DOUBTS_MAX: Final = 3
 READ_AT_ONCE: Final = 64
 READ_BYTES_AT_ONCE: Final = MIB
 """Fewer documents are read at once if those before them were so large."""
@@ -113,6 +115,8 @@ class Merging:
         self._read_count = 1
         """The number of documents to read next. It doubles while they are small."""
         self._collation = None if output.is_by_id else output.collation
+        self._doubts = Counter[bytes]()
+        """How often a unique index over shards has refused each document."""
         self.index: str | None = None
         """The unique index by which documents are found; None: they are found by their ids."""
 
@@ -198,7 +202,12 @@ class Merging:
         except (DuplicateKey, PreconditionFailed, NotFound):
             # An earlier write of the step is refused by now, or the collection is gone.
             return True
-        return bool(page.documents)
+        record = self._store.record_of(output.database)
+        if error.index is None or record is None or not record.parts:
+            return bool(page.documents)
+        # The trial does not see a duplicate in another shard. So the insert is only tried again a few times.
+        self._doubts[refused.sort_key] += 1
+        return bool(page.documents) and self._doubts[refused.sort_key] <= DOUBTS_MAX
 
     async def _present(self, made: Sequence[Made]) -> list[StoredDocument | None]:
         """Return the document that each one meets."""

@@ -4,6 +4,7 @@
     queries      scatter and gather: each shard runs its share of a query, and the results are merged
     pending      divides the uncommitted writes that a read is to see among the shards
     bulks        sends each shard its documents
+    turns        which shard of a bulk goes first, if two of its documents have one unique key
     capping      makes a capped collection of one that spans shards
     feeds        merges the change feeds of all shards
     sizes        estimates the size of documents

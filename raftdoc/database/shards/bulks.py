@@ -19,17 +19,20 @@ from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
+from raftdoc.database.shards.turns import turns_of
 from raftdoc.database.transactions.bulks import JoinedBulks
 from raftdoc.database.writes.bulk import Bulk, Items, error_of_all, failed_outcome
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, BulkWrites, failed_results, permitted_items
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId
 from raftdoc.errors import Moved, RaftdocError
+from raftdoc.ids import GroupId
 from raftdoc.limits import DOCUMENT_BYTES_MAX
+from raftdoc.routing.directory import Directory
 from raftdoc.routing.outcomes import not_applied
 from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine.documents.update_steps import Mode, StepResult, creates_document, insert
+from raftdoc.statemachine.documents.update_steps import Mode, StepKind, StepResult, creates_document, insert
 from raftdoc.statemachine.outcome import OK, Outcome, Whole
 
 T = TypeVar("T")
@@ -43,8 +46,15 @@ class ShardedBulks:
     """The bulks of all databases: those of an unsharded one go to `Bulk` and `BulkWrites` as they are."""
 
     def __init__(
-        self, placements: Placements, primary: PrimaryShard, bulk: Bulk, bulk_writes: BulkWrites, joined: JoinedBulks
+        self,
+        directory: Directory,
+        placements: Placements,
+        primary: PrimaryShard,
+        bulk: Bulk,
+        bulk_writes: BulkWrites,
+        joined: JoinedBulks,
     ) -> None:
+        self._directory = directory
         self._placements = placements
         self._primary = primary
         self._bulk = bulk
@@ -66,7 +76,13 @@ class ShardedBulks:
         await self._primary.prepare_bulk(request, database, collection, ids, creates=True)
         try:
             answers = await self._do(
-                request, database, collection, ids, create, Mode.ATOMIC if atomic else Mode.UNORDERED
+                request,
+                database,
+                collection,
+                ids,
+                [body for _, body in items],
+                create,
+                Mode.ATOMIC if atomic else Mode.UNORDERED,
             )
         except _Divided:
             steps = [BulkItem(id, insert(id, document), None, len(document)) for id, document in items]
@@ -106,7 +122,8 @@ class ShardedBulks:
         ids = [item.id for item in items]
         await self._primary.prepare_bulk(request, database, collection, ids, creates=creates)
         try:
-            answers = await self._do(request, database, collection, ids, write, mode)
+            bodies = [item.step[2] if item.step[0] == StepKind.INSERT else b"" for item in items]
+            answers = await self._do(request, database, collection, ids, bodies, write, mode)
         except _Divided:
             return await self._joined.write(request, database, collection, items, mode=mode, bytes_max=bytes_max)
         if len(answers) == 1:
@@ -129,6 +146,7 @@ class ShardedBulks:
         database: str,
         collection: str,
         ids: Sequence[DocumentId],
+        bodies: Sequence[bytes],
         act: Callable[[Request, Sequence[int]], Awaitable[T]],
         mode: Mode,
     ) -> list[tuple[Sequence[int], T | RaftdocError]]:
@@ -175,14 +193,14 @@ class ShardedBulks:
                 # Safety: only apply knows whether one command is enough.
                 claiming = replace(request, is_key_fresh=False)
             await self._primary.claim(claiming, database, collection, whole, distribution)
-            subrequests = [request.in_shard(group) for group in pieces]
-            acts = [
-                do(subrequest, positions) for subrequest, positions in zip(subrequests, pieces.values(), strict=True)
-            ]
-            answers = await asyncio.gather(*acts, return_exceptions=True)
-            for subrequest in subrequests:
+            subrequests = {group: request.in_shard(group) for group in pieces}
+            answers: dict[GroupId, T | BaseException] = {}
+            for turn in turns_of(self._directory, collection, pieces, ids, bodies):
+                acts = [do(subrequests[group], pieces[group]) for group in turn]
+                answers.update(zip(turn, await asyncio.gather(*acts, return_exceptions=True), strict=True))
+            for subrequest in subrequests.values():
                 request.take_in(subrequest)
-            return list(zip(pieces.values(), _settled(answers), strict=True))
+            return list(zip(pieces.values(), _settled([answers[group] for group in pieces]), strict=True))
 
         return await self._primary.follow(request, database, collection, in_groups, ids=ids)
 

@@ -315,6 +315,9 @@ def _refused(target: DatabaseSlice, collection: Collection, fault: NotIndexable 
     holder = fault.holder if isinstance(fault, DuplicateKey) else None
     if _is_hidden(target, collection, holder):
         fault.detail = f"another document has this key of the unique index {fault.index}"
+    if holder is not None and target.ledger is not None and target.staged.get(collection.prefix + holder) is None:
+        # It is in another shard, so an upsert that has searched this one cannot have meant it.
+        holder = None
     return Refused(_refusal(fault, target.staged.time_ms), holder)
 
 

@@ -148,7 +148,10 @@ def some_write(random: Random, value: Callable[[], Any]) -> Callable[[Users], Aw
             lambda users: users.delete(id),
             lambda users: users.change(filter={"_id": id}, update={"$set": {"email": email}}, upsert=True),
             lambda users: users.change(filter={"_id": {"$gte": id}}, update={"$set": {"email": email}}),
-            lambda users: users.change(filter={"_id": id}, update=[{"$set": {"email": {"$literal": email}}}]),
+            lambda users: users.change(
+                filter={"_id": id}, update=[{"$set": {"email": {"$literal": email}}}], upsert=True
+            ),
+            lambda users: users.bulk([insert(each, email=email) for each in (id, other, *more)], Mode.UNORDERED),
             lambda users: users.change(filter={"_id": {"$in": more}}, is_delete=True, multi=True),
             lambda users: users.bulk(lines, Mode.ORDERED),
             lambda users: users.bulk(lines, Mode.ATOMIC),
