@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 import orjson
 
@@ -100,7 +100,8 @@ class ShardedCapping:
             if not done.is_ok:
                 raise error_of(done.results[-1].code, {"collection": name}, done.results[-1].reason)
         # The rules come last: the documents may be older than they are.
-        if rules := {each: source.options[each] for each in RULING if each in source.options}:
+        rules: dict[str, Any] = {each: source.options[each] for each in RULING if each in source.options}
+        if rules:
             await self._writes.write(own, database, commands.set_collection(name, rules), collection=name)
 
     async def _newest(self, own: Request, database: str, name: str, bytes_max: int) -> list[bytes]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -40,16 +40,16 @@ class UniqueClient(InShards):
         if chance < 0.2:
             await self._read(HOLDERS, None)
         elif chance < 0.45:
-            await self._change([_put(id, value)])
+            await self._take([_put(id, value)])
         elif chance < 0.7:
             # No other write has this value, so the document gives up what it had.
-            await self._change([_put(id, self._new_value())])
+            await self._take([_put(id, self._new_value())])
         elif chance < 0.75:
-            await self._change([_delete(id)])
+            await self._take([_delete(id)])
         else:
             # The value may go from one document to the other. A third write may then refuse it all.
             last = [_delete("never")] if chance < 0.85 else []
-            await self._change([_put(other, self._new_value()), _put(id, value), *last])
+            await self._take([_put(other, self._new_value()), _put(id, value), *last])
 
     def _new_value(self) -> str:
         self._made += 1
@@ -65,16 +65,16 @@ class UniqueClient(InShards):
             self._has_index = answer.is_decided and answer.error is None
         return self._has_index
 
-    async def _change(self, items: Sequence[BulkItem]) -> bool:
+    async def _take(self, items: Sequence[BulkItem]) -> bool:
         """Do some writes together. Return whether that was decided."""
         key = self._idempotency(repr(items))
         invoked = self._invoke("take", UNIQUE, [item.id for item in items])
-        answer = await self._attempt(partial(self._send, items, key))
+        answer = await self._attempt(partial(self._write_items, items, key))
         kind = "info" if not answer.is_decided else "ok" if answer.error is None else "fail"
         self._complete(invoked, kind, None, error=None if kind == "ok" else code_of(answer))
         return answer.is_decided
 
-    async def _send(self, items: Sequence[BulkItem], key: Idempotency, process: Process) -> None:
+    async def _write_items(self, items: Sequence[BulkItem], key: Idempotency, process: Process) -> None:
         request, writes = self._request(process, key), [TransactionWrite(UNIQUE, item) for item in items]
         (id, step, _, _), *others = items
         if not others and step[0] == update_steps.StepKind.REPLACE:
@@ -102,7 +102,8 @@ class UniqueClient(InShards):
         Raises:
             WrongAnswer: the index has failed, as it does when a decided write meets a duplicate in its own shard.
         """
-        steps = [self._is_ready, *[partial(self._change, [_put(f"last{value}", value)]) for value in VALUES]]
+        steps: list[Callable[[], Awaitable[bool]]] = [self._is_ready]
+        steps += [partial(self._take, [_put(f"last{value}", value)]) for value in VALUES]
         for step in [*steps, partial(self._read, CENSUS, [*VALUES])]:
             while True:
                 if await step():

@@ -217,10 +217,10 @@ def set_index_on_primary(target: DatabaseSlice, command: Command) -> Outcome:
     _, _, _, name, index_name, _ = command
     collection = target.collection(name)
     index = None if collection is None else collection.index(index_name)
-    if collection is None or index is None or index.definition.prepare_unique or _is_whole(target, name):
+    if collection is None or index is None or _is_whole(target, name):
         return set_index(target, command)
-    outcome = set_index(target, command)
-    if index.definition.prepare_unique:
+    before, outcome = index.definition, set_index(target, command)
+    if index.definition.prepare_unique and not before.prepare_unique:
         # Safety: the id names the claims. A shard that has missed a time without them must not rely on its old ones.
         index.definition = index.definition._replace(id=collection.next_index_id)
         index.prefix = target.staged.keys.index_prefix(collection.id, collection.next_index_id)
