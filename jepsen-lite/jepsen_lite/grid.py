@@ -76,7 +76,7 @@ SHARDED: Final = (
     ("searches", "moves,kill"),
     ("bank-sums", "moves,kill"),
     ("unique", "moves,kill"),
-    ("unique", "partition,pause"),
+    ("unique", "pause,partition-leader"),
 )
 """The same in a sharded database. Mostly its groups move. Where they stay, some node lacks a replica of each."""
 SHARDS: Final = 4

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from itertools import pairwise
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -87,7 +88,10 @@ class Reader:
 
 def keep(bank: Bank, pins: Pins, pin: Pin, keep_ms: int = 100) -> tuple[Reader, Request]:
     reader: Any = Reader()
-    pins.keep(pin, bank.node.replicas[bank.shard], reader, keep_ms)
+    machine = SimpleNamespace(applied_index=1, reader=lambda: reader, draft_source=lambda: (None, Reader()))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("raftdoc.database.consistent_snapshots.pins.database_machine", lambda _: machine)
+        pins.keep(pin, bank.node.replicas[bank.shard], keep_ms)
     return reader, replace(bank.asked(), snapshot=ConsistentSnapshot(pin))
 
 
