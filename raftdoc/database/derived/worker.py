@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from raftdoc.database.derived.builder import FLUSH_ROWS, Builder, JobKind, Steps
 from raftdoc.ids import GroupId, Index
-from raftdoc.limits import NS_PER_S
+from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
@@ -34,7 +34,9 @@ CORE_SHARE: Final = 0.25
 JOBS_MAX: Final = 4
 MERGES_MAX: Final = 2
 """Of the unfinished jobs of a node. Merges take long, and must leave room for flushes."""
-REST_S_MAX: Final = 0.25
+REST_NS_MAX: Final = 500 * NS_PER_MS
+LOOK_NS: Final = 25 * NS_PER_MS
+"""How often a builder that rests looks whether a read has begun to wait for it."""
 RETRY_AFTER_NS: Final = 5 * NS_PER_S
 REPLAY_NS: Final = 60 * NS_PER_S
 """After a start, unknown files stay this long: their index may be in the part of the log that is applied again."""
@@ -215,7 +217,7 @@ class DerivedWorker:
         if not jobs:
             return False
         for kind, job in list(jobs.items()):
-            if await self._step(job.steps, is_awaited=builder.index.is_awaited):
+            if await self._step(job.steps, builder.index):
                 jobs.pop(kind).close()
                 builder.index.is_awaited = False
                 builder.index.failure = ""
@@ -227,13 +229,16 @@ class DerivedWorker:
         is_full = len(running) >= JOBS_MAX or (kind == "merge" and running.count(kind) >= MERGES_MAX)
         return None if is_full else kind
 
-    async def _step(self, steps: Steps, *, is_awaited: bool) -> bool:
+    async def _step(self, steps: Steps, index: DerivedIndex) -> bool:
         """Run one step, and return whether it was the last."""
         started_ns = self._now_ns()
         is_last = await finished(self._node.executors.derive(next, steps, True))
         has_writes, self._has_writes = self._has_writes, False
-        if has_writes and not is_awaited:
-            await asyncio.sleep(min((self._now_ns() - started_ns) / NS_PER_S * (1 / CORE_SHARE - 1), REST_S_MAX))
+        rest_ns = min(int((self._now_ns() - started_ns) * (1 / CORE_SHARE - 1)), REST_NS_MAX) if has_writes else 0
+        for left_ns in range(rest_ns, 0, -LOOK_NS):
+            if index.is_awaited:
+                break
+            await asyncio.sleep(min(left_ns, LOOK_NS) / NS_PER_S)
         return bool(is_last)
 
 
