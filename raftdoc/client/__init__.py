@@ -25,6 +25,10 @@ From a method to a request, and back:
     exchange         converts arguments to requests, and responses to results
     access           the same for users, roles and tokens
     typed            values that JSON lacks: dates, decimals, UUIDs
+    models           dataclasses and pydantic models as documents; `model_schemas` has their schemas
+    frames           the rows of a DataFrame as documents
+    empty_results    what a missing collection answers with `missing_is_empty`
+    notebooks        documents as a table in a notebook
     copies           copies arguments that are encoded later
     generated_ids    UUIDv7, for idempotency keys and ids
     batches          lets concurrent calls share a request

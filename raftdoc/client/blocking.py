@@ -31,14 +31,16 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, over
 from raftdoc.client.client import AsyncClient, AsyncClientView
 from raftdoc.client.collection import AsyncCollection, Filter
 from raftdoc.client.copies import copied
-from raftdoc.client.cursor import AsyncCursor, AsyncPipelineCursor, Collation, Sort, has_last_page
+from raftdoc.client.cursor import AsyncCursor, AsyncPipelineCursor, Collation, Sort, first_documents, has_last_page
 from raftdoc.client.database import AsyncDatabase
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.exchange import Projection
 from raftdoc.client.files import AsyncDownload, Body, Content, FileInfo
+from raftdoc.client.frames import is_frame
+from raftdoc.client.models import is_model
+from raftdoc.client.notebooks import ROWS_MAX, table_of
 from raftdoc.client.options import CallOptions, ClientOptions, Session
 from raftdoc.client.pymongo_names import PymongoNames
-from raftdoc.client.tables import AsyncTables
 from raftdoc.client.text_search import search_arguments
 from raftdoc.client.transaction import AsyncTransaction, AsyncTransactionCollection, Isolation
 from raftdoc.client.values import Document, DocumentT
@@ -228,14 +230,16 @@ def _at_hand(value: object) -> object:
 
     It may make calls itself, and the thread that has to do them would wait for it.
     """
-    return list(map(copied, value)) if isinstance(value, Iterable) and not isinstance(value, Sized) else value
+    if not isinstance(value, Iterable) or isinstance(value, Sized) or is_model(type(value)) or is_frame(value):
+        return value
+    return list(map(copied, value))
 
 
 class Tables:
     """A base of cursors: their documents as a table; see `AsyncTables`."""
 
     _portal: Portal
-    _inner: AsyncTables
+    _inner: AsyncCursor[Any] | AsyncPipelineCursor
     _table: Any = None
 
     def to_arrow(self, schema: Any = None) -> Any:
@@ -249,6 +253,10 @@ class Tables:
     def to_polars(self, schema: Any = None) -> Any:
         """Return all documents as a `polars.DataFrame`; see `AsyncTables.to_arrow`."""
         return self._portal.run(self._inner.to_polars(schema))
+
+    def _repr_html_(self) -> str:
+        """Return the first documents for a notebook. The cursor can still be read afterwards."""
+        return table_of(self._portal.run(first_documents(self._inner, ROWS_MAX + 1)))
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
         """Return the documents for DuckDB and others. The first call reads them, and later ones get the same."""
@@ -506,10 +514,10 @@ class Collection(PymongoNames, Generic[DocumentT]):
     drop = _blocking(AsyncCollection[DocumentT].drop)
 
 
-class TransactionCollection:
+class TransactionCollection(Generic[DocumentT]):
     """A collection in a transaction; see `AsyncTransactionCollection`."""
 
-    def __init__(self, portal: Portal, inner: AsyncTransactionCollection) -> None:
+    def __init__(self, portal: Portal, inner: AsyncTransactionCollection[DocumentT]) -> None:
         self._portal = portal
         self._inner = inner
         self.insert_one = inner.insert_one
@@ -518,20 +526,20 @@ class TransactionCollection:
         self.update_one = inner.update_one
         self.delete_one = inner.delete_one
 
-    def find(self, filter: Filter | None = None, projection: Any = None, **options: Any) -> Cursor[Document]:
+    def find(self, filter: Filter | None = None, projection: Any = None, **options: Any) -> Cursor[DocumentT]:
         """Return a cursor over the documents that match."""
         return Cursor(self._portal, self._inner.find(filter, projection, **options))
 
-    def search(self, text: str, filter: Filter | None = None, **options: Any) -> Cursor[Document]:
+    def search(self, text: str, filter: Filter | None = None, **options: Any) -> Cursor[DocumentT]:
         """Return a cursor over the documents that have some words, the best first. See `AsyncCollection.search`."""
         return self.find(**search_arguments(text, filter, options))
 
-    get = _blocking(AsyncTransactionCollection.get)
-    find_one = _blocking(AsyncTransactionCollection.find_one)
-    count_documents = _blocking(AsyncTransactionCollection.count_documents)
-    distinct = _blocking(AsyncTransactionCollection.distinct)
-    aggregate = _blocking(AsyncTransactionCollection.aggregate)
-    nearest = _blocking(AsyncTransactionCollection.nearest)
+    get = _blocking(AsyncTransactionCollection[DocumentT].get)
+    find_one = _blocking(AsyncTransactionCollection[DocumentT].find_one)
+    count_documents = _blocking(AsyncTransactionCollection[DocumentT].count_documents)
+    distinct = _blocking(AsyncTransactionCollection[DocumentT].distinct)
+    aggregate = _blocking(AsyncTransactionCollection[DocumentT].aggregate)
+    nearest = _blocking(AsyncTransactionCollection[DocumentT].nearest)
 
 
 class Transaction:
@@ -541,11 +549,15 @@ class Transaction:
         self._portal = portal
         self._inner = inner
 
-    def collection(self, name: str) -> TransactionCollection:
-        """Return a collection whose reads and writes belong to this transaction."""
-        return TransactionCollection(self._portal, self._inner.collection(name))
+    @overload
+    def collection(self, name: str) -> TransactionCollection[Document]: ...
+    @overload
+    def collection(self, name: str, kind: type[DocumentT]) -> TransactionCollection[DocumentT]: ...
+    def collection(self, name: str, kind: type[Any] = dict) -> TransactionCollection[Any]:
+        """Return a collection whose reads and writes belong to this transaction; see `AsyncTransaction.collection`."""
+        return TransactionCollection(self._portal, self._inner.collection(name, kind))
 
-    def __getitem__(self, name: str) -> TransactionCollection:
+    def __getitem__(self, name: str) -> TransactionCollection[Document]:
         return self.collection(name)
 
 
@@ -568,7 +580,7 @@ class Database(PymongoNames):
     @overload
     def collection(self, name: str, kind: type[DocumentT]) -> Collection[DocumentT]: ...
     def collection(self, name: str, kind: type[Any] = dict) -> Collection[Any]:
-        """Return a handle of a collection. `kind`, a TypedDict, is the type of its documents for a type checker."""
+        """Return a handle of a collection. `kind` is the type of its documents; see `AsyncDatabase.collection`."""
         return Collection(self._portal, self._inner.collection(name, kind))
 
     def __getitem__(self, name: str) -> Collection[Document]:

@@ -24,6 +24,7 @@ from raftdoc.client.cursor import (
     check_count,
     optional_sort,
 )
+from raftdoc.client.empty_results import empty_result
 from raftdoc.client.errors import BulkWriteError, InvalidUse, NotFound, RaftdocError, missing_is_answer
 from raftdoc.client.exchange import (
     KEY_REUSED,
@@ -41,6 +42,7 @@ from raftdoc.client.exchange import (
     violation_of,
     written,
 )
+from raftdoc.client.frames import Frame, documents_of, is_frame, parts_of
 from raftdoc.client.generated_ids import DocumentIds, derived_uuid7
 from raftdoc.client.index_build import (
     PAUSE_S_MAX,
@@ -50,11 +52,14 @@ from raftdoc.client.index_build import (
     index_fields,
     wait_until_built,
 )
-from raftdoc.client.operations import Operation, Request, Update, check_replacement, check_update, request_of
+from raftdoc.client.model_schemas import ModelSchema, model_schema, schema_of
+from raftdoc.client.models import is_model, model_of
+from raftdoc.client.notebooks import as_result
+from raftdoc.client.operations import Operation, Request, Update, check_update, checked_replacement, request_of
 from raftdoc.client.options import CallOptions
 from raftdoc.client.pymongo_names import PymongoNames
 from raftdoc.client.text_search import search_arguments
-from raftdoc.client.typed import read_typed
+from raftdoc.client.typed import is_numpy, read_typed
 from raftdoc.client.values import (
     BulkWriteResult,
     DeleteResult,
@@ -64,12 +69,14 @@ from raftdoc.client.values import (
     InsertManyResult,
     InsertOneResult,
     Json,
+    OperationResult,
     UpdateResult,
     Versioned,
     Violation,
     WriteResult,
     as_dict,
     encode,
+    read_documents,
 )
 from raftdoc.client.vector_search import nearest_stages
 from raftdoc.client.watch import AsyncWatch
@@ -89,9 +96,13 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     of a document.
     """
 
-    def __init__(self, caller: Caller, database: str, name: str, options: CallOptions) -> None:
+    def __init__(
+        self, caller: Caller, database: str, name: str, options: CallOptions, model: ModelSchema | None = None
+    ) -> None:
         self._caller = caller
-        self._options = options
+        self._options = options if model is None or options.typed else options.changed({"typed": True})
+        self._model = model
+        self._kind = None if model is None else model.kind
         self.database = database
         self.name = name
         self._path = path_of("dbs", database, "collections", name)
@@ -102,7 +113,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     def with_options(self, **changes: Any) -> AsyncCollection[DocumentT]:
         """Return this collection with other options for its calls: see `CallOptions`."""
         options = self._options.changed(changes)
-        return AsyncCollection(self._caller, self.database, self.name, options)
+        return AsyncCollection(self._caller, self.database, self.name, options, self._model)
 
     async def rename(self, name: str, *, drop_target: bool = False) -> AsyncCollection[DocumentT]:
         """Rename the collection, and return a handle with the new name. It keeps its documents, indexes and schema.
@@ -114,10 +125,12 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         """
         body = {"to": name} | ({"drop_target": drop_target} if drop_target else {})
         await self._call("POST", f"{self._path}/rename", is_write=True, body=encode(body))
-        return AsyncCollection(self._caller, self.database, name, self._options)
+        return AsyncCollection(self._caller, self.database, name, self._options, model_schema(self._kind))
 
     async def drop(self) -> bool:
         """Delete the collection with its documents and indexes; return False if it did not exist."""
+        if self._model is not None:
+            self._model.is_settled = False
         with missing_is_answer("collection_not_found"):
             await self._call("DELETE", self._path, is_write=True)
             return True
@@ -135,7 +148,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         with missing_is_answer("document_not_found", "collection_not_found"):
             line = Line(self.name, "get", self._encode(id))
             response = await self._call("GET", self._document_path(id), line=line)
-            return Versioned(cast("DocumentT", self._read(response.object())), revision_of(response))
+            return Versioned(self._document(response.object()), revision_of(response))
         return None
 
     async def exists(self, id: DocumentId) -> bool:
@@ -161,6 +174,8 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         line = None
         if not conditions:
             line = Line(self.name, "replace", b'{"_id":%b,"document":%b,"upsert":true}' % (self._encode(id), body))
+        if self._model is not None:
+            await self._settle_schema()
         response = await self._call("PUT", path, is_write=True, body=body, conditions=conditions, line=line)
         return written(response, id, self._read)
 
@@ -194,25 +209,36 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
             self._read(created["_id"]), response.checked(created, "etag", str), violation_of(response)
         )
 
-    async def insert_many(self, documents: Iterable[DocumentT], *, atomic: bool = False) -> InsertManyResult:
+    async def insert_many(self, documents: Iterable[DocumentT] | Frame, *, atomic: bool = False) -> InsertManyResult:
         """Create documents. Each succeeds or fails separately, unless `atomic` makes it all or none.
+
+        They can be the rows of a DataFrame or an Arrow table. A large one takes several requests, each with the
+        whole timeout.
 
         Raises:
             BulkWriteError: some were not created; `results` has the result of each.
         """
-        documents = list_of(documents, "insert_many takes a list of documents")
         key = self._key_of(self._options)
         ids = DocumentIds(key)
-        lines = [
-            self._encode_document(_with_id(document, ids, position)) for position, document in enumerate(documents)
-        ]
+
+        def lines_of(each: Iterable[object]) -> list[bytes]:
+            return [self._encode_document(_with_id(one, ids, position)) for position, one in enumerate(each)]
+
+        given: Any = documents
+        if has_columns := is_frame(given):
+            lines = await asyncio.to_thread(lines_of, documents_of(given))
+        else:
+            lines = lines_of(given := list_of(given, "insert_many takes a list of documents"))
         if not lines:
             raise InvalidUse("insert_many needs at least one document")
         name = "docs" + query_of({"atomic": True if atomic else None})
-        response = await self._post_or_repeat(
-            (name, b"\n".join(lines)), lambda: (name, self._lines(documents)), key=key, **BULK
-        )
-        results = results_of(response, len(lines), self._read)
+        if has_columns:
+            results, response = await self._insert_parts(name, [lines] if atomic else parts_of(lines), key)
+        else:
+            response = await self._post_or_repeat(
+                (name, b"\n".join(lines)), lambda: (name, self._lines(given)), key=key, **BULK
+            )
+            results = results_of(response, len(lines), self._read)
         failed = sum(result.error is not None for result in results)
         if failed or len(results) < len(lines):
             failed += len(lines) - len(results)
@@ -221,6 +247,27 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
                 detail = f"{len(lines) - failed} of {len(lines)} documents were created"
             raise bulk_error(detail, results, response, has_own_key=self._has_own_key)
         return InsertManyResult(tuple([result.id for result in results]))
+
+    async def _insert_parts(
+        self, name: str, parts: Iterable[list[bytes]], key: str
+    ) -> tuple[tuple[OperationResult, ...], Response]:
+        """Send one request after the other, as a single call under a key. Return the results, and the last response."""
+        results: list[OperationResult] = []
+        for number, lines in enumerate(parts):
+            details = {**BULK, "key": _key_of_request(key, number)}
+            try:
+                response = await self._post(name, b"\n".join(lines), self._options, **details)
+                results += (found := results_of(response, len(lines), self._read))
+            except RaftdocError as error:
+                error.idempotency_key = key
+                if any(result.error is None or result.error.get("outcome") != "not_applied" for result in results):
+                    # Another call has another key, so it would create the earlier documents again.
+                    error.retryable = error.retryable and self._has_own_key
+                    error.outcome = "applied" if error.outcome == "not_applied" else error.outcome
+                raise
+            if len(found) < len(lines):
+                break
+        return tuple(results), response._replace(idempotency_key=key)
 
     # Updates and deletions ------------------------------------------------------------------------
 
@@ -238,6 +285,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         body = self._encode_document(content)
         conditions = if_match(if_revision)
         path = self._document_path(id)
+        await self._settle_schema()
         response = await self._call("PATCH", path, is_write=True, body=body, media=media, conditions=conditions)
         return written(response, id, self._read)
 
@@ -284,8 +332,8 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         self, filter: Filter, replacement: DocumentT, *, upsert: bool = False, collation: Collation | None = None
     ) -> UpdateResult:
         """Replace the first document that matches; its `_id` does not change."""
-        check_replacement(replacement)
-        return await self._update({"filter": filter, "update": replacement, "upsert": upsert, "collation": collation})
+        document = checked_replacement(replacement)
+        return await self._update({"filter": filter, "update": document, "upsert": upsert, "collation": collation})
 
     async def delete_one(
         self, filter: Filter, *, sort: Sort | None = None, collation: Collation | None = None
@@ -336,8 +384,8 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         collation: Collation | None = None,
     ) -> DocumentT | None:
         """Replace the first matching document, and return its old version, or with `return_after` its new one."""
-        check_replacement(replacement, "find_one_and_update")
-        members = {"filter": filter, "update": replacement, "upsert": upsert}
+        document = checked_replacement(replacement, "find_one_and_update")
+        members = {"filter": filter, "update": document, "upsert": upsert}
         returned = "after" if return_after else "before"
         return await self._find_and_modify({**members, "return": returned, "collation": collation}, projection, sort)
 
@@ -520,7 +568,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
 
     async def indexes(self) -> list[dict[str, Any]]:
         """Return the indexes, each with its definition, state and size."""
-        return (await self._call("GET", f"{self._path}/indexes")).member("indexes", list)
+        return (await self._describe(f"{self._path}/indexes")).member("indexes", list)
 
     async def index(self, name: str) -> dict[str, Any]:
         """Return one index: `state` is building, ready or failed.
@@ -540,9 +588,11 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     # Rules ----------------------------------------------------------------------------------------
 
     async def set_schema(
-        self, schema: Mapping[str, Any] | None, *, on_violation: Literal["refuse", "warn"] = "refuse"
+        self, schema: Mapping[str, Any] | type | None, *, on_violation: Literal["refuse", "warn"] = "refuse"
     ) -> None:
         """Set a JSON Schema for all documents that are written from now on; None removes the schema.
+
+        A dataclass or a pydantic model stands for its schema.
 
         With `warn`, documents that violate the schema are still written, and `WriteResult.violation` says what is
         wrong.
@@ -551,7 +601,8 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
             InvalidRequest: the schema has a keyword that is not supported; the message names it.
             NotFound: there is no such collection yet.
         """
-        changes = {"schema": None} if schema is None else {"schema": as_dict(schema), "on_violation": on_violation}
+        given = schema_of(schema) if is_model(schema) else schema
+        changes = {"schema": None} if given is None else {"schema": as_dict(given), "on_violation": on_violation}
         await self._call("PATCH", self._path, is_write=True, body=self._encode(changes))
 
     async def set_options(self, changes: Mapping[str, Any]) -> None:
@@ -580,7 +631,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         """
         body = {"filter": as_dict(filter or {}), "tail": True, "cursor": after, "limit": PAGE_DOCUMENTS}
         page = (await self._call("POST", f"{self._path}/query", body=self._encode(body))).object()
-        return read_typed(page["documents"]) if self._options.typed else page["documents"], page["cursor"]
+        return self._documents(page["documents"]), page["cursor"]
 
     async def violations(self, *, limit: int = 0) -> list[Violation]:
         """Return the documents that violate the schema, such as those written before it. A `limit` of 0 means all."""
@@ -627,7 +678,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
             max_docs_examined=max_docs_examined,
             require_index=require_index,
         )
-        return AsyncCursor(self._caller, self.database, self._path, self._options, query)
+        return AsyncCursor(self._caller, self.database, self._path, self._options, query, self._kind)
 
     def search(self, text: str, filter: Filter | None = None, **options: Any) -> AsyncCursor[DocumentT]:
         """Return a cursor over the documents that have any word of a text, the best first. It needs a text index.
@@ -674,7 +725,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
 
     async def estimated_document_count(self) -> int:
         """Return the number of documents, from the collection's own counter."""
-        return (await self._call("GET", self._path)).member("document_count", int)
+        return (await self._describe(self._path)).member("document_count", int)
 
     async def distinct(self, /, field: str, filter: Filter | None = None, **options: Any) -> list[Json]:
         """Return the distinct values of a field in the matching documents."""
@@ -698,7 +749,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
                 raise
         else:
             response = await self._query("aggregate", body)
-        return cast("list[Document]", self._read(response.member("documents", list)))
+        return as_result(self._read(response.member("documents", list)), self._options)
 
     def aggregate_pages(
         self, /, pipeline: Sequence[Mapping[str, Any]], **options: Any
@@ -716,7 +767,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     async def get_many(self, ids: Iterable[DocumentId]) -> list[DocumentT]:
         """Return the documents with these ids that exist, in the order of the ids."""
         response = await self._query("get-many", {"ids": list_of(ids, "get_many takes a list of ids")})
-        return cast("list[DocumentT]", self._read(response.member("documents", list)))
+        return as_result(self._documents(response.member("documents", list)), self._options)
 
     def watch(
         self, filter: Filter | None = None, *, snapshot: bool = False, resume_after: str | None = None
@@ -736,6 +787,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
             filter=filter,
             snapshot=snapshot,
             resume_after=resume_after,
+            kind=self._kind,
         )
 
     # Inside ---------------------------------------------------------------------------------------
@@ -749,6 +801,18 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     def _read(self, value: Any) -> Any:
         """Return a value of a response in the form that the caller wants."""
         return read_typed(value) if self._options.typed else value
+
+    def _document(self, document: dict[str, Any]) -> DocumentT:
+        """Return a whole document of a response, as an object of the collection's class if it has one."""
+        read: DocumentT = self._read(document) if self._kind is None else model_of(self._kind, read_typed(document))
+        return read
+
+    def _documents(self, documents: list[Any]) -> list[DocumentT]:
+        return read_documents(documents, typed=self._options.typed, kind=self._kind)
+
+    async def _settle_schema(self) -> None:
+        if self._model is not None and not self._model.is_settled:
+            await self._model.settle(self._caller, self.database, self._path, self._options)
 
     @property
     def _has_own_key(self) -> bool:
@@ -767,6 +831,8 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
 
     async def _post(self, name: str, body: bytes, options: CallOptions, **details: Any) -> Response:
         """Send a write to a command of the collection."""
+        if self._model is not None and not name.startswith(("delete", "aggregate")):
+            await self._settle_schema()
         path = f"{self._path}/{name}"
         return await self._caller.call(
             "POST", path, options, database=self.database, is_write=True, body=body, **details
@@ -799,7 +865,10 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         body = self._encode(
             {member: value for member, value in members.items() if value is not None and value is not False}
         )
-        return await self._post(name + query_of({"atomic": atomic or None}), body, self._options)
+        try:
+            return await self._post(name + query_of({"atomic": atomic or None}), body, self._options)
+        except NotFound as error:
+            return empty_result(error, self._options)
 
     async def _update(self, members: Mapping[str, Any], *, atomic: bool = False) -> UpdateResult:
         chosen_by(members["filter"])
@@ -827,10 +896,20 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         body = (response := await self._write("find-and-modify", {**members, **shown})).object()
         if "document" in body and body["document"] is None:
             return None
-        return cast("DocumentT", self._read(response.checked(body, "document", dict)))
+        document = response.checked(body, "document", dict)
+        return self._document(document) if projection is None else cast("DocumentT", self._read(document))
 
     async def _query(self, name: str, body: Mapping[str, Any]) -> Response:
-        return await self._call("POST", f"{self._path}/{name}", body=self._encode(body))
+        try:
+            return await self._call("POST", f"{self._path}/{name}", body=self._encode(body))
+        except NotFound as error:
+            return empty_result(error, self._options, body)
+
+    async def _describe(self, path: str) -> Response:
+        try:
+            return await self._call("GET", path)
+        except NotFound as error:
+            return empty_result(error, self._options)
 
     def _index_path(self, name: str) -> str:
         return f"{self._path}/indexes/{path_end(name, 'name_type')}"
@@ -838,7 +917,8 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     def _document_path(self, id: DocumentId) -> str:
         if isinstance(id, str):
             return f"{self._path}/docs/{path_end(id, 'id_type')}"
-        if not isinstance(id, int | float | dict | datetime | bytes | Decimal | UUID | None):
+        is_scalar = is_numpy(id) and getattr(id, "ndim", 1) == 0
+        if not is_scalar and not isinstance(id, int | float | dict | datetime | bytes | Decimal | UUID | None):
             raise InvalidUse(f"an id must be a string, a number, a boolean, None or a dict, not {id!r:.60}")
         return f"{self._path}/docs/{segment_of(self._encode(id).decode())}?id_type=json"
 

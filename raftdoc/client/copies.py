@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from copy import copy
+from copy import copy, deepcopy
 from dataclasses import fields
 from typing import Any, Final, TypeVar
 
+from raftdoc.client import models
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.operations import Operation
+from raftdoc.client.typed import is_numpy
 
 T = TypeVar("T")
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
@@ -42,4 +44,8 @@ def _copied(value: Any) -> Any:
         for field in fields(value):
             object.__setattr__(operation, field.name, _copied(getattr(value, field.name)))
         return operation
+    if models.is_model(type(value)):
+        return deepcopy(value)
+    if is_numpy(value):
+        return value.copy()
     return bytes(value) if isinstance(value, bytearray) else value

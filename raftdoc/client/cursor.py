@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeAlias
 
 from raftdoc.client.call import Response
 from raftdoc.client.caller import Caller
-from raftdoc.client.errors import InvalidUse
+from raftdoc.client.empty_results import empty_result
+from raftdoc.client.errors import InvalidUse, NotFound
+from raftdoc.client.notebooks import as_result
 from raftdoc.client.options import CallOptions
 from raftdoc.client.pymongo_names import PymongoNames
 from raftdoc.client.ranges import SAMPLES_PER_RANGE, id_ranges
 from raftdoc.client.tables import AsyncTables
-from raftdoc.client.typed import read_typed
-from raftdoc.client.values import Document, DocumentT, encode
+from raftdoc.client.values import Document, DocumentT, encode, read_documents
 
 PAGE_DOCUMENTS: Final = 1000
 PAGE_DOCUMENTS_MAX: Final = 10_000
@@ -100,7 +102,15 @@ class AsyncCursor(PymongoNames, AsyncTables, Generic[DocumentT]):
     twice, or be left out, if one of its sort fields changes between two pages.
     """
 
-    def __init__(self, caller: Caller, database: str, path: str, options: CallOptions, query: QueryOptions) -> None:
+    def __init__(
+        self,
+        caller: Caller,
+        database: str,
+        path: str,
+        options: CallOptions,
+        query: QueryOptions,
+        kind: type | None = None,
+    ) -> None:
         check_count("limit", query.limit)
         check_count("skip", query.skip)
         self._caller = caller
@@ -109,6 +119,8 @@ class AsyncCursor(PymongoNames, AsyncTables, Generic[DocumentT]):
         self._path = path
         self._options = options
         self._query = query
+        self._kind = kind if query.projection is None else None
+        """The class of the documents. A part of a document is a dict."""
         self._is_started = self._has_last_page = False
         self.stats: list[Mapping[str, Any]] = []
         """The cost of each page: `docs_examined`, `keys_examined`, `index`, `time_ms`.
@@ -135,10 +147,10 @@ class AsyncCursor(PymongoNames, AsyncTables, Generic[DocumentT]):
     async def to_list(self, length: int | None = None) -> list[DocumentT]:
         """Return all documents, or the first `length` of them."""
         if length is None:
-            return [document async for page in self.pages() for document in page]
+            return as_result([document async for page in self.pages() for document in page], self._options)
         check_count("length", length)
         cursor = self._with(limit=_least(length, self._query.limit))
-        return [document async for document in cursor] if length else []
+        return as_result([document async for document in cursor] if length else [], self._options)
 
     async def first(self) -> DocumentT | None:
         """Return the first document, or None."""
@@ -188,7 +200,7 @@ class AsyncCursor(PymongoNames, AsyncTables, Generic[DocumentT]):
     async def pages(self) -> AsyncIterator[list[DocumentT]]:
         """Yield the documents in one list for each response."""
         async for page in self._json_pages():
-            yield read_typed(page) if self._options.typed else page
+            yield read_documents(page, typed=self._options.typed, kind=self._kind)
 
     async def _json_pages(self) -> AsyncIterator[list[Any]]:
         if self._is_started:
@@ -237,14 +249,20 @@ class AsyncCursor(PymongoNames, AsyncTables, Generic[DocumentT]):
         """
         has_one_page = self._query.sort is None or (left == limit and cursor is None)
         place = _bounds(limit, skip) | ({} if cursor is None else {"cursor": cursor})
-        response = await caller.call(
-            "POST",
-            f"{self._path}/query",
-            self._options,
-            database=self._database,
-            body=b"%b,%b" % (query[:-1], encode(place)[1:]),
-            conditions=() if has_one_page else [("Prefer", f"read-ahead={left or 'all'}")],
-        )
+        try:
+            response = await caller.call(
+                "POST",
+                f"{self._path}/query",
+                self._options,
+                database=self._database,
+                body=b"%b,%b" % (query[:-1], encode(place)[1:]),
+                conditions=() if has_one_page else [("Prefer", f"read-ahead={left or 'all'}")],
+            )
+        except NotFound as error:
+            if cursor is not None:
+                # The collection was dropped between two pages.
+                raise
+            response = empty_result(error, self._options)
         page = response.object()
         self.stats.append(page.get("stats", {}))
         return _read_page(response, page, cursor)
@@ -253,7 +271,9 @@ class AsyncCursor(PymongoNames, AsyncTables, Generic[DocumentT]):
         if self._is_started:
             raise InvalidUse("a cursor that is being read cannot be changed")
         query = dataclasses.replace(self._query, **changes)
-        cursor: AsyncCursor[DocumentT] = AsyncCursor(self._caller, self._database, self._path, self._options, query)
+        cursor: AsyncCursor[DocumentT] = AsyncCursor(
+            self._caller, self._database, self._path, self._options, query, self._kind
+        )
         cursor._new_caller = self._new_caller
         return cursor
 
@@ -264,13 +284,13 @@ class AsyncPipelineCursor(AsyncTables):
     def __init__(self, caller: Caller, database: str, path: str, options: CallOptions, body: dict[str, Any]) -> None:
         self._caller = caller
         self._database = database
-        self._path = f"{path}/aggregate"
+        self._path = path
         self._options = options
         self._body = body
 
     async def to_list(self) -> list[Document]:
         """Return all documents."""
-        return [document async for page in self.pages() for document in page]
+        return as_result([document async for page in self.pages() for document in page], self._options)
 
     async def __aiter__(self) -> AsyncIterator[Document]:
         async for page in self.pages():
@@ -280,14 +300,21 @@ class AsyncPipelineCursor(AsyncTables):
     async def pages(self) -> AsyncIterator[list[Document]]:
         """Yield the documents in one list for each response."""
         async for page in self._json_pages():
-            yield read_typed(page) if self._options.typed else page
+            yield read_documents(page, typed=self._options.typed)
 
     async def _json_pages(self) -> AsyncIterator[list[Any]]:
         asked = encode({"limit": PAGE_DOCUMENTS_MAX, **self._body}, typed=self._options.typed)
         cursor: str | None = None
         while True:
             sent = asked if cursor is None else b'%b,"cursor":%b}' % (asked[:-1], encode(cursor))
-            response = await self._caller.call("POST", self._path, self._options, database=self._database, body=sent)
+            try:
+                response = await self._caller.call(
+                    "POST", f"{self._path}/aggregate", self._options, database=self._database, body=sent
+                )
+            except NotFound as error:
+                if cursor is not None:
+                    raise
+                response = empty_result(error, self._options, self._body)
             documents, cursor = _read_page(response, response.object(), cursor)
             if documents:
                 yield documents
@@ -301,6 +328,18 @@ def _read_page(response: Response, page: dict[str, Any], cursor: str | None) -> 
     if following is not None and (not isinstance(following, str) or following == cursor):
         raise response.invalid(f"the answer's cursor leads nowhere: {following!r:.60}")
     return response.checked(page, "documents", list), following
+
+
+async def first_documents(cursor: AsyncCursor[Any] | AsyncPipelineCursor, count: int) -> list[Any]:
+    """Return the first documents of a cursor, by a read of their own."""
+    if isinstance(cursor, AsyncPipelineCursor):
+        body = cursor._body | {"pipeline": [*cursor._body["pipeline"], {"$limit": count}]}
+        return await AsyncPipelineCursor(
+            cursor._caller, cursor._database, cursor._path, cursor._options, body
+        ).to_list()
+    unread = copy(cursor)
+    unread._is_started = False
+    return await unread.to_list(count)
 
 
 def has_last_page(cursor: AsyncCursor[Any]) -> bool:

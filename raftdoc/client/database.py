@@ -12,6 +12,7 @@ from raftdoc.client.collection import AsyncCollection
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.exchange import list_of
 from raftdoc.client.files import AsyncDownload, Content, FileInfo
+from raftdoc.client.model_schemas import model_schema
 from raftdoc.client.options import CallOptions
 from raftdoc.client.pymongo_names import PymongoNames
 from raftdoc.client.transaction import AsyncTransaction, Attempts, Isolation, commit
@@ -37,8 +38,12 @@ class AsyncDatabase(PymongoNames):
     @overload
     def collection(self, name: str, kind: type[DocumentT]) -> AsyncCollection[DocumentT]: ...
     def collection(self, name: str, kind: type[Any] | None = None) -> AsyncCollection[Any]:
-        """Return a handle of a collection. `kind`, a TypedDict, is the type of its documents for a type checker."""
-        return AsyncCollection(self._caller, self.name, name, self._options)
+        """Return a handle of a collection. `kind` is the type of its documents.
+
+        With a dataclass or a pydantic model, reads without a projection return its objects, and the first write sets
+        the collection's schema. A TypedDict only serves a type checker.
+        """
+        return AsyncCollection(self._caller, self.name, name, self._options, model_schema(kind))
 
     def __getitem__(self, name: str) -> AsyncCollection[Document]:
         return self.collection(name)

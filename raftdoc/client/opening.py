@@ -38,7 +38,8 @@ def open(  # noqa: A001  # as in `shelve` and `gzip`
     """Return a client of the databases in a folder, which is created if it is missing.
 
     Without a folder, the data is thrown away at the end. Programs of the same user share a folder; other users cannot
-    reach it. `options` are those of `CallOptions`, such as `typed=True`. A folder with users needs a login.
+    reach it. `options` are those of `CallOptions`, such as `typed=True`; `missing_is_empty` and `notebook_tables` are
+    on. A folder with users needs a login.
 
     Raises:
         CannotOpen: `raftdoc serve` uses the folder, or it is not one of raftdoc, or its node cannot start.
@@ -97,6 +98,6 @@ def _arguments(
         raise InvalidUse(f"the folder must be a path, or None for data that is thrown away, not {folder!r:.60}")
     if isinstance(folder, str) and "://" in folder:
         raise InvalidUse("open takes a folder: for the URL of a cluster, use Client([url])")
-    options = CallOptions().changed(changes)
+    options = CallOptions(missing_is_empty=True, notebook_tables=True).changed(changes)
     path = None if folder is None else Path(folder).expanduser().resolve()
     return take_lease(path, timeout_s, lambda: import_module("raftdoc.client.folders")), path, options, credentials

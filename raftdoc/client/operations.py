@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from raftdoc.client.errors import InvalidUse
-from raftdoc.client.values import Json, as_dict
+from raftdoc.client.values import Json, as_dict, plain_document
 from raftdoc.tags import TAGS
 
 Update: TypeAlias = "Mapping[str, Any] | Sequence[Mapping[str, Any]]"
@@ -36,7 +36,8 @@ class Request:
 class InsertOne:
     """For `bulk_write`: create a document."""
 
-    document: Mapping[str, Any]
+    document: Any
+    """A mapping, a dataclass or a pydantic model."""
 
     def request(self) -> Request:
         return Request("insert", as_dict(self.document), is_line=True)
@@ -47,14 +48,13 @@ class ReplaceOne:
     """For `bulk_write`: replace the first matching document."""
 
     filter: Mapping[str, Any]
-    replacement: Mapping[str, Any]
+    replacement: Any
     upsert: bool = False
     if_revision: str | None = None
     """Needs a filter that is `{"_id": ...}`."""
 
     def request(self) -> Request:
-        check_replacement(self.replacement, "UpdateOne")
-        document = as_dict(self.replacement)
+        document = checked_replacement(self.replacement, "UpdateOne")
         if _names_document(self.filter) and len(self.filter) == 1:
             line = {"_id": self.filter["_id"], "document": document, "if_match": self.if_revision}
             return Request("replace", _given(line, self.upsert), is_line=True, may_miss=self.if_revision is None)
@@ -167,17 +167,19 @@ def _given(members: Mapping[str, Json], upsert: bool) -> dict[str, Json]:
     return {name: value for name, value in {**members, "upsert": upsert or None}.items() if value is not None}
 
 
-def check_replacement(replacement: Mapping[str, Any], instead: str = "update_one") -> None:
-    """Raise if a replacement has update operators. `instead` names the method that takes them.
+def checked_replacement(replacement: object, instead: str = "update_one") -> dict[str, Any]:
+    """Return a replacement as a document. `instead` names the method that takes update operators.
 
     Raises:
         InvalidUse: it has operators, or is not a document.
     """
+    replacement = plain_document(replacement)
     if not isinstance(replacement, Mapping):
         raise InvalidUse(f"a replacement must be a dict, not {replacement!r:.60}")
     operator = next((name for name in replacement if isinstance(name, str) and name.startswith("$")), None)
     if operator is not None:
         raise InvalidUse(f"a replacement must be a document, without operators such as {operator}: use {instead}")
+    return as_dict(replacement)
 
 
 def check_update(update: object, instead: str = "replace_one") -> None:

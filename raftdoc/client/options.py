@@ -103,11 +103,17 @@ class CallOptions:
     bodies above 1 KiB, which helps on slow networks. If False, nothing is compressed.
     """
 
+    missing_is_empty: bool = False
+    """Whether reads, updates and deletions find nothing in a collection that does not exist. If False: NotFound."""
+
+    notebook_tables: bool = False
+    """Whether lists of documents are of a subclass of list, which a notebook shows as a table."""
+
     def __post_init__(self) -> None:
         if self.compress is not None and not isinstance(self.compress, bool):
             raise InvalidUse(f"compress must be True, False or None, not {self.compress!r:.60}")
-        for name, flag in (("typed", self.typed), ("exact", self.exact)):
-            if not isinstance(flag, bool):
+        for name in ("typed", "exact", "missing_is_empty", "notebook_tables"):
+            if not isinstance(flag := getattr(self, name), bool):
                 raise InvalidUse(f"{name} must be True or False, not {flag!r:.60}")
         _check_number("timeout_s", self.timeout_s, above=0, most=600)
         if self.consistency not in ("linearizable", "snapshot", "stale"):

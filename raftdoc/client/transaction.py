@@ -26,7 +26,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from io import IOBase
 from random import Random
-from typing import Any, Final, Literal, TypeAlias, get_args
+from typing import Any, Final, Generic, Literal, TypeAlias, get_args, overload
 from urllib.parse import unquote
 
 import orjson
@@ -49,11 +49,12 @@ from raftdoc.client.errors import (
 )
 from raftdoc.client.exchange import KEY_REUSED
 from raftdoc.client.held_writes import HeldWrites
+from raftdoc.client.model_schemas import model_schema
 from raftdoc.client.operations import DeleteOne, InsertOne, Operation, ReplaceOne, Update, UpdateOne, request_of
 from raftdoc.client.options import CallOptions, indexes_of_documents
 from raftdoc.client.text_search import search_arguments
-from raftdoc.client.typed import read_typed
-from raftdoc.client.values import Document, DocumentId, Json, as_dict, encode
+from raftdoc.client.typed import read_typed, with_tagged_uuids
+from raftdoc.client.values import Document, DocumentId, DocumentT, Json, as_dict, encode
 from raftdoc.client.vector_search import nearest_stages
 from raftdoc.read_sets.dependencies import NARROWED_BYTES_MAX, Read, read_by
 from raftdoc.read_sets.equalities import key_of, required_keys
@@ -470,18 +471,19 @@ def _pointers(error: RaftdocError) -> list[str]:
     return [each.get("pointer", "") for each in (error.problem or {}).get("errors", ())]
 
 
-class AsyncTransactionCollection:
+class AsyncTransactionCollection(Generic[DocumentT]):
     """A collection in a transaction. Await its reads, but not its writes: they are buffered until the commit."""
 
-    def __init__(self, run: Run, name: str) -> None:
+    def __init__(self, run: Run, name: str, kind: type | None = None) -> None:
+        self._model = model_schema(kind)
         self._run = run
         self.name = name
 
-    async def get(self, id: DocumentId) -> Document | None:
+    async def get(self, id: DocumentId) -> DocumentT | None:
         """Return a document, or None if it does not exist. The transaction commits only if that has not changed."""
         run = self._run
         # Safety: another task may change a dict during the read, and the check must name the same document.
-        id = copied(id)
+        id = self._typed(copied(id))
         if run.snapshot is not None:
             with missing_is_answer("collection_not_found"):
                 return next(iter(await self._ask().get_many([id])), None)
@@ -499,14 +501,14 @@ class AsyncTransactionCollection:
             return documents[0] if documents else None
         return None if found is None else found.document
 
-    def find(self, filter: Filter | None = None, projection: Any = None, **options: Any) -> AsyncCursor[Document]:
+    def find(self, filter: Filter | None = None, projection: Any = None, **options: Any) -> AsyncCursor[DocumentT]:
         """Return a cursor. The transaction commits only if no matching document was added, removed or changed since."""
         cursor = self._ask().find(filter, projection, **options)
         # Safety: a second `first()` must see the writes since the first one.
         separate_reads(cursor, lambda: TransactionRead(self._run))
         return cursor
 
-    def search(self, text: str, filter: Filter | None = None, **options: Any) -> AsyncCursor[Document]:
+    def search(self, text: str, filter: Filter | None = None, **options: Any) -> AsyncCursor[DocumentT]:
         """Return a cursor over the documents that have some words, the best first. See `AsyncCollection.search`."""
         return self.find(**search_arguments(text, filter, options))
 
@@ -516,7 +518,7 @@ class AsyncTransactionCollection:
 
     async def find_one(
         self, /, filter: Filter | None = None, projection: Any = None, **options: Any
-    ) -> Document | None:
+    ) -> DocumentT | None:
         """Return the first document that matches, or None."""
         return await self._ask().find_one(filter, projection, **options)
 
@@ -534,7 +536,7 @@ class AsyncTransactionCollection:
 
     # Writes ---------------------------------------------------------------------------------------
 
-    def insert_one(self, document: Mapping[str, Any]) -> DocumentId:
+    def insert_one(self, document: DocumentT | Mapping[str, Any]) -> DocumentId:
         """Create a document, and return its id; without `_id` it gets one."""
         members = as_dict(document)
         if "_id" not in members:
@@ -543,13 +545,13 @@ class AsyncTransactionCollection:
         id: DocumentId = copied(members["_id"])
         return id
 
-    def put(self, id: DocumentId, document: Mapping[str, Any]) -> None:
+    def put(self, id: DocumentId, document: DocumentT | Mapping[str, Any]) -> None:
         """Create or replace a document."""
-        self._run.hold(self.name, ReplaceOne({"_id": id}, document, upsert=True))
+        self._run.hold(self.name, ReplaceOne({"_id": self._typed(id)}, document, upsert=True))
 
-    def replace_one(self, filter: Filter, replacement: Mapping[str, Any], *, upsert: bool = False) -> None:
+    def replace_one(self, filter: Filter, replacement: DocumentT | Mapping[str, Any], *, upsert: bool = False) -> None:
         """Replace the document `{"_id": ...}`; the transaction fails if there is none."""
-        self._run.hold(self.name, ReplaceOne(filter, replacement, upsert=upsert))
+        self._run.hold(self.name, ReplaceOne(self._typed(filter), replacement, upsert=upsert))
 
     def update_one(
         self,
@@ -560,16 +562,22 @@ class AsyncTransactionCollection:
         array_filters: Sequence[Filter] | None = None,
     ) -> None:
         """Update the document `{"_id": ..., more conditions}`; the transaction fails if it does not match."""
-        self._run.hold(self.name, UpdateOne(filter, update, upsert, array_filters))
+        self._run.hold(
+            self.name, UpdateOne(self._typed(filter), self._typed(update), upsert, self._typed(array_filters))
+        )
 
     def delete_one(self, filter: Filter) -> None:
         """Delete the document `{"_id": ...}`; the transaction fails if there is none."""
-        self._run.hold(self.name, DeleteOne(filter))
+        self._run.hold(self.name, DeleteOne(self._typed(filter)))
 
-    def _ask(self, *, sees_writes: bool = True, is_checked: bool = True) -> AsyncCollection[Document]:
+    def _typed(self, value: Any) -> Any:
+        """Return a value whose UUIDs are those that a model stores, whatever the options of the transaction are."""
+        return value if self._model is None else with_tagged_uuids(value)
+
+    def _ask(self, *, sees_writes: bool = True, is_checked: bool = True) -> AsyncCollection[DocumentT]:
         """Return the collection for one read; see `TransactionRead`."""
         question = TransactionRead(self._run, sees_writes=sees_writes, is_checked=is_checked)
-        return AsyncCollection(question, self._run.database, self.name, self._run.options)
+        return AsyncCollection(question, self._run.database, self.name, self._run.options, self._model)
 
 
 def _may_be_same(one: Json, other: Json) -> bool:
@@ -588,11 +596,18 @@ class AsyncTransaction:
     def __init__(self, run: Run) -> None:
         self.run = run
 
-    def collection(self, name: str) -> AsyncTransactionCollection:
-        """Return a collection whose reads and writes belong to this transaction."""
-        return AsyncTransactionCollection(self.run, name)
+    @overload
+    def collection(self, name: str) -> AsyncTransactionCollection[Document]: ...
+    @overload
+    def collection(self, name: str, kind: type[DocumentT]) -> AsyncTransactionCollection[DocumentT]: ...
+    def collection(self, name: str, kind: type[Any] | None = None) -> AsyncTransactionCollection[Any]:
+        """Return a collection whose reads and writes belong to this transaction.
 
-    def __getitem__(self, name: str) -> AsyncTransactionCollection:
+        `kind` is as in `AsyncDatabase.collection`, but a transaction sets no schema.
+        """
+        return AsyncTransactionCollection(self.run, name, kind)
+
+    def __getitem__(self, name: str) -> AsyncTransactionCollection[Document]:
         return self.collection(name)
 
 

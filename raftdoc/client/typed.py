@@ -15,7 +15,7 @@ import uuid
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from enum import Enum
-from typing import Any, Final, TypeGuard, cast
+from typing import Any, Final, TypeGuard
 
 from raftdoc.tags import (
     BINARY_TAG,
@@ -86,9 +86,34 @@ def tagged(value: object) -> Any:
         return str(uuid.UUID(int=value.int))
     if isinstance(value, re.Pattern):
         return _pattern(value)
-    if type(value).__module__ == "numpy" and getattr(getattr(value, "dtype", None), "kind", "") in ("b", "i", "u", "f"):
-        return _numbers(cast(Any, value).tolist())
+    if is_numpy(value):
+        return _of_numpy(value)
     raise TypeError(f"{type(value).__name__} has no JSON type")
+
+
+def is_numpy(value: object) -> bool:
+    """Return whether a value is a scalar or a plain array of numpy."""
+    return type(value).__module__ == "numpy" and hasattr(value, "dtype") and hasattr(value, "tolist")
+
+
+def _of_numpy(value: Any) -> Any:
+    kind = value.dtype.kind
+    if kind == "M":
+        return _dates(value.astype("datetime64[ms]").astype("int64").tolist())
+    # Python has no type for a long double, so `tolist` would return it as it is.
+    if kind not in "biufUT" or (kind == "f" and value.dtype.itemsize > 8):
+        raise TypeError(f"{type(value).__name__} has no JSON type: its dtype is {value.dtype}")
+    return value.tolist() if kind in "UT" else _numbers(value.tolist())
+
+
+def _dates(ms: Any) -> Any:
+    """Return milliseconds since 1970, or nested lists of them, as dates. The lowest int64 is NaT."""
+    if type(ms) is list:
+        return [*map(_dates, ms)]
+    try:
+        return None if ms == -(2**63) else tagged(EPOCH + datetime.timedelta(milliseconds=ms))
+    except OverflowError:
+        return {DATE_TAG: {LONG_TAG: str(ms)}}
 
 
 def _numbers(value: Any) -> Any:

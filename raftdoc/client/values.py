@@ -12,14 +12,24 @@ from uuid import UUID
 
 import orjson
 
+from raftdoc.client import models
 from raftdoc.client.errors import InvalidUse
-from raftdoc.client.typed import Long, stands_for_value, tagged, tagged_number, with_listed_patterns, with_tagged_uuids
+from raftdoc.client.typed import (
+    Long,
+    read_typed,
+    stands_for_value,
+    tagged,
+    tagged_number,
+    with_listed_patterns,
+    with_tagged_uuids,
+)
 
 Json: TypeAlias = Any
 """A value of JSON: None, bool, int, float, str, list, dict; tagged scalars are dicts with one member."""
 DocumentId: TypeAlias = "str | int | float | bool | dict[str, Any] | datetime | bytes | Decimal | UUID | None"
 Document: TypeAlias = dict[str, Any]
-DocumentT = TypeVar("DocumentT", bound=Mapping[str, Any])
+DocumentT = TypeVar("DocumentT")
+"""A dict, a TypedDict, a dataclass or a pydantic model."""
 
 _OPTIONS = orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_DATACLASS
 
@@ -170,7 +180,11 @@ def _written(value: object) -> bytes:
     except TypeError:
         # orjson reads a subclass past its methods, such as an OrderedDict out of order. It takes no StrEnum as a name.
         value = _plain(value)
-    return orjson.dumps(value, tagged, _OPTIONS)
+    return orjson.dumps(value, _other, _OPTIONS)
+
+
+def _other(value: object) -> Any:
+    return models.stored(value) if models.is_model(type(value)) else tagged(value)
 
 
 def _refuse_subclass(value: object) -> None:
@@ -209,10 +223,24 @@ def as_dict(document: object) -> dict[str, Any]:
     """Return a document as a dict, without a copy if it is one.
 
     Raises:
-        InvalidUse: it is not a mapping.
+        InvalidUse: it is not a mapping, a dataclass or a pydantic model.
     """
     if isinstance(document, dict):
         return document
     if isinstance(document, Mapping):
         return dict(document)
+    if models.is_model(type(document)):
+        return models.document_of(document)
     raise InvalidUse(f"a document must be a dict, not {document!r:.60}")
+
+
+def plain_document(document: Any) -> Any:
+    """Return the document of a dataclass or a pydantic model, and any other value as it is."""
+    return models.document_of(document) if models.is_model(type(document)) else document
+
+
+def read_documents(documents: list[Any], *, typed: bool, kind: type | None = None) -> list[Any]:
+    """Return documents of a response as the caller wants them. A `kind` needs `typed`."""
+    if not typed:
+        return documents
+    return read_typed(documents) if kind is None else [models.model_of(kind, each) for each in read_typed(documents)]

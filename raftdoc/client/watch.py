@@ -20,6 +20,7 @@ from raftdoc.client.call import NDJSON, query_of
 from raftdoc.client.caller import Caller
 from raftdoc.client.errors import DeadlineExceeded, InvalidAnswer, InvalidUse, Lost, RaftdocError, error_of_problem
 from raftdoc.client.exchange import filter_document
+from raftdoc.client.models import model_of
 from raftdoc.client.options import CallOptions
 from raftdoc.client.typed import read_typed
 from raftdoc.client.values import DocumentId, DocumentT, encode
@@ -73,6 +74,7 @@ class AsyncWatch(Generic[DocumentT]):
         filter: Mapping[str, Any] | None,
         snapshot: bool,
         resume_after: str | None,
+        kind: type | None = None,
     ) -> None:
         if not isinstance(snapshot, bool):
             raise InvalidUse(f"snapshot must be True or False, not {snapshot!r:.60}")
@@ -86,6 +88,7 @@ class AsyncWatch(Generic[DocumentT]):
         if filter is not None:
             self._filter = encode(filter_document(filter), typed=options.typed).decode()
         self._snapshot = snapshot
+        self._kind = kind
         self._random = Random()
         self._is_started = False
         self.token = resume_after
@@ -180,7 +183,7 @@ class AsyncWatch(Generic[DocumentT]):
                 line["token"],
                 line.get("collection", ""),
                 self._value(line.get("_id")),
-                cast("DocumentT | None", self._value(line.get("document"))),
+                cast("DocumentT | None", self._document(line.get("document"))),
                 line.get("etag"),
                 line.get("time_ms", 0),
                 line.get("together", 1),
@@ -188,6 +191,10 @@ class AsyncWatch(Generic[DocumentT]):
             )
         except KeyError as error:
             raise InvalidAnswer(f"a change has no {error}") from None
+
+    def _document(self, document: Any) -> Any:
+        value = self._value(document)
+        return value if self._kind is None or value is None else model_of(self._kind, value)
 
     def _value(self, value: Any) -> Any:
         return read_typed(value) if self._options.typed else value

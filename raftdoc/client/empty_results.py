@@ -1,0 +1,33 @@
+"""The option `missing_is_empty`: what a collection without documents would answer."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import orjson
+
+from raftdoc.client.call import Response
+from raftdoc.client.errors import NotFound
+from raftdoc.client.options import CallOptions
+
+_NOTHING: Final = orjson.dumps(
+    dict.fromkeys(("count", "document_count", "matched", "modified", "deleted"), 0)
+    | {"documents": [], "values": [], "indexes": [], "document": None, "cursor": None}
+)
+"""The members of the responses to all reads, updates and deletions."""
+_WITH_OWN_DOCUMENTS: Final = frozenset({"$unionWith", "$facet", "$documents", "$densify", "$collStats", "$indexStats"})
+"""These stages can return documents although they get none."""
+
+
+def empty_result(error: NotFound, options: CallOptions, body: Mapping[str, Any] | None = None) -> Response:
+    """Return the response that takes the place of an error. `body` is that of the request, if it may have a pipeline.
+
+    Raises:
+        NotFound: the error itself, if the caller wants it, or if the result might not be empty.
+    """
+    if not options.missing_is_empty or error.code != "collection_not_found":
+        raise error
+    if any(stage.keys() & _WITH_OWN_DOCUMENTS for stage in (body or {}).get("pipeline", ())):
+        raise error
+    return Response(200, {}, _NOTHING)

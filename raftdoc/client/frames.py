@@ -1,0 +1,88 @@
+"""The rows of a DataFrame or an Arrow table as documents, for `insert_many`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from typing import Any, Final, Protocol
+
+from raftdoc.arrow import rows
+from raftdoc.client.errors import InvalidUse
+from raftdoc.client.tables import needed
+
+PART_ROWS_MAX: Final = 10_000
+PART_BYTES_MAX: Final = 8 * 1024 * 1024
+"""What one request has of a table. It is written well within the usual timeout."""
+
+
+class Frame(Protocol):
+    """A table of Arrow, pandas, Polars or DuckDB."""
+
+    def __arrow_c_stream__(self, requested_schema: Any = None) -> object: ...
+
+
+def is_frame(value: object) -> bool:
+    """Return whether a value has columns. A cursor has them too, but its documents need no conversion."""
+    if type(value).__module__.startswith("raftdoc."):
+        return False
+    return hasattr(type(value), "__arrow_c_stream__") or _is_pandas(value)
+
+
+def _is_pandas(value: object) -> bool:
+    pandas = sys.modules.get("pandas")
+    return pandas is not None and isinstance(value, pandas.DataFrame)
+
+
+def documents_of(frame: Any) -> Iterator[dict[str, Any]]:
+    """Yield a document for each row. A missing value is null, and a time without a zone is in UTC.
+
+    Raises:
+        InvalidUse: pyarrow is missing, or documents cannot hold a column.
+    """
+    pyarrow = needed("pyarrow")
+    try:
+        for row in _of_pandas(frame, pyarrow) if _is_pandas(frame) else _of_arrow(pyarrow.table(frame)):
+            if "_id" in row and row["_id"] is None:
+                del row["_id"]
+            yield rows.plain(row, ignore_blanks=False)
+    except (pyarrow.ArrowException, ValueError) as error:
+        raise InvalidUse(f"the table cannot be read as documents: {error}") from error
+
+
+def _of_arrow(table: Any) -> Iterator[dict[str, Any]]:
+    rows.check_readable(table.schema, "it")
+    marked = [field for field in table.schema if rows.has_marks(field)]
+    for batch in table.to_batches(PART_ROWS_MAX):
+        for row in rows.rows_of(batch):
+            yield row | {field.name: rows.restored(row[field.name], field) for field in marked}
+
+
+def _of_pandas(frame: Any, pyarrow: Any) -> Iterator[dict[str, Any]]:
+    # An index without a name only numbers the rows.
+    if named := [name for name in frame.index.names if name is not None and name not in frame.columns]:
+        frame = frame.reset_index(named)
+    names = list(frame.columns)
+    if len(set(names)) < len(names) or not all(isinstance(name, str) for name in names):
+        raise ValueError(f"the names of its columns must be different strings, not {names!r:.100}")
+    for row in zip(*[_values(frame[name], name, pyarrow) for name in names], strict=True):
+        yield dict(zip(names, row, strict=True))
+
+
+def _values(column: Any, name: str, pyarrow: Any) -> Iterator[Any]:
+    if column.dtype == object:
+        # Arrow would refuse mixed values, and give all objects the same members.
+        yield from [None if is_missing else each for each, is_missing in zip(column, column.isna(), strict=True)]
+        return
+    array = pyarrow.array(column)
+    for chunk in array.chunks if isinstance(array, pyarrow.ChunkedArray) else [array]:
+        yield from rows.values_of(chunk, name)
+
+
+def parts_of(lines: list[bytes]) -> Iterator[list[bytes]]:
+    """Yield the lines of each request."""
+    start = byte_count = 0
+    for stop, line in enumerate(lines, 1):
+        byte_count += len(line)
+        if byte_count >= PART_BYTES_MAX or stop - start >= PART_ROWS_MAX or stop == len(lines):
+            yield lines[start:stop]
+            start, byte_count = stop, 0

@@ -1,0 +1,177 @@
+"""The JSON Schema of a dataclass or a pydantic model, and how a collection gets it.
+
+The schema never refuses what the class writes. It has the types, the required fields, choices and bounds. Patterns and
+validators stay with the class, and other fields are allowed.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+from decimal import Decimal
+from enum import Enum, Flag
+from functools import lru_cache
+from importlib import import_module
+from types import NoneType
+from typing import Any, Final, Literal, TypeAlias, get_args, get_origin
+from uuid import UUID
+
+from raftdoc.client import models
+from raftdoc.client.caller import Caller
+from raftdoc.client.errors import AccessDenied, Conflict, RaftdocError, missing_is_answer
+from raftdoc.client.options import CallOptions
+from raftdoc.client.values import encode
+
+Schema: TypeAlias = dict[str, Any]
+_SCALARS: Final[dict[Any, Schema]] = {
+    NoneType: {"type": "null"},
+    bool: {"type": "boolean"},
+    int: {"type": "integer"},
+    float: {"type": "number"},
+    str: {"type": "string"},
+    bytes: {"bsonType": "binData"},
+    UUID: {"bsonType": "binData"},
+    Decimal: {"bsonType": "decimal"},
+    datetime.date: {"bsonType": "date"},
+    datetime.datetime: {"bsonType": "date"},
+}
+_KEPT: Final = frozenset({"type", "bsonType", "$ref", "minLength", "maxLength", "minItems", "maxItems"})
+_BOUNDS: Final = frozenset({"minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"})
+_PLAIN: Final = (NoneType, bool, int, float, str)
+_WITHOUT_SCHEMA: Final = frozenset({"view_on", "time_series"})
+
+
+class ModelSchema:
+    """The class of a collection's handle. It gives the collection its schema before the handle's first write."""
+
+    def __init__(self, kind: type) -> None:
+        self.kind = kind
+        self.is_settled = False
+
+    async def settle(self, caller: Caller, database: str, path: str, options: CallOptions) -> None:
+        """Set the schema if the collection has none, or that of an earlier form of this class.
+
+        Raises:
+            RaftdocError: its outcome is that of the write, which was not sent.
+        """
+        try:
+            await self._set(caller, database, path, options.never_stale().changed({"idempotency_key": None}))
+        except AccessDenied:
+            # This user may at most write documents. The schema is left to one who may set it.
+            pass
+        except RaftdocError as error:
+            error.outcome, error.idempotency_key = "not_applied", options.idempotency_key
+            raise
+        self.is_settled = True
+
+    async def _set(self, caller: Caller, database: str, path: str, options: CallOptions) -> None:
+        schema = schema_of(self.kind)
+        change: dict[str, Any] = {"database": database, "is_write": True, "body": encode({"schema": schema})}
+        found = await _options_of(caller, database, path, options)
+        if found is None:
+            try:
+                await caller.call("PUT", path, options, **change)
+            except Conflict:
+                # Another client has created it meanwhile.
+                found = await _options_of(caller, database, path, options)
+        if found is None or found.keys() & _WITHOUT_SCHEMA:
+            return
+        current = found.get("schema")
+        is_earlier = isinstance(current, dict) and current.get("$comment") == schema["$comment"] and current != schema
+        if current is None or is_earlier:
+            await caller.call("PATCH", path, options, **change)
+
+
+def model_schema(kind: type | None) -> ModelSchema | None:
+    """Return what a new handle needs of a class. None: its documents are dicts, as those of a TypedDict are."""
+    return ModelSchema(kind) if kind is not None and models.is_model(kind) else None
+
+
+async def _options_of(caller: Caller, database: str, path: str, options: CallOptions) -> dict[str, Any] | None:
+    with missing_is_answer("collection_not_found"):
+        return dict((await caller.call("GET", path, options, database=database)).object().get("options", {}))
+    return None
+
+
+@lru_cache(models.CLASSES_MAX)
+def schema_of(kind: Any) -> Schema:
+    """Return the schema of the documents of a class. The caller must not change it."""
+    schema = _of_pydantic(kind) if models.is_pydantic(kind) else _of_hint(kind, ())
+    if "$ref" in schema:
+        # The class contains itself. Only the outermost object has an `_id`.
+        schema = {**schema["$defs"][schema["$ref"].rpartition("/")[2]], "$defs": schema["$defs"]}
+    name = models.id_name(kind)
+    members = {"_id" if each == name else each: member for each, member in schema.get("properties", {}).items()}
+    required = [each for each in schema.get("required", []) if each != name]
+    comment = f"From the Python class {kind.__name__}"
+    return {**schema, "$comment": comment, "properties": members, "required": required}
+
+
+def _of_hint(hint: Any, outer: tuple[type, ...]) -> Schema:
+    """Return the schema of the values of a hint, within the dataclasses in `outer`."""
+    origin, arguments = get_origin(hint) or hint, get_args(hint)
+    if origin in models.UNIONS:
+        return {"anyOf": [_of_hint(each, outer) for each in arguments]}
+    if origin is Literal:
+        return _choices(arguments)
+    if isinstance(origin, type) and issubclass(origin, Enum):
+        return {} if issubclass(origin, Flag) else _choices(list(origin))
+    if origin in models.LISTS:
+        is_uniform = arguments and (origin is not tuple or arguments[-1] is ...)
+        return {"type": "array"} | ({"items": _of_hint(arguments[0], outer)} if is_uniform else {})
+    if origin in models.MAPPINGS:
+        return {"type": "object"} | ({"additionalProperties": _of_hint(arguments[1], outer)} if arguments else {})
+    if models.is_pydantic(origin) or not models.is_model(origin):
+        return _SCALARS.get(origin, {})
+    if origin in outer:
+        return {"type": "object"}
+    members = {name: _of_hint(each, (*outer, origin)) for name, each in models.hints_of(origin).items()}
+    fields = [field for field in dataclasses.fields(origin) if field.init]
+    required = [field.name for field in fields if field.default is field.default_factory is dataclasses.MISSING]
+    return {"type": "object", "properties": members, "required": required}
+
+
+def _choices(values: Any) -> Schema:
+    return _reduced({"enum": models.stored(values)})
+
+
+def _of_pydantic(kind: Any) -> Schema:
+    """Return pydantic's own schema, but for the values that `models.stored` writes instead of its JSON."""
+    generator = import_module("pydantic.json_schema").GenerateJsonSchema
+
+    def ser_schema(self: Any, schema: Schema) -> Any:
+        if schema.get("when_used", "always").startswith("json"):
+            return None
+        is_unknown = schema["type"] == "function-plain" and "return_schema" not in schema
+        return {} if is_unknown else generator.ser_schema(self, schema)
+
+    methods: dict[str, Any] = {"ser_schema": ser_schema, "handle_invalid_for_json_schema": lambda *_: {}}
+    for scalar in (bytes, UUID, Decimal, datetime.date, datetime.datetime):
+        methods[f"{scalar.__name__.lower()}_schema"] = lambda *_, scalar=scalar: dict(_SCALARS[scalar])
+    stored = type("Stored", (generator,), methods)
+    return _reduced(kind.model_json_schema(mode="serialization", schema_generator=stored))
+
+
+def _reduced(schema: Any) -> Schema:
+    """Return a schema with only those keywords that the cluster has, and judges as Python does."""
+    if not isinstance(schema, dict):
+        return {}
+    kept: Schema = {}
+    for name, value in schema.items():
+        match name:
+            case "properties" | "$defs":
+                kept[name] = {each: _reduced(member) for each, member in value.items()}
+            case "anyOf" | "oneOf":
+                kept["anyOf"] = [*map(_reduced, value)]
+            case "prefixItems" | "allOf":
+                kept[name] = [*map(_reduced, value)]
+            case "items" | "additionalProperties" if isinstance(value, dict):
+                kept[name] = _reduced(value)
+            case "required":
+                # A computed field is not stored.
+                kept[name] = [each for each in value if not schema.get("properties", {}).get(each, {}).get("readOnly")]
+            case "enum" | "const" if all(type(each) in _PLAIN for each in (value if name == "enum" else [value])):
+                kept[name] = value
+            case _ if name in _KEPT or (name in _BOUNDS and type(value) in (int, float)):
+                kept[name] = value
+    return kept

@@ -1,0 +1,234 @@
+"""Dataclasses and pydantic models as documents, and back. The client does not need pydantic itself.
+
+The field `id` is the document's `_id`, unless the class has a field that is stored under that name.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+from collections import abc, deque
+from collections.abc import Callable, Mapping
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache
+from importlib import import_module
+from types import NoneType, UnionType
+from typing import Any, Final, Literal, Union, get_args, get_origin, get_type_hints
+from uuid import UUID
+
+from raftdoc.client.errors import InvalidUse
+from raftdoc.client.typed import tagged_number, with_tagged_uuids
+
+CLASSES_MAX: Final = 1024
+"""How many classes are remembered with what follows from their fields."""
+UNIONS: Final = (Union, UnionType)
+LISTS: Final = {
+    **{kind: kind for kind in (list, tuple, set, frozenset, deque)},
+    abc.Sequence: list,
+    abc.MutableSequence: list,
+    abc.Set: frozenset,
+    abc.MutableSet: set,
+}
+"""The hints of values that are stored as arrays, each with the class that is read back."""
+MAPPINGS: Final = (dict, abc.Mapping, abc.MutableMapping)
+
+
+def is_pydantic(kind: object) -> bool:
+    return isinstance(kind, type) and hasattr(kind, "model_validate")
+
+
+def is_model(kind: object) -> bool:
+    """Return whether the objects of a class stand for documents. Those of the client do not, such as `Versioned`."""
+    return isinstance(kind, type) and _is_model_class(kind)
+
+
+@lru_cache(CLASSES_MAX)
+def _is_model_class(kind: type) -> bool:
+    if issubclass(kind, Mapping) or kind.__module__.startswith("raftdoc."):
+        return False
+    return dataclasses.is_dataclass(kind) or is_pydantic(kind)
+
+
+@lru_cache(CLASSES_MAX)
+def hints_of(kind: type) -> dict[str, Any]:
+    """Return the types of the fields of a dataclass.
+
+    Raises:
+        InvalidUse: a hint names something that its module does not have.
+    """
+    try:
+        hints = get_type_hints(kind, localns={kind.__name__: kind})
+    except NameError as error:
+        raise InvalidUse(f"the types of {kind.__name__} must be defined at the top of their module: {error}") from None
+    return {field.name: hints[field.name] for field in dataclasses.fields(kind)}
+
+
+@lru_cache(CLASSES_MAX)
+def id_name(kind: Any) -> str | None:
+    """Return the member of a class that is the `_id`, or None."""
+    if is_pydantic(kind):
+        names = [field.serialization_alias or name for name, field in kind.model_fields.items()]
+    else:
+        names = [field.name for field in dataclasses.fields(kind)]
+    return next((name for name in ("_id", "id") if name in names), None)
+
+
+def document_of(model: object) -> dict[str, Any]:
+    """Return an object as a document. An id of None is left out, so that the document gets one."""
+    members = stored(model)
+    if not isinstance(members, dict):
+        raise InvalidUse(f"a document must have fields, but {type(model).__name__} is stored as {members!r:.60}")
+    id = members.pop(id_name(type(model)), None)
+    return members if id is None else {"_id": id, **members}
+
+
+def stored(value: Any, other: Callable[[Any], Any] = lambda value: value) -> Any:
+    """Return a value of a model with the types that documents have. `other` converts those of no known type."""
+    match value:
+        case Enum():
+            return stored(value.value, other)
+        case None | bool() | str() | bytes() | Decimal() | datetime.datetime():
+            return value
+        case int() | float():
+            return tagged_number(value)
+        case datetime.date():
+            return datetime.datetime.combine(value, datetime.time(), datetime.UTC)
+        case UUID():
+            return with_tagged_uuids(value)
+        case Mapping():
+            return {_name(name): stored(member, other) for name, member in value.items()}
+        case list() | tuple() | set() | frozenset() | deque():
+            return [stored(element, other) for element in value]
+        case _ if is_pydantic(type(value)):
+            return stored(value.model_dump(by_alias=True, round_trip=True), _as_pydantic_writes)
+        case _ if is_model(type(value)):
+            return {field.name: stored(getattr(value, field.name), other) for field in dataclasses.fields(value)}
+    return other(value)
+
+
+def _name(name: object) -> object:
+    name = name.value if isinstance(name, Enum) else name
+    return str(name) if type(name) in (int, UUID) else name
+
+
+def _as_pydantic_writes(value: Any) -> Any:
+    """Return the JSON of a path, a URL, a duration and so on. That of a secret would be asterisks."""
+    if hasattr(value, "get_secret_value"):
+        return stored(value.get_secret_value(), _as_pydantic_writes)
+    return import_module("pydantic_core").to_jsonable_python(value, fallback=_numbers)
+
+
+def _numbers(value: Any) -> Any:
+    if type(value).__module__ != "numpy":
+        raise InvalidUse(f"this cannot be sent as JSON: {type(value).__name__} has no JSON type")
+    return value.tolist()
+
+
+def model_of(kind: Any, document: dict[str, Any]) -> Any:
+    """Return an object for a document that has Python's values. Members that its class lacks are left out.
+
+    Raises:
+        InvalidUse: the document does not fit the class.
+    """
+    members, name = dict(document), id_name(kind)
+    id = members.pop("_id", None)
+    if name is not None and "_id" in document:
+        members[name] = id
+    try:
+        return _built(kind, members)
+    except (TypeError, ValueError) as error:
+        raise InvalidUse(f"the document {id!r:.60} is not a valid {kind.__name__}: {error}") from error
+
+
+def _built(hint: Any, value: Any) -> Any:
+    """Return a stored value as a hint describes it.
+
+    Raises:
+        TypeError, ValueError: it is of another type.
+    """
+    origin, arguments = get_origin(hint) or hint, get_args(hint)
+    if origin in UNIONS:
+        return _one_of(arguments, value)
+    if origin is Literal:
+        return next((each for each in arguments if stored(each) == value), None) or _among(arguments, value)
+    if is_pydantic(origin):
+        return origin.model_validate(value, strict=False)
+    if is_model(origin):
+        return _dataclass(origin, _checked(dict, value))
+    if origin in LISTS:
+        elements = _checked(list, value)
+        is_fixed = origin is tuple and arguments and arguments[-1] is not ...
+        hints = arguments if is_fixed else [arguments[0] if arguments else Any] * len(elements)
+        return LISTS[origin]([_built(*pair) for pair in zip(hints, elements, strict=True)])
+    if origin in MAPPINGS:
+        key, item = arguments or (str, Any)
+        return {_key(key, name): _built(item, member) for name, member in _checked(dict, value).items()}
+    return _scalar(origin, value)
+
+
+def _scalar(kind: Any, value: Any) -> Any:
+    if isinstance(kind, type) and issubclass(kind, Enum):
+        return kind(value)
+    if kind is datetime.date:
+        return _checked(datetime.datetime, value).date()
+    if kind is float:
+        return _checked(int | float, value)
+    is_checked = kind in (NoneType, bool, int, str, bytes, Decimal, UUID, datetime.datetime)
+    return _checked(kind, value) if is_checked else value
+
+
+def _dataclass(kind: Any, members: dict[str, Any]) -> Any:
+    built = {}
+    for name, hint in hints_of(kind).items():
+        try:
+            if name in members:
+                built[name] = _built(hint, members[name])
+        except (TypeError, ValueError) as error:
+            raise ValueError(f"{name}: {error}") from error
+    later = {field.name: built.pop(field.name) for field in dataclasses.fields(kind) if _is_later(field, built)}
+    model = kind(**built)
+    for name, value in later.items():
+        object.__setattr__(model, name, value)
+    return model
+
+
+def _is_later(field: dataclasses.Field[Any], members: dict[str, Any]) -> bool:
+    return not field.init and field.name in members
+
+
+def _one_of(hints: tuple[Any, ...], value: Any) -> Any:
+    """Return a value as the hint that fits it. The first wins, but a class must not lose members that another has."""
+    if type(value) in hints and not isinstance(value, dict | list):
+        return value
+    if isinstance(value, dict):
+        hints = tuple(sorted(hints, key=lambda hint: len(value.keys() - _names(hint, value))))
+    faults = []
+    for hint in hints:
+        try:
+            return _built(hint, value)
+        except (TypeError, ValueError) as error:
+            faults.append(str(error))
+    raise ValueError("; ".join(faults))
+
+
+def _names(hint: Any, members: dict[str, Any]) -> abc.Iterable[str]:
+    return hint.model_fields if is_pydantic(hint) else hints_of(hint) if is_model(hint) else members
+
+
+def _key(hint: Any, name: str) -> Any:
+    if isinstance(hint, type) and issubclass(hint, Enum):
+        return next((each for each in hint if _name(each) == name), None) or hint(name)
+    return hint(name) if hint in (int, UUID) else name
+
+
+def _among(choices: tuple[Any, ...], value: Any) -> Any:
+    if value not in choices:
+        raise ValueError(f"it must be one of {choices}, not {value!r:.60}")
+    return value
+
+
+def _checked(kind: Any, value: Any) -> Any:
+    if not isinstance(value, kind):
+        raise TypeError(f"it must be {getattr(kind, '__name__', kind)}, not {value!r:.60}")
+    return value
