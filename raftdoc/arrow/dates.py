@@ -29,6 +29,11 @@ def nanoseconds_of(content: Any) -> int:
     return passed // _MICROSECOND * 1000 + (int(finest[1].ljust(3, "0")) if finest else 0)
 
 
+def is_usual(content: Any) -> bool:
+    """Return whether a date has the form that clients write, with milliseconds, and fits every unit."""
+    return isinstance(content, str) and len(content) == 24 and content[-1] == "Z" and "1678" < content < "2262"
+
+
 def digits_of(nanoseconds: int) -> tuple[int, int]:
     """Return the digits that a time needs before and after the point of its seconds. An int64 has 18 in all."""
     whole = 9 if abs(nanoseconds) < 2**63 else 12 if abs(nanoseconds) < 1000 * 2**63 else 15

@@ -11,7 +11,7 @@ from itertools import chain
 from types import NoneType
 from typing import Any, Final, NamedTuple
 
-from raftdoc.arrow.dates import digits_of, nanoseconds_of
+from raftdoc.arrow.dates import digits_of, is_usual, nanoseconds_of
 from raftdoc.tags import BINARY_TAG, DATE_TAG, DECIMAL_TAG, DOUBLE_TAG, LONG_TAG, OBJECT_ID_TAG, TAGS
 
 NAMES_MAX: Final = 1000
@@ -42,6 +42,7 @@ LONG: Final = Kind("long")
 DOUBLE: Final = Kind("double")
 TEXT: Final = Kind("text")
 OBJECT_ID: Final = Kind("objectId")
+_USUAL_DATE: Final = Kind("date", digits=(9, 3))
 _PLAIN: Final = {NoneType: NULL, bool: Kind("boolean"), float: DOUBLE, str: TEXT}
 
 
@@ -85,6 +86,8 @@ def kind_of(value: Any) -> Kind:
 def _tagged(tag: str, content: Any) -> Kind:
     """Return the type of a tagged scalar. It is JSON if Arrow has none."""
     try:
+        if tag == DATE_TAG and is_usual(content):
+            return _USUAL_DATE
         if tag == DATE_TAG:
             return _date(digits_of(nanoseconds_of(content)))
         if tag == DECIMAL_TAG:

@@ -62,7 +62,7 @@ class Portal:
 
     def __reduce__(self) -> tuple[type[Portal], tuple[()]]:
         """Pickle as a new portal, which starts its own thread in the other process."""
-        return Portal, ()
+        return CopiedPortal, ()
 
     def run(self, awaitable: Awaitable[T]) -> T:
         """Return the result of the awaitable.
@@ -111,6 +111,14 @@ class Portal:
         self._thread().end()
 
 
+class CopiedPortal(Portal):
+    """The portal of an unpickled object. Its thread ends with it: a task that gets a cursor cannot close it."""
+
+    def __del__(self) -> None:
+        if not sys.is_finalizing() and (thread := self._threads.get(os.getpid())) is not None:
+            thread.end(wait=False)
+
+
 class LoopThread:
     """An event loop in a thread of this process, which starts with the first call."""
 
@@ -143,13 +151,13 @@ class LoopThread:
             # Still under the lock: a loop that was told to stop would never run it, and the caller would wait for ever.
             return asyncio.run_coroutine_threadsafe(_awaited(awaitable), self._loop)
 
-    def end(self) -> None:
+    def end(self, *, wait: bool = True) -> None:
         with self._lock:
             self._has_ended = True
             loop, thread, self._loop = self._loop, self._thread, None
         if loop is not None and thread is not None:
             loop.call_soon_threadsafe(loop.stop)
-            if not self.is_current:
+            if wait and not self.is_current:
                 thread.join()
 
 

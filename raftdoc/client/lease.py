@@ -187,7 +187,7 @@ def _start(folder: Path | None, lock: IO[bytes] | None, deadline_s: float, meanw
         unless_started.callback(log.close)
         start = log.tell()
         process = subprocess.Popen(
-            [*own_command("server.embedded"), folder or sockets / "data", sockets],
+            [*own_command("server.embedded"), str(folder or sockets / "data"), str(sockets)],
             stdin=theirs,
             stdout=log,
             stderr=log,

@@ -23,7 +23,7 @@ from raftdoc.client.typed import tagged_number, with_tagged_uuids
 CLASSES_MAX: Final = 1024
 """How many classes are remembered with what follows from their fields."""
 UNIONS: Final = (Union, UnionType)
-LISTS: Final = {
+LISTS: Final[dict[Any, Any]] = {
     **{kind: kind for kind in (list, tuple, set, frozenset, deque)},
     abc.Sequence: list,
     abc.MutableSequence: list,
@@ -74,12 +74,12 @@ def id_name(kind: Any) -> str | None:
     return next((name for name in ("_id", "id") if name in names), None)
 
 
-def document_of(model: object) -> dict[str, Any]:
+def document_of(model: Any) -> dict[str, Any]:
     """Return an object as a document. An id of None is left out, so that the document gets one."""
     members = stored(model)
     if not isinstance(members, dict):
         raise InvalidUse(f"a document must have fields, but {type(model).__name__} is stored as {members!r:.60}")
-    id = members.pop(id_name(type(model)), None)
+    id = members.pop(id_name(model.__class__), None)
     return members if id is None else {"_id": id, **members}
 
 
