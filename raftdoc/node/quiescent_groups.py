@@ -28,7 +28,9 @@ CROWD_COUNT: Final = 128
 """A node with more awake and leaderless replicas than this is crowded."""
 CROWDED_IDLE_NS: Final = 50 * NS_PER_MS
 """On a crowded node, a group is idle after this time: it cannot afford seconds of heartbeats for each that wakes."""
-WAKES_PER_TICK: Final = 16
+BACKLOG_COUNT: Final = 256
+BACKLOG_WAKES_PER_TICK: Final = 4
+"""With more awake replicas than BACKLOG_COUNT, fewer wake: the node or a peer has not got through the earlier ones."""
 
 
 class QuiescentGroups:
@@ -144,8 +146,11 @@ class QuiescentGroups:
             for group in self.leaderless:
                 self._touch(self._replicas[group])
 
+    def _wakes_per_tick(self) -> int:
+        return BACKLOG_WAKES_PER_TICK if len(self.awake) > BACKLOG_COUNT else CAMPAIGNS_PER_TICK
+
     def _wake_leaders(self, now_ns: int) -> None:
-        for group in list(islice(self._to_wake, WAKES_PER_TICK)):
+        for group in list(islice(self._to_wake, self._wakes_per_tick())):
             del self._to_wake[group]
             replica = self._replicas.get(group)
             if replica is not None and replica.is_leader and (self._is_unfit or replica.core.should_wake):
@@ -153,12 +158,12 @@ class QuiescentGroups:
                 self._follow(replica)
 
     def _unpark_candidates(self, now_ns: int) -> None:
-        campaigns, count = self._campaigns, 0
-        while campaigns and campaigns[0][0] <= now_ns and count < CAMPAIGNS_PER_TICK:
+        campaigns, left = self._campaigns, self._wakes_per_tick()
+        while campaigns and campaigns[0][0] <= now_ns and left:
             due_ns, group = heappop(campaigns)
             if self.leaderless.get(group) == due_ns:
                 self.unpark(self._replicas[group], now_ns)
-                count += 1
+                left -= 1
 
     def _park(self, replica: Replica) -> None:
         if not replica.is_parked:

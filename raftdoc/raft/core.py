@@ -29,7 +29,7 @@ from raftdoc.raft.messages import (
     VoteRequest,
     VoteResponse,
 )
-from raftdoc.raft.quiescence import as_heartbeat, follow, wakes
+from raftdoc.raft.quiescence import as_heartbeat, campaign_delay_ns, follow, wakes
 from raftdoc.raft.reads import Asker, FollowerReads, refuse
 from raftdoc.raft.ready import LogMark, Ready, Rejection, RejectReason, Role
 from raftdoc.raft.settings import Configuration, RaftSettings, Random, Restored
@@ -508,11 +508,11 @@ class Raft:
         self.wake(now_ns)
 
     def _miss_leader(self, now_ns: int) -> None:
-        """Q3: start the election timer as if the last heartbeat had come W ago."""
+        """Q3: start the election timer of a quiescent follower."""
         state = self._state
         if state.is_quiescent:
             state.is_quiescent = False
-            state.reset_election_deadline(now_ns - state.settings.election_timeout_ns)
+            state.election_deadline_ns = now_ns + campaign_delay_ns(state)
 
     def _on_order(self, sender: NodeId, message: TimeoutNow | ReadIndexRequest, now_ns: int) -> None:
         state = self._state

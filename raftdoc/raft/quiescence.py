@@ -21,6 +21,8 @@ Source: the quiescence of ranges in CockroachDB; hibernate regions in TiKV.
 
 from __future__ import annotations
 
+from typing import Final
+
 from raftdoc.ids import NodeId
 from raftdoc.raft.messages import AppendEntries, HeartbeatResponse, Message, Quiesce, Quiesced, VoteRequest
 from raftdoc.raft.progress import ProgressState
@@ -28,6 +30,11 @@ from raftdoc.raft.quorum import has_quorum
 from raftdoc.raft.ready import Role
 from raftdoc.raft.replication import Replication
 from raftdoc.raft.state import State
+
+FIRST_TURN: Final = 0.125
+TURN: Final = 0.625
+SPREAD: Final = 0.25
+"""In election timeouts: when the first follower may campaign, how much later each next one, and the random part."""
 
 
 class Quiescence:
@@ -106,6 +113,19 @@ def follow(state: State, sender: NodeId, message: Quiesce) -> None:
     if is_led and is_level and state.is_hard_state_durable and state.installing is None:
         state.is_quiescing = state.is_quiescent = True
         state.send(sender, Quiesced(state.term, message.attempt, message.boot_id))
+
+
+def campaign_delay_ns(state: State) -> int:
+    """Return how long a follower waits after it has lost the node of its leader, which took W already.
+
+    Thousands of groups lose it at once, and the nodes are slow meanwhile. With random timeouts, many votes would be
+    split, and each costs another timeout. All followers have the same log, so they take turns, in an order that depends
+    on the group. The first one gives the others a moment to notice the loss too.
+    """
+    settings = state.settings
+    others = sorted({*state.configuration.voters, settings.node} - {state.leader})
+    turn = (others.index(settings.node) + settings.group) % len(others)
+    return int(settings.election_timeout_ns * (FIRST_TURN + turn * TURN + state.random.random() * SPREAD))
 
 
 def wakes(state: State, sender: NodeId, message: Message) -> bool:

@@ -42,9 +42,9 @@ def quiescent_leader() -> Lone:
     return lone
 
 
-def told(last_index: int = 2, live: frozenset[str] = BOTH) -> Lone:
+def told(last_index: int = 2, live: frozenset[str] = BOTH, group: int = 1) -> Lone:
     """Return a follower of n2 with two entries, which has just got `Quiesce`."""
-    lone = Lone(log=entries(1, 1, 1))
+    lone = Lone(log=entries(1, 1, 1), group=group)
     lone.core.on_liveness(live, lone.now_ns)  # type: ignore[arg-type]
     lone.step(N2, Quiesce(Term(1), Index(last_index), Term(1), 1, 5, 0, BootId(7)))
     return lone
@@ -197,6 +197,17 @@ def test_q3_a_follower_that_loses_its_leader_keeps_its_promise_and_then_campaign
     assert grants(lone)
     lone.tick()
     assert lone.role is Role.PRE_CANDIDATE
+
+
+def test_q3_followers_campaign_in_turns_that_depend_on_the_group() -> None:
+    delays_ms = []
+    for group in (2, 3):
+        lone = told(group=group)
+        lone.core.on_liveness(frozenset([N3]), lone.now_ns)
+        delays_ms.append((lone.core.campaigns_at_ns() - lone.now_ns) // MS)
+    first_ms, second_ms = delays_ms
+    assert 0 < first_ms < second_ms - W_MS // 3
+    assert second_ms <= W_MS
 
 
 def test_q3_a_follower_is_quiescent_again_if_its_leader_is_back_in_time() -> None:
