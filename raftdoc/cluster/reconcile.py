@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from itertools import chain
 
 from raftdoc.cluster.factory import ReplicaFactory
 from raftdoc.errors import NotHosted, RaftdocError
@@ -16,7 +17,7 @@ from raftdoc.node.node import Node
 from raftdoc.raft import Configuration
 from raftdoc.routing.directory import Directory
 from raftdoc.statemachine.catalog.access_records import AccessState
-from raftdoc.statemachine.catalog.machine import GroupRecord
+from raftdoc.statemachine.catalog.machine import CatalogMachine, GroupRecord
 from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.log.log import log_record
 
@@ -37,6 +38,8 @@ class Reconciler:
         self._set_peers = set_peers
         self._addresses: dict[NodeId, str] = {}
         self._access = AccessState()
+        self._seen: tuple[CatalogMachine, bool] | None = None
+        """The catalog of the last run, and whether it was current. A snapshot brings another one."""
 
     def run(self) -> None:
         """Create missing replicas, remove those of groups that are gone, and use new addresses of peers."""
@@ -46,27 +49,38 @@ class Reconciler:
         if catalog.access.may_revoke(self._access):
             self._node.access_index = catalog.applied_index
         self._access = catalog.access
-        renamed = [record for record in catalog.databases.values() if record.renamed_at]
-        self._node.renamed_at = {group: each.renamed_at for each in renamed for group in (each.group, *each.parts)}
-        records = catalog.groups
-        me, hosted = self._node.node, self._node.replicas.keys()
-        placed = {group for group, record in records.items() if me in record.replicas}
-        for group in sorted(placed - hosted):
-            self._create(records[group])
-        others = sorted(hosted - placed)
-        if self._directory.is_current:
-            for group in others:
-                if group in records:
-                    self._drop(group, NotHosted(group, records[group].replicas), is_gone=False)
-        # Safety: a group at or above next_group is not known to this node's catalog *yet*; only a
-        # group that the catalog has already numbered and no longer lists is gone.
-        for group in others:
-            if group != CATALOG_GROUP and group not in records and group < catalog.next_group:
-                self._drop(group, self._directory.missing(group), is_gone=True)
-        for group in self._factory.left_groups:
-            if group not in records and group < catalog.next_group:
-                self._node.record(log_record(group, tombstone=True))
-        self._directory.refresh()
+        # With thousands of databases, a look at each one after every change would take most of the node's time.
+        changed = catalog.take_changed_groups()
+        if self._seen != (catalog, self._directory.is_current):
+            self._seen = catalog, self._directory.is_current
+            known = chain(self._node.replicas, self._factory.left_groups, self._directory.noted_groups())
+            changed = {*catalog.groups, *known} - {CATALOG_GROUP}
+        owners = [catalog.owner_of(group) for group in changed]
+        if any(owner.renamed_at for owner in owners if owner) or not changed.isdisjoint(self._node.renamed_at):
+            renamed = [record for record in catalog.databases.values() if record.renamed_at]
+            self._node.renamed_at = {group: each.renamed_at for each in renamed for group in (each.group, *each.parts)}
+        self._follow(catalog, sorted(changed))
+        self._directory.refresh(changed)
+
+    def _follow(self, catalog: CatalogMachine, groups: list[GroupId]) -> None:
+        """Create or remove the replicas of these groups."""
+        node, records = self._node, catalog.groups
+        for group in groups:
+            record, is_hosted = records.get(group), group in node.replicas
+            if record is None:
+                # Safety: a group at or above next_group is not known to this node's catalog *yet*; only a
+                # group that the catalog has already numbered and no longer lists is gone.
+                if is_hosted and group < catalog.next_group:
+                    self._drop(group, self._directory.missing(group), is_gone=True)
+            elif node.node in record.replicas:
+                if not is_hosted:
+                    self._create(record)
+            elif is_hosted and self._directory.is_current:
+                self._drop(group, NotHosted(group, record.replicas), is_gone=False)
+        if not all(group in records for group in groups):
+            for group in self._factory.left_groups:
+                if group not in records and group < catalog.next_group:
+                    node.record(log_record(group, tombstone=True))
 
     def dial(self) -> None:
         """Use the new addresses of peers."""

@@ -6,7 +6,7 @@ group 0 first.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final
 
 from raftdoc.errors import NotFound
@@ -33,10 +33,10 @@ class Directory:
         """Where a peer is dialled now, if it has moved or was lost."""
         self._routes: dict[str, Replica] = {}
         """Open unsharded databases whose group is hosted here, by name: what every request looks up."""
-        self._records: Mapping[str, DatabaseRecord] = {}
+        self._records: dict[GroupId, DatabaseRecord] = {}
         """The databases as of the last `refresh`."""
         self._names: dict[GroupId, str] = {}
-        """The last names of the databases that are gone, by group, for requests that are still about them."""
+        """The names of the databases by group, as they were last seen here, for requests about a group that is gone."""
         self.unfinished: frozenset[str] = frozenset()
         """The names of the databases that are being restored."""
         self.is_current = False
@@ -86,28 +86,36 @@ class Directory:
         """
         return replica.core.configuration.is_voter(self._node.node) or self._node.level < CALLS_SINCE
 
-    def refresh(self) -> None:
-        """Update everything that depends on the catalog and on the hosted groups."""
+    def refresh(self, changed: Collection[GroupId]) -> None:
+        """Update what depends on the catalog and on the hosted groups, of which only these have changed."""
         # A new node does not know yet what the others do.
         self.access_number = self.catalog.access.number
         self.is_open = not self.catalog.access.users and (self.is_current or self.catalog.cluster_id is not None)
-        before, records = self._records, self.catalog.databases
-        self._records = records
-        outdated = [record for name, record in before.items() if records.get(name) is not record]
-        for record in outdated:
-            self._names.update(dict.fromkeys((record.group, *record.parts), record.name))
-        for group in list(self._names)[:-NAMES_MAX]:
-            del self._names[group]
-        changed = [record for name, record in records.items() if before.get(name) is not record]
-        self.unfinished = self.unfinished.difference([record.name for record in outdated]).union(
-            [record.name for record in changed if RESTORING in record.options]
-        )
-        self._routes = {
-            record.name: replica
-            for record in self.catalog.databases.values()
-            if record.state == "open" and not record.parts
-            if (replica := self._node.replicas.get(record.group)) is not None
-        }
+        # First all that is outdated: a name may have passed from one group to another.
+        for group in changed:
+            if (before := self._records.pop(group, None)) is not None:
+                self._routes.pop(before.name, None)
+                self.unfinished -= {before.name}
+        for group in changed:
+            if isinstance(record := self.catalog.groups.get(group), DatabaseRecord):
+                self._note(record)
+        if len(self._names) > len(self.catalog.groups) + 2 * NAMES_MAX:
+            gone = [group for group in self._names if group not in self.catalog.groups]
+            for group in gone[:-NAMES_MAX]:
+                del self._names[group]
+
+    def noted_groups(self) -> Collection[GroupId]:
+        """Return the groups of all databases as of the last `refresh`, shards included."""
+        return [group for record in self._records.values() for group in (record.group, *record.parts)]
+
+    def _note(self, record: DatabaseRecord) -> None:
+        self._records[record.group] = record
+        self._names.update(dict.fromkeys((record.group, *record.parts), record.name))
+        if RESTORING in record.options:
+            self.unfinished |= {record.name}
+        replica = self._node.replicas.get(record.group)
+        if record.state == "open" and not record.parts and replica is not None:
+            self._routes[record.name] = replica
 
     def is_complete(self, name: str | None) -> bool:
         """Return whether a database is known not to be a restore or a copy in the making. Only then may a node delete
@@ -140,7 +148,7 @@ class Directory:
 
     def missing(self, group: GroupId) -> NotFound:
         """Return the error for a group that does not exist any more; it names the database."""
-        name = self.database_of(group) or self._names.get(group)
+        name = self._names.get(group)
         return NotFound("group", str(group)) if name is None else NotFound("database", name)
 
     def nodes(self) -> dict[NodeId, NodeRecord]:

@@ -19,7 +19,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
-from raftdoc.ids import GroupId, NodeId, node_of
+from raftdoc.ids import NodeId, node_of
 from raftdoc.sharding.balance import Balance, of_replicas
 from raftdoc.sharding.view import GroupView, Load, Move, NodeView, View, apart_from, count_nodes
 
@@ -35,25 +35,25 @@ def choose(view: View, count: int) -> tuple[NodeId, ...]:
 
 def first_leader(view: View, replicas: Collection[NodeId]) -> NodeId:
     """Return which of the replicas is to lead a new group: the one that leads the fewest."""
-    led = dict.fromkeys(replicas, 0)
-    for group in view.groups:
-        if group.leader in led:
-            led[group.leader] += 1
+    return _leads_fewest(Counter([group.leader for group in view.groups]), replicas)
+
+
+def _leads_fewest(led: Counter[NodeId | None], replicas: Collection[NodeId]) -> NodeId:
     return min(replicas, key=lambda node: (led[node], node))
 
 
 def choose_all(view: View, count: int, group_count: int) -> list[tuple[tuple[NodeId, ...], NodeId]]:
     """Return where each of several new groups belongs, and which node is to lead it; nothing, if no node is alive."""
     chosen = []
-    for number in range(group_count):
-        replicas = choose(view, count)
+    loads, led = view.loads(), Counter([group.leader for group in view.groups])
+    for _ in range(group_count):
+        replicas = tuple(sorted(_fill(view, (), count, loads)))
         if not replicas:
             return []
-        leader = first_leader(view, replicas)
+        leader = _leads_fewest(led, replicas)
         chosen.append((replicas, leader))
-        # Only the loads matter: the number of the group is not known yet.
-        group = GroupView(GroupId(-1 - number), count, replicas, replicas, leader)
-        view = view._replace(groups=(*view.groups, group))
+        _shift(loads, (), replicas)
+        led[leader] += 1
     return chosen
 
 

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 from raftdoc.cluster.view import ClusterView, node_groups_max_at
 from raftdoc.database.descriptions import DatabaseInfo, ShardInfo
 from raftdoc.document.shard_hash import spans
 from raftdoc.errors import Conflict, InvalidRequest, NoLeader, NotFound, OutcomeUnknown, shown, unknown_member
 from raftdoc.ids import CATALOG_GROUP, NodeId
-from raftdoc.limits import NODE_GROUPS_MAX, SHARDS_MAX
+from raftdoc.limits import NODE_GROUPS_MAX, NS_PER_S, SHARDS_MAX
 from raftdoc.node.node import Node
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.fan_out import fan_out
@@ -18,10 +18,14 @@ from raftdoc.routing.leaders import Leaders
 from raftdoc.routing.outcomes import applied, not_applied, result_of
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
-from raftdoc.sharding import View, choose_all, count_nodes
+from raftdoc.sharding import NodeView, View, choose_all, count_nodes
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
 from raftdoc.statemachine.outcome import Outcome
+
+GROUPS_PER_SPARE: Final = 128
+SPARE_NS: Final = 5 * NS_PER_S
+"""For so many groups of the cluster, one more place is chosen ahead; and for how long that choice holds."""
 
 
 class Catalog:
@@ -42,6 +46,10 @@ class Catalog:
         self._leaders = leaders
         self._replica_count = replica_count
         self._node_groups_max = node_groups_max
+        self._spare: list[tuple[tuple[NodeId, ...], NodeId]] = []
+        self._spare_nodes: list[NodeView] = []
+        self._spare_ns = 0
+        """Places for the next groups, the state of the nodes for which they were chosen, and when that was."""
 
     async def create(self, request: Request, name: str, options: dict[str, object]) -> tuple[Outcome, DatabaseInfo]:
         """Create a database and wait until it accepts writes. The result is not `created` if it existed with the same
@@ -111,7 +119,18 @@ class Catalog:
                 return [(known.placement, known.placement[0])] * group_count
             await self._router.back_off(attempt, deadline_ns, NoLeader(obstacle))
             attempt += 1
-        return choose_all(self._views.view(), self._replica_count, group_count)
+        return self._choose(group_count)
+
+    def _choose(self, group_count: int) -> list[tuple[tuple[NodeId, ...], NodeId]]:
+        """Return the places of new groups. A choice looks at every group, so a large cluster makes some ahead."""
+        nodes = [node._replace(free_bytes=node.free_bytes and 1) for node in self._views.nodes().values()]
+        now_ns = self._node.clock.now_ns() if len(self._directory.catalog.groups) >= GROUPS_PER_SPARE else 0
+        if len(self._spare) < group_count or nodes != self._spare_nodes or not 0 <= now_ns - self._spare_ns < SPARE_NS:
+            view = self._views.view()
+            self._spare = choose_all(view, self._replica_count, group_count + len(view.groups) // GROUPS_PER_SPARE)
+            self._spare_nodes, self._spare_ns = nodes, now_ns
+        chosen, self._spare = self._spare[:group_count], self._spare[group_count:]
+        return chosen
 
     async def finish_opening(self, record: DatabaseRecord, deadline_ns: int) -> None:
         """Tell the groups of a sharded database what they serve, then open it. Safe to repeat."""

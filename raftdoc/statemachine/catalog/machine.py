@@ -81,6 +81,7 @@ class CatalogMachine:
         self._rebalancing = load_rebalancing(engine, keys)
         self._access = load_access(engine, keys)
         self._backups = load_backups(engine, keys)
+        self._changed_groups: set[GroupId] = set()
         self._ahead: Ahead[CatalogSlice] = Ahead()
 
     @property
@@ -131,6 +132,11 @@ class CatalogMachine:
     def groups(self) -> Mapping[GroupId, GroupRecord]:
         """Where each group is: the first group of every database, then the other shards."""
         return MappingProxyType(self._groups)
+
+    def take_changed_groups(self) -> set[GroupId]:
+        """Return the groups whose record was set or removed since the last call, or since the state was loaded."""
+        changed, self._changed_groups = self._changed_groups, set()
+        return changed
 
     def owner_of(self, group: GroupId) -> DatabaseRecord | None:
         """Return the record of the database that a group belongs to, whatever its state."""
@@ -232,7 +238,9 @@ class CatalogMachine:
         self._nodes = target.nodes
         self._databases = target.databases
         self._shards = target.shards
-        self._groups = _groups(self._databases, self._shards)
+        if target.changed_groups:
+            self._groups = _groups(self._databases, self._shards)
+            self._changed_groups |= target.changed_groups
         self._next_group = target.next_group
         self._rebalancing = target.rebalancing
         self._access = target.access

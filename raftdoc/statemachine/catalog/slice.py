@@ -44,6 +44,7 @@ class CatalogSlice:
     __slots__ = (
         "access",
         "backups",
+        "changed_groups",
         "cluster",
         "databases",
         "handlers",
@@ -77,17 +78,20 @@ class CatalogSlice:
         self.rebalancing = rebalancing
         self.access = access
         self.backups = dict(backups)
+        self.changed_groups: set[GroupId] = set()
+        """The groups whose record was set or removed."""
 
     def foresee(self, commands: Sequence[Command]) -> None:
         """Do nothing: the whole catalog is in memory."""
 
     def set_database(self, record: DatabaseRecord) -> None:
         self.databases[record.name] = record
+        self.changed_groups.add(record.group)
         stored = record if record.renamed_at else record[:-1] if record.parts else record[:-2]
         self._put(f"{DATABASE_PREFIX}{record.name}", encode_record(stored))
 
     def remove_database(self, name: str) -> None:
-        del self.databases[name]
+        self.changed_groups.add(self.databases.pop(name).group)
         self._put(f"{DATABASE_PREFIX}{name}", None)
         if name in self.backups:
             self.remove_backup(name)
@@ -111,10 +115,12 @@ class CatalogSlice:
             self.set_database(record)
         else:
             self.shards[record.group] = record
+            self.changed_groups.add(record.group)
             self._put(_shard_name(record.group), encode_record(record))
 
     def remove_shard(self, group: GroupId) -> None:
         del self.shards[group]
+        self.changed_groups.add(group)
         self._put(_shard_name(group), None)
 
     def set_node(self, record: NodeRecord) -> None:

@@ -151,6 +151,8 @@ async def test_many_groups_expire_documents_and_survive_a_death_and_a_restart() 
         for start in range(0, len(names), 20):
             batch = names[start : start + 20]
             await asyncio.gather(*[database.create_database(world.request(), name, {}) for name in batch])
+        led_counts = [sum(each.is_leader for each in world.node(id).replicas.values()) for id in world.ids]
+        assert min(led_counts) > MANY // 5, led_counts
         await database.create_index(world.request(), "t7", "c", {"fields": {"t": 1}, "expire_after_s": 3})
         body = b'{"_id":1,"t":{"$date":{"$numberLong":"%d"}}}' % world.node(N1).clock.wall_ms()
         await database.put_document(world.request(), "t7", "c", 1, body, if_match=None, if_none_match=False)
