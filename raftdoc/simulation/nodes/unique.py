@@ -104,7 +104,8 @@ class UniqueClient(InShards):
         """
         steps: list[Callable[[], Awaitable[bool]]] = [self._is_ready]
         steps += [partial(self._take, [_put(f"last{value}", value)]) for value in VALUES]
-        for step in [*steps, partial(self._read, CENSUS, [*VALUES])]:
+        steps.append(partial(self._read, CENSUS, [*VALUES]))
+        for step in steps:
             while True:
                 if await step():
                     break
