@@ -43,7 +43,11 @@ def read_first_user(file: Path) -> FirstUser:
 
 
 async def create_first_user(database: Database, user: FirstUser) -> None:
-    """Return when the cluster has a user: this one, with the role root, unless it has had others."""
+    """Return when the cluster has a user: this one, with the role root, unless it has had others.
+
+    A cluster that has begun without one of its first nodes can have users only when that node has started.
+    """
+    has_warned = False
     while True:
         request = database.access.own_request(ATTEMPT_MS_MAX)
         try:
@@ -55,8 +59,9 @@ async def create_first_user(database: Database, user: FirstUser) -> None:
         except PreconditionFailed:
             return  # Another node was faster.
         except UpgradeUnfinished as error:
-            log.warning("the first user cannot be created at this start reason=%s", error.detail)
-            return
+            if not has_warned:
+                log.warning("the cluster stays open until the first user can be created reason=%s", error.detail)
+            has_warned = True
         except NOT_NOW as error:
             log.debug("the first user cannot be created yet reason=%s", error)
         await asyncio.sleep(ASK_AGAIN_S)

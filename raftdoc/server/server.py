@@ -18,6 +18,7 @@ from typing import Any, Protocol
 
 import uvloop
 
+from raftdoc.auth.authenticator import FIRST_WITH_USERS
 from raftdoc.errors import Fatal
 from raftdoc.server import systemd
 from raftdoc.server.crash import EXIT_INTERRUPTED, crash, refuse_optimised_python, watch_threads
@@ -142,7 +143,10 @@ async def _live(runtime: Runtime, settings: Settings, oversight: Oversight) -> N
             # A cluster of one is ready within moments, and a program may wait for it.
             await asyncio.sleep(min(READY_LOOK_S, next(looks) * READY_LOOK_S / 50))
         if first_user is not None:
-            await create_first_user(runtime.database, first_user)
+            locking = tasks.create_task(create_first_user(runtime.database, first_user))
+            # Below that cluster version, the user waits for other nodes, and whoever starts them waits for this one.
+            if runtime.database.level >= FIRST_WITH_USERS:
+                await locking
         await oversight.on_ready(runtime)
 
 
