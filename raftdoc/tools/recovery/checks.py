@@ -7,7 +7,8 @@ from pathlib import Path
 
 from raftdoc.client import control
 from raftdoc.errors import InvalidSettings, LogCorrupt, StateCorrupt, WrongStore
-from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, NodeId, StoreId
+from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, NodeId, StoreId, node_of
+from raftdoc.server.cores import processes
 from raftdoc.statemachine.catalog.records import NodeRecord
 from raftdoc.tools.console import complain
 from raftdoc.tools.recovery.reports import Report
@@ -94,6 +95,20 @@ def refusal_of_survivors(cluster: ClusterId, catalog: Catalog, me: NodeId, survi
             "a proxy at the http_advertise of a node counts as that node: if there is one, stop it too",
         ]
     return []
+
+
+def refusal_of_processes(path: Path, catalog: Catalog, me: NodeId, survivors: tuple[NodeId, ...]) -> list[str]:
+    """Return why to refuse survivors that are only some of the processes of a node with several cores."""
+    if firsts := sorted({*map(node_of, survivors)}.difference(survivors)):
+        return [f"add {', '.join(firsts)} to the survivors: the later processes of a node cannot run without its first"]
+    known = {id_ for id_, record in catalog.nodes.items() if record.state != "removed"}
+    folders = {process.id(me): process.folder(path) for process in processes.find(path).joined}
+    return [
+        f"add {id_} to the survivors, and recover {folder} too: it has its own groups, which would be lost. "
+        "If that folder is damaged, move it away"
+        for id_, folder in folders.items()
+        if id_ in known and id_ not in survivors
+    ]
 
 
 def _answers(cluster: ClusterId, record: NodeRecord) -> bool:

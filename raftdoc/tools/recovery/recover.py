@@ -9,7 +9,7 @@ from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.tools.console import EXIT_BAD_NEWS, complain, show, table
 from raftdoc.tools.recovery import rewrite as recovery
 from raftdoc.tools.recovery.agreement import agree, share_of
-from raftdoc.tools.recovery.checks import check_node, refusal_of_reports, refusal_of_survivors
+from raftdoc.tools.recovery.checks import check_node, refusal_of_processes, refusal_of_reports, refusal_of_survivors
 from raftdoc.tools.recovery.reports import read_report, report_of, write_report
 from raftdoc.tools.recovery.rewrite import Catalog, GroupPlan
 from raftdoc.tools.recovery.stopped_node import open_stopped
@@ -46,7 +46,8 @@ def recover(path: Path, survivors: tuple[NodeId, ...], files: list[Path], *, is_
             agreement = agree([report for report in reports.values() if report] or [own])
             todo, catalog, corrected = agreement
             changed = list(share_of(node, own, agreement))
-    if reasons := refusal_of_survivors(own.cluster, catalog, me, survivors):
+    reasons = refusal_of_survivors(own.cluster, catalog, me, survivors)
+    if reasons := reasons or refusal_of_processes(path, catalog, me, survivors):
         complain(*reasons)
         return EXIT_BAD_NEWS
     lost, damaged = recovery.lost_databases(catalog, survivors), recovery.damaged_databases(catalog, survivors)

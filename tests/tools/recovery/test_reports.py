@@ -239,6 +239,30 @@ def test_survivors_show_the_same_plan_only_if_they_had_the_same_reports(
     assert (first != second) == is_old
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("folder", "names", "missing"), [("n1", "n1", "n1~2"), ("n1/cores/2", "n1~2", "n1"), ("n1", "n1,n1~2", "")]
+)
+def test_the_processes_of_a_node_survive_together(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    folder: str,
+    names: str,
+    missing: str,
+) -> None:
+    """Else a recovery gives up the groups that are on the same disk, or a process that the others need."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(checks, "_answers", lambda cluster, record: False)
+    monkeypatch.setitem(globals(), "ALL", "n1 n1~2 n2 n3 n4")
+    make(tmp_path / "n1", 1)
+    make(tmp_path / "n1~2", 1)
+    Path("n1/cores").mkdir()
+    Path("n1~2").rename("n1/cores/2")
+    assert main(["cluster", "recover", folder, "--survivors", names, "--accept-data-loss"]) == (1 if missing else 0)
+    assert re.findall(r"add (\S+) to the survivors", capsys.readouterr().err) == missing.split()
+
+
 @pytest.mark.usefixtures("survivors")
 def test_a_report_replaces_no_file_but_a_report(capsys: pytest.CaptureFixture[str]) -> None:
     for file in Path("n1/identity.json"), next(Path("n2/log").glob("*.log")):
