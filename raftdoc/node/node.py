@@ -600,6 +600,7 @@ class Node:
                 pong = self.staleness.pong(peer, message, self.awake.values(), now_ns, self.clock.wall_ms())
                 self._outbox.put(peer, group, pong)
                 self.applying.heard(peer, self.awake.values(), now_ns)
+                self.quiescent.compare(peer, message.applied, now_ns)
             elif kind is Pong:
                 self.staleness.heard(peer, message, now_ns, self.clock.raw_ns())
             elif kind is ReplicaLoads:

@@ -10,12 +10,12 @@ a crowded node these are parked too, and each tick takes out those whose timeout
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from heapq import heappop, heappush
 from itertools import islice
 from typing import Final
 
-from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.campaigns import CAMPAIGNS_PER_TICK
 from raftdoc.node.health import Verdict
@@ -120,6 +120,18 @@ class QuiescentGroups:
         for replica in self._replicas.values():
             replica.core.on_restart(peer, now_ns)
             self._follow(replica)
+
+    def compare(self, peer: NodeId, applied: Iterable[tuple[GroupId, Index]], now_ns: int) -> None:
+        """Wake the quiescent replicas of which a voter has applied more (Q6). They have missed a change of leader."""
+        if not self.quiescent_count:
+            return
+        for group, index in applied:
+            replica = self._replicas.get(group)
+            if replica is None or not replica.is_parked or index <= replica.quiesced_index:
+                continue
+            if replica.core.is_quiescent and replica.core.configuration.is_voter(peer):
+                replica.core.wake(now_ns)
+                self._touch(replica)
 
     def tick(self, verdict: Verdict, now_ns: int, *, is_unfit: bool) -> None:
         """Tell the parked replicas what has changed, and wake some. `is_unfit`: this node should not lead."""

@@ -15,6 +15,7 @@ For liveness, a replica wakes:
         anything else happens, the follower is quiescent again
     Q4  a leader, when a live peer asks for votes: that peer has missed `Quiesce`, or has woken alone
     Q5  a leader, when no quorum is live, or a live peer is not known to be quiescent
+    Q6  any replica, when its host learns that a voter has applied more: it cannot hear the new leader
 
 Source: the quiescence of ranges in CockroachDB; hibernate regions in TiKV.
 """

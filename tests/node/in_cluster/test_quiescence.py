@@ -171,3 +171,19 @@ async def test_many_groups_expire_documents_and_survive_a_death_and_a_restart() 
         await world.until("it is ready", lambda: not world.database(N3).readiness(), timeout_s=5)
         assert all(map(world.leader_of, names))
         await until_quiescent(world)
+
+
+@pytest.mark.extended
+async def test_a_follower_that_cannot_hear_a_new_leader_does_not_say_that_nothing_has_changed() -> None:
+    async with World(3, quiesce_after_ms=100) as world:
+        await prepare(world)
+        follower, heir, leader = replicas(world)
+        world.hub.cut(N1, N2)
+        await let_pass(3)
+        await until_quiescent(world)
+        leader.core.transfer(N2, world.node(N3).clock.now_ns())
+        world.node(N3).touch(leader)
+        await world.until("it has handed over", lambda: heir.is_leader)
+        assert (await put(world, N2)).is_ok
+        feeds = world.database(N1).components.feeds
+        await world.until("feeds go elsewhere", lambda: feeds.lack_of(follower), timeout_s=15)
