@@ -203,6 +203,11 @@ class Reads:
         except (NotFound, Moved, IsView):
             return None
 
+    def version_here(self, request: Request, database: str) -> tuple[Replica, Index] | None:
+        """Return a value that stays equal only while `stored_here` returns the same."""
+        replica = self._replica_here(request, database)
+        return None if replica is None else (replica, replica.machine.applied_index)
+
     def has_outcome_here(self, request: Request, database: str, key: str) -> bool | None:
         """Return whether this node knows an outcome under an idempotency key; None if it has no replica."""
         if self._replica_here(request, database) is None:

@@ -62,6 +62,11 @@ class ContentionQueues:
         wants = self._wants.get((*subject[:2], b""))
         return wants is not None and document is not None and wants(document)
 
+    def is_taken(self, subject: Subject) -> bool:
+        """Return whether a writer would have to wait for its turn."""
+        turn = self._turns.get(subject)
+        return turn is not None and turn.locked()
+
     @asynccontextmanager
     async def turn(
         self, database: str, collection: str, deadline_ns: int, *, key: bytes = b"", wants: Wants | None = None

@@ -59,6 +59,15 @@ class Modification(NamedTuple):
         )
 
 
+class _Seen(NamedTuple):
+    """A document as this node had it. To read a large one again would hold up the event loop once more."""
+
+    stored: StoredDocument
+    version: object
+    byte_count: int
+    """Of the document and its change together."""
+
+
 class LongChanges:
     def __init__(self, writes: Writes, reads: Reads, queries: Queries) -> None:
         self._writes = writes
@@ -68,16 +77,18 @@ class LongChanges:
 
     def modify(self, request: Request, database: str, modification: Modification) -> Awaitable[Outcome]:
         """Change a document; the awaitable has the outcome, which is ok."""
-        byte_count = self._bytes_if_long(request, database, modification)
-        if byte_count is None:
+        seen = self._seen_if_long(request, database, modification)
+        if seen is None:
             return self._propose(request, database, modification)
-        if byte_count > AT_ONCE_BYTES_MAX:
-            request.allow_time_for(byte_count)
-            return self._modify_in_turn(request, database, modification)
-        return self._modify_long(request, database, modification)
+        if seen.byte_count > AT_ONCE_BYTES_MAX:
+            request.allow_time_for(seen.byte_count)
+            # The change whose turn it is outdates the document, and each that waits would keep a copy.
+            is_behind = self._turns.is_taken((database, modification.collection, modification.step[1]))
+            return self._modify_in_turn(request, database, modification, None if is_behind else seen)
+        return self._modify_long(request, database, modification, seen)
 
-    def _bytes_if_long(self, request: Request, database: str, modification: Modification) -> int | None:
-        """Return the size of document and change together. None: apply is quick enough.
+    def _seen_if_long(self, request: Request, database: str, modification: Modification) -> _Seen | None:
+        """Return the document of a long change. None: apply is quick enough.
 
         Estimate by the document as this node has it: a little old, perhaps, and good enough.
         """
@@ -89,18 +100,27 @@ class LongChanges:
             return None
         change = modification.changes[modification.step[3]]
         byte_count = len(stored.body) + len(change[1])
-        return byte_count if byte_count > AT_ONCE_BYTES_MAX or effort_of_change(change, stored.body) > LONG_US else None
+        if byte_count <= AT_ONCE_BYTES_MAX and effort_of_change(change, stored.body) <= LONG_US:
+            return None
+        return _Seen(stored, self._reads.version_here(reading, database), byte_count)
 
-    async def _modify_in_turn(self, request: Request, database: str, modification: Modification) -> Outcome:
+    async def _modify_in_turn(
+        self, request: Request, database: str, modification: Modification, seen: _Seen | None
+    ) -> Outcome:
         """Wait for the earlier changes of a large document. Of several that begin together, only one could succeed."""
         async with self._turns.turn(database, modification.collection, request.deadline_ns, key=modification.step[1]):
-            return await self._modify_long(request, database, modification)
+            return await self._modify_long(request, database, modification, seen)
 
-    async def _modify_long(self, request: Request, database: str, modification: Modification) -> Outcome:
+    async def _modify_long(
+        self, request: Request, database: str, modification: Modification, seen: _Seen | None
+    ) -> Outcome:
         reading = self._reads.near(request, database, modification.collection, modification.document)
         for _ in range(ATTEMPTS_MAX):
             await self._reads.barrier(reading, database)
-            stored = self._reads.stored_here(reading, database, modification.collection, modification.step[1])
+            if seen is not None and seen.version == self._reads.version_here(reading, database):
+                stored: StoredDocument | None = seen.stored
+            else:
+                stored = self._reads.stored_here(reading, database, modification.collection, modification.step[1])
             if stored is None or modification.step[2] not in (None, stored.revision):
                 break
             result = await self._queries.aside(_result, modification, stored, self._reads.wall_ms())

@@ -16,8 +16,9 @@ from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import Changed
 from raftdoc.errors import NotFound, PreconditionFailed, UpdateRefused
 from raftdoc.ids import REVISION_ORDINAL_BITS
+from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.documents.update_steps import ChangeKind, ReturnDocument
-from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.outcome import Outcome, StoredDocument
 from tests.database.world import World
 
 ELEMENTS = 20_000
@@ -62,6 +63,22 @@ async def test_apply_gets_the_result_of_a_long_change(world: World) -> None:
     assert (document["n"], len(document["a"]), document["a"][:2]) == (1, ELEMENTS - 2, [0, 3])
     assert outcome.data == {"modified": True, "document": None}
     assert entries_beside(world) == 0
+
+
+@pytest.mark.extended
+async def test_a_large_document_is_read_once_for_its_change(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    database, get, sizes = world.database("n1"), DatabaseMachine.get, []
+    await database.create_document(world.request(), "shop", "c", "a", b'{"_id":"a","s":"%b"}' % (b"x" * 5 * BYTES_MAX))
+
+    def counted(machine: DatabaseMachine, collection: str, key: bytes) -> StoredDocument | None:
+        stored = get(machine, collection, key)
+        sizes.append(stored and len(stored.body))
+        return stored
+
+    monkeypatch.setattr(DatabaseMachine, "get", counted)
+    terms: dict[str, Any] = {"kind": ChangeKind.UPDATE, "if_match": None, "bytes_max": 6 * BYTES_MAX}
+    await database.patch_document(world.request(timeout_ms=60_000), "shop", "c", "a", body={"$inc": {"n": 1}}, **terms)
+    assert len(sizes) == 1
 
 
 async def test_changes_for_which_an_entry_has_no_room_are_done_once_with_the_next(
