@@ -1,0 +1,70 @@
+"""The example for JavaScript has sound types, and works while nodes fail."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+
+import pytest
+
+from raftdoc import Client
+from raftdoc.client.control import call
+from raftdoc.testing import LocalCluster
+
+pytestmark = [pytest.mark.extended, pytest.mark.processes]
+REPOSITORY = Path(__file__).resolve().parents[2]
+EXAMPLE = REPOSITORY / "examples" / "javascript"
+COMPILER = REPOSITORY / "tests" / "ui" / "node_modules" / ".bin" / "tsc"
+
+
+@pytest.mark.skipif(not COMPILER.exists(), reason="needs TypeScript: npm ci --prefix tests/ui")
+def test_the_types_agree() -> None:
+    found = subprocess.run([COMPILER, "--project", EXAMPLE], capture_output=True, text=True, check=False)
+    assert (found.stdout, found.returncode) == ("", 0)
+
+
+@contextmanager
+def losing_answers(url: str, statuses: list[int]) -> Iterator[str]:
+    """Yield the URL of a proxy that passes writes on, and loses their answers."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            body, key = self.rfile.read(int(self.headers["Content-Length"])), self.headers["Idempotency-Key"]
+            answer = call("POST", url + self.path, body, content_type="application/json", idempotency_key=key)
+            statuses.append(answer.status)
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as proxy:
+        threading.Thread(target=proxy.serve_forever).start()
+        try:
+            yield f"http://127.0.0.1:{proxy.server_port}"
+        finally:
+            proxy.shutdown()
+
+
+@pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
+def test_a_lost_answer_counts_once_and_the_feed_outlasts_its_node() -> None:
+    lost: list[int] = []
+    with LocalCluster(1) as cluster, Client(cluster.urls) as client, losing_answers(cluster.urls[0], lost) as proxy:
+        stock = client.create_database("shop")["stock"]
+        command = ["node", EXAMPLE / "stock.mjs", proxy, *cluster.urls]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as program:
+            try:
+                assert program.stdout is not None
+                assert [program.stdout.readline().strip() for _ in range(10)] == [
+                    *("d1: ink 10", "d2: pen 3", "d2: pen 3", "d3: pad 5", "low: pen 3", "low: pad 5"),
+                    *("insert: ink 10", "insert: pad 5", "insert: pen 3", "following; delete an item to end"),
+                ]
+                cluster.kill("n1")
+                cluster.start("n1")
+                cluster.wait_ready()
+                stock.put("cap", {"qty": 1})
+                stock.delete("ink")
+                assert (program.stdout.read(), program.wait()) == ("insert: cap 1\n", 0)
+            finally:
+                program.kill()
+    assert lost[0] < 300
