@@ -6,6 +6,7 @@
     access             `login`, `logout`, `user`, `role`, `token`, and the choice of credentials
     copy_database      `raftdoc copy`
     import_documents   `raftdoc import`
+    from_mongodb       both of these, if they read a MongoDB or its dump
     export_documents   `raftdoc export`
     stored_files       `raftdoc files`
     recover            `raftdoc cluster recover`

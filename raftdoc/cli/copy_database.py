@@ -1,4 +1,4 @@
-"""`raftdoc copy`: copies a live database to a new one, on the same cluster or on another."""
+"""`raftdoc copy`: copies a live database to a new one, on the same cluster or on another, or from MongoDB."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ import asyncio
 import signal
 from typing import TYPE_CHECKING, Final
 
-from raftdoc.cli.commands import Subparsers, add_command, database_name, whole_number
+from raftdoc.cli import from_mongodb
+from raftdoc.cli.commands import Subparsers, add_command, database_name, named_path, whole_number
 from raftdoc.cli.connection import add_connection, for_other_cluster, options_of, refusal, urls_of
 from raftdoc.limits import SHARDS_MAX
 from raftdoc.tools.console import EXIT_BAD_NEWS, CannotRun, complain, counted, tell
@@ -20,6 +21,7 @@ DESCRIPTION = """\
   raftdoc copy shop shop-test
   raftdoc copy shop shop --url http://10.0.0.1:8101 --to http://10.1.0.1:8101
   raftdoc copy shop shop --url http://10.0.0.1:8101 --to http://10.1.0.1:8101 --follow
+  raftdoc copy mongodb://mongo1:27017/shop shop
 
 The new database has documents, options and indexes as of one point in time. It gets its name when it was read back and
 compared. If the command is interrupted, run it again: it resumes.
@@ -32,30 +34,65 @@ If the cluster of --to is locked, run `raftdoc login --url URL` for it first: --
 cluster that the database comes from. A login ends after twelve hours: then log in and run the command again. To follow
 for longer, use tokens: `raftdoc login --help` says where that of the other cluster goes.
 
-Exit code 0: it is copied. 1: a cluster refused, or the copy differs. 2: an argument is wrong, or a cluster needs a
-login before the copy can begin.
+A copy from MongoDB first reports what raftdoc cannot hold. It then copies documents, indexes, views and validators,
+compares them, and follows the changes also without --follow. It says when you can switch: stop all writes to MongoDB,
+press Ctrl-C, and wait for exit code 0. The URI's user needs the role `read`. The copy goes to the cluster of --url.
+
+Exit code 0: it is copied. 1: a cluster refused, something does not fit, or the copy differs. 2: an argument is wrong,
+or a cluster needs a login before the copy can begin.
 """
 ENDING: Final = (signal.SIGINT, signal.SIGTERM)
 
 
 def add_parser(commands: Subparsers) -> None:
     parser = add_command(
-        commands, "copy", run, summary="copy a database, also to another cluster", description=DESCRIPTION
+        commands,
+        "copy",
+        run,
+        summary="copy a database, also to another cluster or from MongoDB",
+        description=DESCRIPTION,
     )
     add_connection(parser)
-    parser.add_argument("database", type=database_name)
-    parser.add_argument("name", type=database_name, help="name of the new database")
+    parser.add_argument("database", type=_source, help="name of the database, or the URI of one in MongoDB")
+    parser.add_argument("name", type=_name, help="name of the new database")
     parser.add_argument("--to", metavar="URL", action="append", help="node of the other cluster (default: the same)")
     parser.add_argument(
         "--parts", metavar="N", type=whole_number(1, SHARDS_MAX), help="number of shards (default: as in the source)"
     )
     parser.add_argument("--follow", action="store_true", help="continue with the changes, until Ctrl-C")
+    mongodb = parser.add_argument_group("from MongoDB")
+    mongodb.add_argument("--dry-run", action="store_true", help="only report what would not fit")
+    from_mongodb.add_skip_misfits(mongodb)
+    mongodb.add_argument("--once", action="store_true", help="the writes have stopped already: do not wait for Ctrl-C")
+    mongodb.add_argument(
+        "--source-password-file", type=named_path, metavar="FILE", help="has the password of the URI's user"
+    )
+
+
+def _source(text: str) -> str:
+    return text if text.startswith(from_mongodb.SCHEMES) else _name(text)
+
+
+def _name(text: str) -> str:
+    if "/" in text and "@" in text:
+        # It may have a password, so it is not shown.
+        raise argparse.ArgumentTypeError("only the source can be a URI, and it must begin with mongodb://")
+    return database_name(text)
 
 
 def run(arguments: argparse.Namespace) -> int:
     from raftdoc.client.errors import RaftdocError
     from raftdoc.tools.backup.manifest import ArchiveFault
 
+    if arguments.database.startswith(from_mongodb.SCHEMES):
+        if arguments.to:
+            arguments.command_parser.error("a copy from MongoDB goes to the cluster of --url: leave out --to")
+        if arguments.once and arguments.follow:
+            arguments.command_parser.error("--follow waits for Ctrl-C, and --once does not: give only one of them")
+        return from_mongodb.copy(arguments, _until_signal)
+    for name in ("dry_run", "skip_misfits", "once", "source_password_file"):
+        if getattr(arguments, name):
+            arguments.command_parser.error(f"--{name.replace('_', '-')} is only for a copy from MongoDB")
     try:
         with Progress("records") as progress:
             asyncio.run(_copy(arguments, progress))

@@ -1,11 +1,13 @@
-"""`raftdoc import`: creates the documents of a file in a collection."""
+"""`raftdoc import`: creates the documents of a file in a collection, or a database of a dump."""
 
 from __future__ import annotations
 
 import argparse
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
+from raftdoc.cli import from_mongodb
 from raftdoc.cli.commands import Subparsers, add_command, not_empty, whole_number
 from raftdoc.cli.connection import add_connection, options_of, refusal, urls_of
 from raftdoc.errors import shown
@@ -22,6 +24,7 @@ writes them), CSV and similar tables, Excel, Parquet. Compression and byte order
   raftdoc import shop orders orders.csv --infer
   raftdoc import shop orders orders.csv --type price:decimal,at:date --upsert
   zcat dump.gz | raftdoc import shop orders -
+  raftdoc import shop dump/shop
 
 The columns address.city and address.zip become one object `address`. Cells are text, unless --infer or --type asks
 for other types; cells of Excel keep their types. A table is looked over before anything is created: if it can be read
@@ -32,20 +35,30 @@ where it stopped, and creates nothing twice. Documents that the database has ref
 file of their own. Until the import is complete, the database has a collection NAME.importing-... that marks it. After
 that, the same command starts a new import. The database is created if it does not exist.
 
+Without a collection, it reads a folder of mongodump into a new database, with indexes, views and validators. It first
+reports what raftdoc cannot hold. The database gets its name when it is complete and compared.
+
 Exit code 0: every document is there. 1: some are not (standard error lists them), or the cluster could not be
 reached. 2: the file cannot be read. 69: no node answers.
 """
 TYPE_HELP = f"types of columns: {', '.join(TYPES)}"
+OF_FILES: Final = (
+    *("upsert", "drop", "restart", "keep", "skip", "format", "id", "member", "encoding", "infer", "type", "decimal"),
+    *("dates", "delimiter", "header", "columns", "ignore_blanks", "verbatim", "sheet"),
+)
+"""The options that have no meaning for a dump."""
 
 
 def add_parser(commands: Subparsers) -> None:
     parser = add_command(commands, "import", run, summary="create documents from a file", description=DESCRIPTION)
     add_connection(parser)
     parser.add_argument("database", type=not_empty)
-    parser.add_argument("collection", type=not_empty)
-    parser.add_argument(
+    parser.add_argument("collection", type=not_empty, help="the collection; or a folder of mongodump, and then no file")
+    file = parser.add_argument(
         "file", type=not_empty, help="the file to read, a folder of such files, or - for the standard input"
     )
+    # With nargs="?", argparse would not find a file that comes after an option.
+    file.required = False
     parser.add_argument("--upsert", action="store_true", help="replace documents whose _id already exists")
     parser.add_argument("--drop", action="store_true", help="first drop the collection with its indexes and its schema")
     parser.add_argument(
@@ -60,7 +73,9 @@ def add_parser(commands: Subparsers) -> None:
         "--skip", type=whole_number(0, 10**12), default=0, metavar="COUNT", help="skip this many documents at the start"
     )
     parser.add_argument(
-        "--dry-run", action="store_true", help="print the documents that would be created, and create nothing"
+        "--dry-run",
+        action="store_true",
+        help="print the documents that would be created, or what does not fit of a dump; create nothing",
     )
     reading = parser.add_argument_group("how the file is read")
     reading.add_argument(
@@ -102,12 +117,17 @@ def add_parser(commands: Subparsers) -> None:
     tables.add_argument("--ignore-blanks", action="store_true", help="leave out the field of an empty cell")
     tables.add_argument("--verbatim", action="store_true", help="keep the apostrophe of cells such as '=1+1")
     tables.add_argument("--sheet", metavar="NAME", help="name of the sheet, if a spreadsheet has several")
+    from_mongodb.add_skip_misfits(parser.add_argument_group("dumps"))
 
 
 def run(arguments: argparse.Namespace) -> int:
     from raftdoc.tools.reporting_client import ReportingClient
     from raftdoc.tools.transfer.import_command import ImportJob, run_import
 
+    if arguments.file is None:
+        return _import_dump(arguments)
+    if arguments.skip_misfits:
+        arguments.command_parser.error("--skip-misfits is only for a folder of mongodump")
     if arguments.keep and (arguments.drop or arguments.restart):
         other = "--drop" if arguments.drop else "--restart"
         arguments.command_parser.error(f"--keep continues an import, and {other} starts again: give only one of them")
@@ -126,6 +146,16 @@ def run(arguments: argparse.Namespace) -> int:
         explain=partial(refusal, arguments),
     )
     return run_import(job)
+
+
+def _import_dump(arguments: argparse.Namespace) -> int:
+    folder = Path(arguments.collection)
+    if not folder.is_dir():
+        arguments.command_parser.error("give a collection and a file, or a folder of mongodump")
+    for name in OF_FILES:
+        if getattr(arguments, name):
+            arguments.command_parser.error(f"--{name.replace('_', '-')} has no meaning for a folder of mongodump")
+    return from_mongodb.import_folder(arguments, arguments.database, folder)
 
 
 def _read_options(arguments: argparse.Namespace) -> ReadOptions:

@@ -207,7 +207,7 @@ def _with_joined_tokens(argv: Sequence[str]) -> list[str]:
 
 def _refuse(argument: str, parser: argparse.ArgumentParser) -> NoReturn:
     # What follows may be a secret.
-    argument = argument.partition("=")[0]
+    argument = re.sub(r"(?s)://.*@", "://...@", argument).partition("=")[0]
     near = difflib.get_close_matches(argument, re.findall(r"--[\w-]+", parser.format_usage()), n=1)
     parser.error(f"unknown argument {argument}" + (f"; did you mean {near[0]}?" if near else ""))
 

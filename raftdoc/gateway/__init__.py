@@ -25,8 +25,8 @@ From the top down, which is also the path of a command:
     codec           BSON to JSON, and back
     settings        the settings
 
-BSON is encoded and decoded by the package `bson` of PyMongo, which comes with the extra `raftdoc[mongo]`; nothing else
-imports it, and nothing but the setting `mongo` loads this package.
+BSON is encoded and decoded by the package `bson` of PyMongo, which comes with the extra `raftdoc[mongo]`. A node loads
+this package only for the setting `mongo`. `tools.mongodb` uses its translations.
 
 Where it is decided:
 

@@ -2,6 +2,7 @@
 
     backup             takes, verifies, compacts and restores backups; copies databases
     transfer           imports and exports documents; uploads and downloads files
+    mongodb            moves a database in from a running MongoDB, or from its dump
     recovery           reads and repairs the data directories of stopped nodes
     bench              the load generator
     shell              the interactive shell

@@ -19,6 +19,7 @@ class Progress:
         self._is_shown = sys.stderr.isatty()
         self._started_s = time.monotonic()
         self._next_s = self._started_s
+        self._first_count = 0
 
     def __enter__(self) -> Progress:
         return self
@@ -27,6 +28,10 @@ class Progress:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         clear_line()
+
+    def begin(self, unit: str, count: int = 0) -> None:
+        """Start to count something else. An earlier run has done `count` of it, which says nothing about the speed."""
+        self._unit, self._first_count, self._started_s = unit, count, time.monotonic()
 
     def say(self, text: str) -> None:
         """Show what is done now, where that has no number."""
@@ -39,7 +44,8 @@ class Progress:
         now_s = time.monotonic()
         if self._is_shown and now_s >= self._next_s:
             self._next_s = now_s + INTERVAL_S
-            sys.stderr.write(f"\r\x1b[K{line(self._unit, count, share, now_s - self._started_s)}")
+            elapsed_s = (now_s - self._started_s) * max(1, count) / max(1, count - self._first_count)
+            sys.stderr.write(f"\r\x1b[K{line(self._unit, count, share, elapsed_s)}")
             sys.stderr.flush()
 
 

@@ -267,7 +267,7 @@ class NewDatabase:
         await self._send_call("PUT", "/restore", orjson.dumps({"note": {**note, ATTEMPT: self._attempt}, **more}))
         self._holder, self._last_note = self._attempt, note
 
-    async def _shut_out_late_writes(self) -> None:
+    async def shut_out_late_writes(self) -> None:
         """Continue as another attempt: a write that was sent twice may still wait on a node."""
         await self.settle()
         if self._last_note is not None:
@@ -292,7 +292,7 @@ class NewDatabase:
         """
         with suppress(NotFound):
             # Safety: a late drop, schema or index would undo what the users of the database do next.
-            await self._shut_out_late_writes()
+            await self.shut_out_late_writes()
             self._may_have_name = True
             await self._send_call("POST", "/rename", orjson.dumps({"to": self.name}))
         # If a response was lost, it has its name already; if it was deleted, this says so.
@@ -338,9 +338,9 @@ class NewDatabase:
             there.append(record)
         if there:
             _check(await self._write(collection, there))
-        await self._put_in_order(collection, records)
+        await self.put_in_order(collection, records)
 
-    async def _put_in_order(self, collection: str, records: Sequence[Record]) -> None:
+    async def put_in_order(self, collection: str, records: Sequence[Record]) -> None:
         """Give the stored documents of a capped collection their places. They were sent in any order."""
         pairs = [(record.id, record.order) for record in records if record.order]
         try:
@@ -417,7 +417,7 @@ class NewDatabase:
             for collection, run in groupby(rivals, key=attrgetter("collection")):
                 refused += await self._write(collection, list(run))
         for collection, records in newest.items():
-            await self._put_in_order(collection, list(records.values()))
+            await self.put_in_order(collection, list(records.values()))
         _check(refused)
 
     async def _write(self, collection: str, records: list[Record]) -> list[tuple[Record, dict[str, Any]]]:
@@ -524,7 +524,7 @@ class NewDatabase:
             ArchiveFault: names the collections that differ.
         """
         # Safety: no write may come after the comparison.
-        await self._shut_out_late_writes()
+        await self.shut_out_late_writes()
         found = (await read_checksums(self._client, self.stored_name)).member("checksums", dict)
         empty = str(Checksum())
         names = found.keys() | wanted.keys()
@@ -592,7 +592,7 @@ class NewDatabase:
                 for name in outdated:
                     await self._delete(f"{path}/indexes/{path_end(name, 'name_type')}")
                 # Safety: a late deletion would delete the next index of this name.
-                await self._shut_out_late_writes()
+                await self.shut_out_late_writes()
             try:
                 for index in missing:
                     await self._send_call("POST", f"{path}/indexes", orjson.dumps(index))
@@ -619,7 +619,7 @@ class NewDatabase:
             await self._drop(view.name)
         if any(view.name in there for view in changed):
             # Safety: a late deletion would delete the new view.
-            await self._shut_out_late_writes()
+            await self.shut_out_late_writes()
         for view in changed:
             await self._send_call("PUT", f"/collections/{segment_of(view.name)}", orjson.dumps(view.options))
         return taken

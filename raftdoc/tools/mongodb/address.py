@@ -1,0 +1,56 @@
+"""The URI of a MongoDB. No message has the URI itself, and `scrubbed` keeps its secrets out of those of the driver."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from typing import Final
+from urllib.parse import unquote, unquote_plus
+
+from raftdoc.tools.console import CannotRun
+
+NOT_VALID: Final = (
+    "the URI must have the form mongodb://USER:PASSWORD@HOST:PORT/DATABASE?OPTIONS, with valid options. In a user, "
+    "a password or an option, write @ : / ? % as %40 %3A %2F %3F %25"
+)
+_URI: Final = re.compile(
+    r"mongodb(?:\+srv)?://(?:(?P<user>[^:/?@]+)(?::(?P<password>[^:/?@]*))?@)?"
+    r"(?P<hosts>[^/?@]+)(?:/(?P<database>[^/?@.]*))?(?:\?(?P<options>[^@]*))?"
+)
+_SECRET_OPTION: Final = re.compile(r"(?:password|token|secret)\w*[=:]([^&;,]+)", re.IGNORECASE)
+
+
+@dataclass(frozen=True, slots=True)
+class Address:
+    uri: str = field(repr=False)
+    hosts: str
+    database: str
+    password: str | None = field(default=None, repr=False)
+    """One that the URI does not have."""
+    secrets: tuple[str, ...] = field(default=(), repr=False)
+
+    def __str__(self) -> str:
+        return f"{self.database} at {self.hosts}"
+
+    def scrubbed(self, text: str) -> str:
+        """Return a text without the secrets."""
+        for secret in self.secrets:
+            text = text.replace(secret, "***")
+        return text
+
+
+def parse_address(uri: str, database: str, password: str | None = None) -> Address:
+    """Return the parts of a URI. `database` counts if it names none.
+
+    Raises:
+        CannotRun: it is not valid. A password with an unescaped sign could be taken for any part, so none is shown.
+    """
+    found = _URI.fullmatch(uri)
+    if found is None:
+        raise CannotRun(NOT_VALID)
+    if password is not None and (found["user"] is None or found["password"] is not None):
+        raise CannotRun("with --source-password-file, the URI must have a user and no password: mongodb://USER@HOST")
+    written = [found["password"] or "", *_SECRET_OPTION.findall(found["options"] or "")]
+    secrets = {*written, *map(unquote, written), *map(unquote_plus, written), password or ""} - {""}
+    ordered = tuple(sorted(secrets, key=len, reverse=True))
+    return Address(uri, found["hosts"], unquote(found["database"] or "") or database, password, ordered)

@@ -1,0 +1,150 @@
+"""Reads the folder that `mongodump` writes for a database: NAME.bson and NAME.metadata.json, each perhaps with .gz."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from io import BufferedIOBase
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+from urllib.parse import unquote_plus
+
+import bson
+from bson import json_util
+from bson.codec_options import DatetimeConversion
+from bson.errors import BSONError
+
+from raftdoc.limits import MIB, MONGO_DOCUMENT_BYTES_MAX
+from raftdoc.telemetry.reasons import reason_of
+from raftdoc.tools.console import CannotRun
+from raftdoc.tools.mongodb.documents import LENGTH_BYTES, decoded
+from raftdoc.tools.mongodb.forms import Listed, is_internal
+
+DOCUMENTS: Final = ".bson"
+METADATA: Final = ".metadata.json"
+GZIP: Final = ".gz"
+OPLOG: Final = "oplog"
+OF_SERVER: Final = ("admin", "config", "local")
+PAGE_DOCUMENTS_MAX: Final = 4000
+PAGE_BYTES: Final = 4 * MIB
+RAW_BYTES_MAX: Final = MONGO_DOCUMENT_BYTES_MAX + MIB
+"""A greater length is damage."""
+_JSON: Final = json_util.JSONOptions(datetime_conversion=DatetimeConversion.DATETIME_MS)
+
+
+class Dumped(NamedTuple):
+    listed: Listed
+    file: Path | None
+    """Has its documents. None: it is a view."""
+
+
+def find_folder(given: Path, database: str) -> Path:
+    """Return the folder of one database: the given one, or one within the dump of a server.
+
+    Raises:
+        CannotRun: there is none, or several, and none has the name `database`.
+    """
+    with _reading(given):
+        if _stems(given, METADATA) or _stems(given, DOCUMENTS).keys() - {OPLOG}:
+            return given
+        inner = [each for each in sorted(given.iterdir()) if each.is_dir() and each.name not in OF_SERVER]
+        found = {unquote_plus(each.name): each for each in inner if _stems(each, METADATA) or _stems(each, DOCUMENTS)}
+    if database in found or len(found) == 1:
+        return found.get(database) or next(iter(found.values()))
+    if found:
+        raise CannotRun(f"{given} has the dumps of {', '.join(found)}: name the folder of one")
+    raise CannotRun(f"{given} is not a folder of mongodump. For other files, name a collection before the file")
+
+
+def has_oplog(folder: Path) -> bool:
+    """Return whether the dump was made with --oplog."""
+    return any((folder.resolve().parent / f"{OPLOG}{DOCUMENTS}{ending}").is_file() for ending in ("", GZIP))
+
+
+def dumped_in(folder: Path) -> list[Dumped]:
+    """Return the collections and views in the order of their names.
+
+    Raises:
+        CannotRun: a file is missing or damaged.
+    """
+    with _reading(folder):
+        files, descriptions = _stems(folder, DOCUMENTS), _stems(folder, METADATA)
+    found = []
+    for stem in files.keys() | descriptions.keys():
+        listed = _listed(descriptions[stem], stem) if stem in descriptions else Listed(unquote_plus(stem), {})
+        if is_internal(listed.name):
+            continue
+        if stem not in files and listed.options.keys().isdisjoint({"viewOn", "timeseries"}):
+            raise CannotRun(f"the dump is not complete: {folder / stem}{DOCUMENTS} is missing")
+        found.append(Dumped(listed, None if "viewOn" in listed.options else files.get(stem)))
+    return sorted(found, key=lambda each: each.listed.name)
+
+
+def _stems(folder: Path, ending: str) -> dict[str, Path]:
+    """Return the files with an ending by what stands before it."""
+    found: dict[str, Path] = {}
+    for file in sorted(folder.iterdir()):
+        name = file.name.removesuffix(GZIP)
+        # macOS puts a file `._NAME` beside each one on foreign disks.
+        is_wanted = name.endswith(ending) and not name.startswith("._") and file.is_file()
+        if is_wanted and found.setdefault(name.removesuffix(ending), file) != file:
+            raise CannotRun(f"{folder} has two dumps, one with --gzip: {name} is there twice")
+    return found
+
+
+def _listed(file: Path, stem: str) -> Listed:
+    with _reading(file), _open(file) as stream:
+        metadata = decoded(bson.encode(json.load(stream, object_hook=_value_of)))
+        # A long name is cut in the name of the file.
+        listed = Listed(
+            metadata.get("collectionName") or unquote_plus(stem),
+            metadata.get("options") or {},
+            metadata.get("indexes") or [],
+        )
+        are_named = all(isinstance(index, dict) and "name" in index for index in listed.indexes)
+        if not (are_named and isinstance(listed.name, str) and isinstance(listed.options, dict)):
+            raise ValueError("it does not describe a collection")
+        return listed
+
+
+def _value_of(members: dict[str, Any]) -> Any:
+    """Return an object of Extended JSON as its value. In a validator, `$regex` is an operator, and no value."""
+    return members if "$regex" in members or "$ref" in members else json_util.object_hook(members, _JSON)
+
+
+def pages_in(file: Path) -> Iterator[list[bytes]]:
+    """Yield the documents of a file.
+
+    Raises:
+        CannotRun: it is damaged or cut.
+    """
+    page: list[bytes] = []
+    byte_count = 0
+    with _reading(file), _open(file) as stream:
+        while head := stream.read(LENGTH_BYTES):
+            size = int.from_bytes(head, "little")
+            raw = head + stream.read(size - LENGTH_BYTES) if LENGTH_BYTES < size <= RAW_BYTES_MAX else b""
+            if len(raw) != size or not raw.endswith(b"\0"):
+                raise ValueError("a document is cut short or damaged")
+            page.append(raw)
+            byte_count += size
+            if len(page) >= PAGE_DOCUMENTS_MAX or byte_count >= PAGE_BYTES:
+                yield page
+                page, byte_count = [], 0
+    if page:
+        yield page
+
+
+def _open(file: Path) -> BufferedIOBase:
+    return gzip.open(file) if file.name.endswith(GZIP) else file.open("rb")
+
+
+@contextmanager
+def _reading(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, EOFError, zlib.error, ValueError, TypeError, ArithmeticError, BSONError) as error:
+        raise CannotRun(f"{path} cannot be read: {reason_of(error).removeprefix(f'{path}: ')}") from None

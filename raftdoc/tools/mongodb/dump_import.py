@@ -1,0 +1,112 @@
+"""Makes a new database of a folder of `mongodump`.
+
+The dump is read twice. The first pass reports what does not fit, and adds up the checksums that the database must have
+in the end. The second one sends the documents, and notes how many are stored.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from raftdoc.statemachine.checksum import Checksum
+from raftdoc.tools.backup.manifest import StoredCollection
+from raftdoc.tools.console import complain
+from raftdoc.tools.mongodb.dump import dumped_in, has_oplog, pages_in
+from raftdoc.tools.mongodb.forms import form_of
+from raftdoc.tools.mongodb.misfits import Misfits
+from raftdoc.tools.mongodb.target import Target
+from raftdoc.tools.progress import Progress
+
+SOURCE: Final = "mongodump"
+NOTE_S: Final = 2.0
+"""The least time between two notes of the progress."""
+
+
+class Survey(NamedTuple):
+    """What fits of a dump."""
+
+    collections: list[StoredCollection]
+    files: dict[str, Path]
+    checksums: dict[str, str]
+    document_count: int
+
+
+def survey(folder: Path, misfits: Misfits, progress: Progress) -> Survey:
+    """Read a dump, and report what does not fit. Raises CannotRun if it is damaged."""
+    if has_oplog(folder):
+        complain("the oplog of the dump is not applied: writes during the dump may be missing. `raftdoc copy` has them")
+    collections, files, checksums, total = [], {}, {}, 0
+    for listed, file in dumped_in(folder):
+        name = listed.name
+        if "timeseries" in listed.options:
+            misfits.add(name, "a dump has a time series in MongoDB's own compression: `raftdoc copy` can move it")
+        elif (collection := misfits.collection(name, form_of(listed, time.time_ns() // 1_000_000))) is not None:
+            collections.append(collection)
+            if file is not None:
+                checksum = _checksum(name, file, misfits, progress)
+                files[name], checksums[name], total = file, str(checksum), total + checksum.count
+    return Survey(collections, files, checksums, total)
+
+
+def _checksum(name: str, file: Path, misfits: Misfits, progress: Progress) -> Checksum:
+    checksum, count = Checksum(), 0
+    progress.begin(f"documents of {name} checked")
+    for page in pages_in(file):
+        for record in misfits.records(name, page):
+            checksum.add(record.line)
+        count += len(page)
+        progress.show(count)
+    misfits.add_count(name, count - checksum.count)
+    return checksum
+
+
+async def import_dump(folder: Path, target: Target, misfits: Misfits, progress: Progress) -> int:
+    """Fill a new database and give it its name; return the number of its documents.
+
+    Raises:
+        CannotRun: the dump is damaged.
+        ArchiveFault: something does not fit, or the database differs.
+        RaftdocError: of the cluster.
+    """
+    left = await target.left(SOURCE)
+    found = survey(folder, misfits, progress)
+    misfits.check()
+    forms = [[each.name, each.options] for each in found.collections]
+    note = {"source": SOURCE, "dump": hashlib.sha256(orjson.dumps([forms, found.checksums])).hexdigest(), "count": 0}
+    if left is not None and left["dump"] == note["dump"]:
+        note = left
+    else:
+        await target.new.create(0, note, found.collections, 1)
+    async with target.new as new:
+        await _send(found, target, note, misfits, progress)
+        progress.say("comparing")
+        await new.check(found.checksums)
+        await new.align(found.collections)
+        await target.await_indexes(found.collections, progress)
+        await new.publish()
+    return found.document_count
+
+
+async def _send(found: Survey, target: Target, note: dict[str, Any], misfits: Misfits, progress: Progress) -> None:
+    """Send the documents, but for as many as the note counts."""
+    count, noted_s = 0, time.monotonic()
+    capped = {each.name for each in found.collections if "cap_bytes" in each.options}
+    progress.begin("documents", note["count"])
+    for name, file in found.files.items():
+        for page in pages_in(file):
+            records = misfits.records(name, page)
+            if name in capped:
+                records = [record._replace(order=count + number) for number, record in enumerate(records, 1)]
+            await target.new.add(records[max(0, note["count"] - count) :])
+            count += len(records)
+            if count > note["count"]:
+                progress.show(count, count / found.document_count)
+                if time.monotonic() - noted_s >= NOTE_S:
+                    await target.new.note({**note, "count": count})
+                    noted_s = time.monotonic()
+    await target.new.settle()

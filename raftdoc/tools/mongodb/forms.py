@@ -1,0 +1,108 @@
+"""Translates the options and the indexes of a collection, as MongoDB lists them, and says which do not fit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from raftdoc.document.names import parse_collection_name
+from raftdoc.errors import InvalidRequest, RaftdocError
+from raftdoc.gateway.codec.values import json_of
+from raftdoc.gateway.options.collection_options import OF_CREATE, created_options
+from raftdoc.gateway.options.index_specifications import definition_of, specification_of
+from raftdoc.gateway.options.search_indexes import DEFAULT_TYPE, search_specification
+from raftdoc.limits import INDEXES_MAX
+from raftdoc.query.collections.options import check_options, new_options
+from raftdoc.query.indexes.definition import ID_INDEX_NAME
+from raftdoc.query.values.collation import is_simple
+from raftdoc.tools.backup import take
+from raftdoc.tools.backup.manifest import StoredCollection
+
+RULES: Final = ("validator", "validationLevel", "validationAction")
+OF_STORAGE: Final = frozenset({"autoIndexId", "flags", "recordIdsReplicated", "recordPreImages", "temp"})
+"""Options that say how MongoDB stores or replicates a collection, and change no result."""
+SIMPLE: Final = {"locale": "simple"}
+
+
+class Listed(NamedTuple):
+    """A collection or a view in MongoDB's own words."""
+
+    name: str
+    options: Mapping[str, Any]
+    indexes: Sequence[Mapping[str, Any]] = ()
+    search_indexes: Sequence[Mapping[str, Any]] = ()
+
+
+class Form(NamedTuple):
+    collection: StoredCollection | None
+    """All of it that fits. None: the collection itself does not."""
+    misfits: list[str]
+
+
+def is_internal(name: str) -> bool:
+    """Return whether a collection is MongoDB's own storage of views, time series or profiles."""
+    return name in ("system.views", "system.profile") or name.startswith(("system.buckets.", "system.resharding."))
+
+
+def form_of(listed: Listed, now_ms: int) -> Form:
+    """Return a collection in raftdoc's form."""
+    misfits = []
+    try:
+        if parse_collection_name(listed.name).startswith("system."):
+            raise InvalidRequest("raftdoc has no system collections")
+        options = _options({name: value for name, value in listed.options.items() if name not in RULES}, now_ms)
+    except RaftdocError as error:
+        return Form(None, [f"the whole {'view' if 'viewOn' in listed.options else 'collection'}: {error.detail}"])
+    try:
+        options = _options(listed.options, now_ms)
+    except RaftdocError as error:
+        misfits.append(f"its validator: {error.detail}")
+    translations: list[tuple[str, Callable[[], dict[str, Any] | None]]] = [
+        *((each["name"], partial(_index, each, options.get("collation"))) for each in listed.indexes),
+        *((each["name"], partial(_search_index, each)) for each in listed.search_indexes),
+    ]
+    indexes: dict[str, dict[str, Any]] = {}
+    for name, translate in translations:
+        try:
+            if (specification := translate()) is not None:
+                _add_index(indexes, specification)
+        except RaftdocError as error:
+            misfits.append(f"the index {name}: {error.detail}")
+    return Form(StoredCollection(listed.name, 0, options, [*indexes.values()], 0, 0, ""), misfits)
+
+
+def _options(given: Mapping[str, Any], now_ms: int) -> dict[str, Any]:
+    if unknown := sorted(given.keys() - OF_CREATE.keys() - OF_STORAGE - {"collation"}):
+        raise InvalidRequest(f"raftdoc has no option {unknown[0]}")
+    options = created_options(dict(given), now_ms)
+    check_options(options)
+    return new_options(options)
+
+
+def _index(given: Mapping[str, Any], default: object) -> dict[str, Any] | None:
+    """Return the specification of an index; None for that of `_id`. `default` is the collation of its collection."""
+    if given["name"] == ID_INDEX_NAME or given.get("clustered"):
+        return None
+    # An index that is listed without a collation has the simple one, whatever its collection has.
+    specification = specification_of({"collation": SIMPLE, **given})
+    if specification is not None and default is None and is_simple(specification["collation"]):
+        del specification["collation"]
+    return specification
+
+
+def _search_index(given: Mapping[str, Any]) -> dict[str, Any]:
+    definition = json_of(given["latestDefinition"])
+    return search_specification(
+        {"name": given["name"], "type": given.get("type", DEFAULT_TYPE), "definition": definition}
+    )
+
+
+def _add_index(indexes: dict[str, dict[str, Any]], specification: dict[str, Any]) -> None:
+    """Add an index as a node would list it, so that an unchanged one is never built again."""
+    index = take.definition_of(definition_of(specification).specification())
+    if index["name"] in indexes:
+        raise InvalidRequest("another index has this name")
+    if len(indexes) == INDEXES_MAX:
+        raise InvalidRequest(f"a collection can have at most {INDEXES_MAX} indexes besides _id")
+    indexes[index["name"]] = index

@@ -1,0 +1,75 @@
+"""Counts and reports what raftdoc cannot hold."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Final
+
+from raftdoc.errors import RaftdocError
+from raftdoc.tools.backup.manifest import ArchiveFault, StoredCollection
+from raftdoc.tools.backup.records import Record
+from raftdoc.tools.console import complain, counted
+from raftdoc.tools.mongodb.documents import record_of, shown_id
+from raftdoc.tools.mongodb.forms import Form
+from raftdoc.tools.progress import clear_line
+
+EXAMPLES_MAX: Final = 5
+"""The documents of a collection that are named."""
+
+
+class Misfits:
+    """Lets through what fits. It tells of each other thing once, and `check` then decides whether the work goes on."""
+
+    def __init__(self, *, are_skipped: bool) -> None:
+        self._are_skipped = are_skipped
+        self._told: set[str] = set()
+        self._example_counts: Counter[str] = Counter()
+
+    def collection(self, name: str, form: Form) -> StoredCollection | None:
+        """Return what fits of a collection."""
+        for text in form.misfits:
+            self.add(name, text)
+        return form.collection
+
+    def record(self, collection: str, raw: bytes) -> Record | None:
+        """Return the record of a document; None: it does not fit."""
+        try:
+            return record_of(collection, raw)
+        except RaftdocError as error:
+            if self._example_counts[collection] < EXAMPLES_MAX:
+                place = f" (at {error.pointer})" if error.pointer else ""
+                if self.add(collection, f"the document with the _id {shown_id(raw)}: {error.detail}{place}"):
+                    self._example_counts[collection] += 1
+            return None
+
+    def records(self, collection: str, documents: Iterable[bytes]) -> list[Record]:
+        """Return the records of the documents that fit."""
+        return [record for raw in documents if (record := self.record(collection, raw)) is not None]
+
+    def add_count(self, collection: str, count: int) -> None:
+        """Tell how many documents of a collection do not fit, if not all were named."""
+        if count > EXAMPLES_MAX:
+            self.add(collection, f"{counted(count, 'document')} in all")
+
+    def add(self, collection: str, text: str) -> bool:
+        """Tell of something that does not fit; return whether it is news."""
+        line = f"does not fit: {collection}: {text}"
+        if line in self._told:
+            return False
+        self._told.add(line)
+        clear_line()
+        complain(line)
+        return True
+
+    @property
+    def are_any(self) -> bool:
+        return bool(self._told)
+
+    def check(self) -> None:
+        """Raise ArchiveFault if anything did not fit, unless the user has chosen to go without it."""
+        if self._told and not self._are_skipped:
+            raise ArchiveFault(
+                "not everything fits. Change that in MongoDB and run the command again, or add --skip-misfits to "
+                "leave it out"
+            )

@@ -1,0 +1,31 @@
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import pytest
+from pymongo import MongoClient
+
+from tests.cli.dev_process import DevProcess, free_port
+from tests.tools.mongodb.servers import mongod
+
+
+class Node(NamedTuple):
+    url: str
+    uri: str
+    driver: MongoClient[Any]
+
+
+@pytest.fixture(scope="module")
+def node() -> Iterator[Node]:
+    port = free_port(1)
+    with DevProcess("--ephemeral", "--mongo", str(port), node_count=1) as dev:
+        dev.until_ready()
+        with MongoClient(f"mongodb://127.0.0.1:{port}", datetime_conversion="DATETIME_MS") as driver:
+            yield Node(dev.urls[0], f"mongodb://127.0.0.1:{port}", driver)
+
+
+@pytest.fixture(scope="module")
+def replica_set(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with mongod(tmp_path_factory.mktemp("mongod"), is_replica_set=True) as uri:
+        yield uri

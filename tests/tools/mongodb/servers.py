@@ -1,0 +1,105 @@
+"""A MongoDB, a node with the gateway, and the commands between them, as processes."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from bson.codec_options import CodecOptions
+from bson.raw_bson import RawBSONDocument
+from pymongo import MongoClient
+from pymongo.database import Database
+
+from tests.cli.dev_process import READY_TIMEOUT_S, free_port, wait_until
+
+RAW = CodecOptions(document_class=RawBSONDocument)
+DEFAULTS = (("validationLevel", "strict"), ("validationAction", "error"))
+SWITCH = "You can switch now"
+
+
+@contextmanager
+def mongod(folder: Path, *, is_replica_set: bool) -> Iterator[str]:
+    """Run a real MongoDB, and yield its URI."""
+    if (program := shutil.which("mongod")) is None:
+        pytest.skip("needs MongoDB: there is no mongod on the PATH")
+    port = free_port(1)
+    command = [program, "--dbpath", str(folder), "--bind_ip", "127.0.0.1", "--port", str(port), "--nounixsocket"]
+    command += ["--wiredTigerCacheSizeGB", "0.25", "--setParameter", "diagnosticDataCollectionEnabled=false"]
+    command += ["--replSet", "one", "--oplogSize", "100"] if is_replica_set else []
+    uri = f"mongodb://127.0.0.1:{port}"
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
+        try:
+            with MongoClient(uri, directConnection=True, serverSelectionTimeoutMS=READY_TIMEOUT_S * 1000) as client:
+                if is_replica_set:
+                    members = [{"_id": 0, "host": f"127.0.0.1:{port}"}]
+                    client.admin.command("replSetInitiate", {"_id": "one", "members": members})
+                wait_until(lambda: client.admin.command("hello")["isWritablePrimary"], "a primary")
+            yield uri
+        finally:
+            server.kill()
+
+
+class Command:
+    """`raftdoc` as a child. `output` has both of its streams."""
+
+    def __init__(self, folder: Path, *arguments: str) -> None:
+        self._file = folder / f"output-{len([*folder.glob('output-*')])}"
+        with self._file.open("w") as file:
+            self.process = subprocess.Popen([sys.executable, "-m", "raftdoc", *arguments], stdout=file, stderr=file)
+
+    def __enter__(self) -> Command:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.process.kill()
+        self.process.wait()
+
+    @property
+    def output(self) -> str:
+        return self._file.read_text()
+
+    def until(self, text: str) -> None:
+        wait_until(lambda: text in self.output or self.process.poll() is not None, text)
+        assert text in self.output, self.output
+
+    def ends_with(self, code: int) -> str:
+        with self, suppress(subprocess.TimeoutExpired):
+            self.process.wait(READY_TIMEOUT_S)
+        assert self.process.returncode == code, self.output
+        return self.output
+
+    def switch(self) -> None:
+        self.process.send_signal(signal.SIGINT)
+
+
+def contents(database: Database[Any]) -> dict[str, Any]:
+    """Return all that a driver sees of a database: options, indexes, and the bytes of the documents."""
+    found = {}
+    for info in database.list_collections():
+        name, options = info["name"], dict(each for each in info["options"].items() if each not in DEFAULTS)
+        if not name.startswith("system."):
+            documents = [bytes(each.raw) for each in database.get_collection(name, RAW).find()]
+            if "timeseries" in options:
+                # MongoDB returns the members of a measurement in an order of its own.
+                documents = [repr(sorted(each.items())).encode() for each in database[name].find()]
+                options = options["timeseries"]["timeField"]
+            ordered = documents if "capped" in options else sorted(documents)
+            found[name] = (options, {} if "viewOn" in options else _indexes(database, name), ordered)
+    return found
+
+
+def _indexes(database: Database[Any], name: str) -> dict[str, Any]:
+    indexes = database[name].index_information()
+    for index in indexes.values():
+        # Some versions list these defaults.
+        if index.get("collation") == {"locale": "simple"}:
+            del index["collation"]
+        index.pop("2dsphereIndexVersion", None)
+    return {name: index for name, index in indexes.items() if name != "_id_"}

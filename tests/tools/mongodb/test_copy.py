@@ -1,0 +1,186 @@
+"""`raftdoc copy mongodb://...`: from a real MongoDB where there is one, and always from our own gateway."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+from bson import Code, DatetimeMS
+from pymongo import MongoClient
+from pymongo.database import Database
+
+from raftdoc.client.control import call
+from tests.cli.dev_process import wait_until
+from tests.tools.mongodb import shop
+from tests.tools.mongodb.conftest import Node
+from tests.tools.mongodb.servers import SWITCH, Command, contents, mongod
+
+pytestmark = [pytest.mark.extended, pytest.mark.processes]
+RESTORING = {"raftdoc_restore": "yes"}
+SCRIPT = {"$set": {"f": {"$function": {"body": "function() { return 1 }", "args": [], "lang": "js"}}}}
+
+
+class Pair:
+    """A source, and the node that gets its copy."""
+
+    def __init__(self, uri: str, source: Database[Any], node: Node, folder: Path) -> None:
+        self.uri, self.source, self._node, self._folder = f"{uri}/{source.name}", source, node, folder
+        self.name = f"{source.name}-copy"
+        self.unfinished = f"{node.url}/v1/dbs/{self.name}.restoring"
+
+    def copy(self, *options: str) -> Command:
+        return Command(self._folder, "copy", self.uri, self.name, "--url", self._node.url, *options)
+
+    def copied(self) -> dict[str, Any]:
+        return contents(self._node.driver[self.name])
+
+    def count(self, collection: str) -> int:
+        """Return the number of documents in the unfinished copy."""
+        found = call("GET", f"{self.unfinished}/collections/{collection}", **RESTORING).json()
+        return found.get("document_count", 0)
+
+
+@contextmanager
+def paired(uri: str, node: Node, folder: Path) -> Iterator[Pair]:
+    with MongoClient(uri, datetime_conversion="DATETIME_MS") as client:
+        yield Pair(uri, client[folder.name], node, folder)
+
+
+@pytest.fixture(params=["gateway", "mongod"])
+def pair(request: pytest.FixtureRequest, node: Node, tmp_path: Path) -> Iterator[Pair]:
+    uri = node.uri if request.param == "gateway" else request.getfixturevalue("replica_set")
+    with paired(uri, node, tmp_path) as pair:
+        yield pair
+
+
+@pytest.fixture
+def real(replica_set: str, node: Node, tmp_path: Path) -> Iterator[Pair]:
+    with paired(replica_set, node, tmp_path) as pair:
+        yield pair
+
+
+@contextmanager
+def writes(source: Database[Any], count: int) -> Iterator[None]:
+    """Change orders all the time, and pass unique numbers from one to another."""
+    stop, chance = threading.Event(), Random(1)
+
+    def write() -> None:
+        while not stop.wait(0.05):
+            old = source.orders.find_one_and_delete({"_id": chance.randrange(count)})
+            if old is not None:
+                source.orders.insert_one({"number": old["number"]})
+            source.orders.update_one({"_id": chance.randrange(count)}, {"$inc": {"qty": 1}})
+            source.log.insert_one({"_id": chance.random(), "text": "x" * 100})
+
+    with ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(write)
+        try:
+            yield
+        finally:
+            stop.set()
+        writing.result()
+
+
+def test_a_copy_that_is_killed_under_writes_ends_equal_to_its_source(pair: Pair) -> None:
+    source, count = pair.source, 6000
+    shop.fill(source)
+    source.orders.insert_many([{"_id": number, "number": number} for number in range(count)])
+    source.orders.create_index("number", unique=True)
+    for name in ("dropped", "renamed", "replaced", "refilled"):
+        source[name].insert_one({"_id": name})
+    with writes(source, count):
+        with pair.copy() as first:
+            first.until("everything fits")
+            wait_until(lambda: pair.count("orders") or first.process.poll() is not None, "the first orders")
+            assert first.process.poll() is None, first.output
+        source.renamed.update_one({}, {"$set": {"n": 1}})
+        source.renamed.rename("replaced", dropTarget=True)
+        with pair.copy() as second:
+            second.until(SWITCH)
+            assert "continues where it was interrupted" in second.output
+            source.dropped.drop()
+            source.refilled.drop()
+            source.create_collection("refilled", capped=True, size=4096).insert_many([{"_id": 2}, {"_id": 1}])
+            source.fresh.insert_one({"_id": 1})
+            wait_until(lambda: pair.count("fresh") or second.process.poll() is not None, "the new collection")
+            assert second.process.poll() is None, second.output
+        source.goods.update_one({"_id": 1}, {"$set": {"qty": 1}})
+        last = pair.copy()
+        last.until(SWITCH)
+        source.types.create_index("z")
+        source.names.drop_index("other_1")
+        source.inks.drop()
+        source.inks.insert_one({"_id": "no view any more"})
+        source.create_collection("late", viewOn="types", pipeline=[{"$match": {"z": 1}}])
+        last.switch()
+        last.until("still written to")
+    last.ends_with(0)
+    assert pair.copied() == contents(source)
+
+
+def test_a_document_that_differs_is_found_and_the_next_run_mends_it(node: Node, tmp_path: Path) -> None:
+    with paired(node.uri, node, tmp_path) as pair:
+        pair.source.goods.insert_many([{"_id": "ink", "qty": 1}, {"_id": "pen"}])
+        with pair.copy("--parts", "2") as first:
+            first.until(SWITCH)
+        for id, document in (("ink", b'{"qty": 1.0}'), ("extra", b"{}")):
+            url = f"{pair.unfinished}/collections/goods/docs/{id}"
+            assert call("PUT", url, document, content_type="application/json", **RESTORING).status < 300
+        assert "was begun with --parts 2" in pair.copy("--once").ends_with(2)
+        assert 'the _id "ink" differs' in pair.copy("--once", "--parts", "2").ends_with(1)
+        pair.copy("--once", "--parts", "2").ends_with(0)
+        assert pair.copied() == contents(pair.source)
+
+
+def test_what_does_not_fit_is_reported_before_anything_is_copied(real: Pair) -> None:
+    source = real.source
+    source.goods.insert_many([{"_id": number, "f": Code("f", {"a": 1})} for number in range(7)] + [{"_id": "ink"}])
+    source.create_collection("scripted", viewOn="goods", pipeline=[SCRIPT])
+    told = real.copy().ends_with(1)
+    assert "goods: the document with the _id 0: JavaScript code with a scope cannot be stored (at /f)" in told
+    assert "goods: 7 documents in all" in told
+    assert "scripted: the whole view" in told
+    assert call("GET", real.unfinished).status == 404
+    assert "these fit: 1 document," in real.copy("--dry-run").ends_with(1)
+    real.copy("--once", "--skip-misfits").ends_with(0)
+    assert {name: len(found[2]) for name, found in real.copied().items()} == {"goods": 1}
+
+
+def test_a_time_series_is_read_again_at_the_switch(real: Pair) -> None:
+    series = real.source.create_collection("weather", timeseries={"timeField": "at", "metaField": "place"})
+    series.insert_many([{"at": DatetimeMS(number), "place": number % 3} for number in range(30)])
+    with real.copy() as copy:
+        copy.until(SWITCH)
+        series.delete_many({"place": 0})
+        series.insert_one({"at": DatetimeMS(99), "place": 1})
+        copy.switch()
+        copy.ends_with(0)
+    assert real.copied() == contents(real.source)
+
+
+def test_a_standalone_server_is_copied_only_once(node: Node, tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    with mongod(tmp_path / "data", is_replica_set=False) as uri, paired(uri, node, tmp_path) as pair:
+        pair.source.goods.insert_many([{"_id": number, "text": "x" * 5_000_000} for number in range(2)])
+        assert "has no change streams" in pair.copy().ends_with(2)
+        pair.copy("--once").ends_with(0)
+        assert pair.copied() == contents(pair.source)
+
+
+def test_a_password_logs_in_and_is_never_shown(real: Pair, tmp_path: Path) -> None:
+    real.source.goods.insert_one({})
+    real.source.command("createUser", "ada", pwd="open/sesame", roles=["read"])
+    (tmp_path / "password").write_text("open/sesame\n")
+    uri = real.uri
+    real.uri = uri.replace("//", "//ada:wrong-sesame@")
+    told = real.copy("--dry-run").ends_with(2)
+    assert "refuses the user or the password" in told
+    real.uri = uri.replace("//", "//ada@")
+    told += real.copy("--dry-run", "--source-password-file", str(tmp_path / "password")).ends_with(0)
+    assert "sesame" not in told

@@ -1,0 +1,91 @@
+"""`raftdoc import` of a folder of mongodump."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import bson
+import pytest
+from pymongo import MongoClient
+
+from raftdoc.tools.console import CannotRun
+from raftdoc.tools.mongodb.dump import dumped_in, find_folder, pages_in
+from tests.tools.mongodb import shop
+from tests.tools.mongodb.conftest import Node
+from tests.tools.mongodb.servers import Command, contents
+
+DOCUMENTS = [bson.encode({"_id": number, "n": bson.Int64(7)}) for number in (3, 1, 2)]
+
+
+def write(folder: Path, stem: str, metadata: dict[str, Any], documents: list[bytes] = DOCUMENTS) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / f"{stem}.metadata.json.gz").write_bytes(gzip.compress(json.dumps(metadata).encode()))
+    (folder / f"{stem}.bson.gz").write_bytes(gzip.compress(b"".join(documents)))
+
+
+def test_a_collection_has_the_name_of_its_metadata_or_else_of_its_file(tmp_path: Path) -> None:
+    write(tmp_path, "a+b%2F%C3%BC", {})
+    write(tmp_path, "cut%24hash", {"collectionName": "cut short"})
+    found = dumped_in(tmp_path)
+    assert [each.listed.name for each in found] == ["a b/ü", "cut short"]
+    assert [*pages_in(found[0].file)] == [DOCUMENTS]
+
+
+def test_the_dump_of_a_server_gives_the_database_of_that_name_or_its_only_one(tmp_path: Path) -> None:
+    for name in ("admin", "shop"):
+        write(tmp_path / name, "goods", {})
+    assert find_folder(tmp_path, "other") == find_folder(tmp_path / "shop", "other") == tmp_path / "shop"
+    write(tmp_path / "blog", "posts", {})
+    assert find_folder(tmp_path, "blog") == tmp_path / "blog"
+    with pytest.raises(CannotRun, match="has the dumps of blog, shop"):
+        find_folder(tmp_path, "other")
+
+
+def test_a_file_that_is_cut_within_a_document_or_missing_is_refused(tmp_path: Path) -> None:
+    for name, content in (("a.bson", DOCUMENTS[0]), ("a.bson.gz", gzip.compress(DOCUMENTS[0]))):
+        for size in range(1, len(content)):
+            (tmp_path / name).write_bytes(content[:size])
+            with pytest.raises(CannotRun, match="cannot be read"):
+                [*pages_in(tmp_path / name)]
+    write(tmp_path / "shop", "goods", {})
+    (tmp_path / "shop" / "goods.bson.gz").unlink()
+    with pytest.raises(CannotRun, match=r"goods\.bson is missing"):
+        dumped_in(tmp_path / "shop")
+
+
+@pytest.mark.extended
+@pytest.mark.processes
+def test_a_dump_gets_its_name_only_with_all_its_indexes(node: Node, tmp_path: Path) -> None:
+    def run(code: int, *options: str) -> str:
+        return Command(tmp_path, "import", "made", str(tmp_path / "dump"), "--url", node.url, *options).ends_with(code)
+
+    index = {"v": {"$numberInt": "2"}, "key": {"n": {"$numberInt": "1"}}, "name": "n_1"}
+    options = {"capped": True, "size": {"$numberInt": "4096"}}
+    write(tmp_path / "dump", "log", {"options": options, "indexes": [{**index, "unique": True}]})
+    write(tmp_path / "dump", "weather", {"options": {"timeseries": {"timeField": "at"}}})
+    assert "weather: a dump has a time series" in run(1)
+    assert "the index n_1 of log cannot be built" in run(1, "--skip-misfits")
+    assert "made" not in node.driver.list_database_names()
+    write(tmp_path / "dump", "log", {"options": options, "indexes": [index]})
+    assert "made: 3 documents" in run(0, "--skip-misfits")
+    indexes = {"n_1": {"v": 2, "key": [("n", 1)]}}
+    assert contents(node.driver.made) == {"log": ({"capped": True, "size": 4096}, indexes, DOCUMENTS)}
+    assert "there is a database made" in run(1, "--skip-misfits")
+
+
+@pytest.mark.extended
+@pytest.mark.processes
+@pytest.mark.skipif(shutil.which("mongodump") is None, reason="needs mongodump on the PATH")
+def test_a_real_dump_becomes_an_equal_database(replica_set: str, node: Node, tmp_path: Path) -> None:
+    with MongoClient(replica_set, datetime_conversion="DATETIME_MS") as client:
+        shop.fill(client.shop)
+        client.shop["long " * 45].insert_one({})
+        dump = ["mongodump", "--uri", replica_set, "--db", "shop", "--gzip", "--quiet", "--out", tmp_path / "dump"]
+        subprocess.run(dump, check=True)
+        Command(tmp_path, "import", "shop", str(tmp_path / "dump"), "--url", node.url).ends_with(0)
+        assert contents(node.driver.shop) == contents(client.shop)

@@ -1,0 +1,74 @@
+"""What fits is kept as it is, what does not is named, and no message has a password."""
+
+from __future__ import annotations
+
+import bson
+import pytest
+
+from raftdoc.cli.main import main
+from raftdoc.errors import RaftdocError
+from raftdoc.tools.mongodb.address import parse_address
+from raftdoc.tools.mongodb.documents import key_of, record_of
+from raftdoc.tools.mongodb.forms import Listed, form_of
+
+NOW_MS = 1_800_000_000_000
+
+
+@pytest.mark.parametrize(
+    ("raw", "reason"),
+    [
+        (bson.encode({"_id": 1, "a": "x"}).replace(b"\x02a", b"\x0ea"), "a symbol"),
+        (bson.encode({"_id": 1, "a": None}).replace(b"\x0aa", b"\x06a"), "undefined"),
+        (bson.encode({"_id": 1, "a": 1, "b": 2}).replace(b"b", b"a"), "twice"),
+        (bson.encode({"_id": 1, "a": "x"}).replace(b"x", b"\xff"), "not valid"),
+        (bson.encode({"_id": 1, "a": {"$date": 1}}), "reserved"),
+    ],
+    ids=["symbol", "undefined", "twice", "latin", "tag"],
+)
+def test_a_document_that_would_change_is_refused_and_still_has_its_key(raw: bytes, reason: str) -> None:
+    with pytest.raises(RaftdocError, match=reason):
+        record_of("goods", raw)
+    assert key_of(raw) == bson.encode({"_id": 1})
+
+
+def test_a_validator_or_an_index_that_does_not_fit_leaves_the_rest() -> None:
+    indexes = [{"name": "hay", "key": {"a": "geoHaystack"}}, {"name": "a_1", "key": {"a": 1.0}, "background": True}]
+    form = form_of(Listed("goods", {"validator": {"$where": "true"}, "capped": True, "size": 9}, indexes), NOW_MS)
+    assert [text.partition(":")[0] for text in form.misfits] == ["its validator", "the index hay"]
+    assert form.collection is not None
+    assert form.collection.options["cap_bytes"] == 9
+    assert form.collection.indexes == [{"name": "a_1", "fields": {"a": 1}}]
+
+
+def test_a_collection_with_an_unknown_option_does_not_fit() -> None:
+    form = form_of(Listed("people", {"encryptedFields": {}}), NOW_MS)
+    assert form == (None, ["the whole collection: raftdoc has no option encryptedFields"])
+
+
+def test_the_secrets_of_a_uri_are_taken_out_of_a_message() -> None:
+    address = parse_address("mongodb://ada:a%2Fb@db1,db2:7/?tlsCertificateKeyFilePassword=key1", "shop")
+    assert address.scrubbed("a/b, a%2Fb, key1") == "***, ***, ***"
+    assert (str(address), "key1" in repr(address)) == ("shop at db1,db2:7", False)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["mongodb://ada:open/sesame@127.0.0.1/shop", "shop"],
+        ["mongodb://ada:12?sesame@127.0.0.1/shop", "shop"],
+        ["mongodb://ada:open@sesame@127.0.0.1/shop", "shop"],
+        ["mongodb://ada:%sesame@127.0.0.1/shop", "shop"],
+        ["mongodb://ada:sesame", "shop"],
+        ["mongodb://127.0.0.1/shop?password=sesame", "shop"],
+        ["mongo://ada:sesame@127.0.0.1/shop", "shop"],
+        ["shop", "mongodb://ada:sesame@127.0.0.1/shop"],
+        ["shop", "shop", "mongodb://ada:sesame@127.0.0.1/shop"],
+    ],
+)
+def test_a_wrong_command_does_not_show_its_password(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    try:
+        code = main(["copy", *arguments, "--dry-run"])
+    except SystemExit as ended:
+        code = ended.code
+    assert code == 2
+    assert "sesame" not in "".join(capsys.readouterr())
