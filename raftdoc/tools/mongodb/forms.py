@@ -100,7 +100,8 @@ def _search_index(given: Mapping[str, Any]) -> dict[str, Any]:
 
 def _add_index(indexes: dict[str, dict[str, Any]], specification: dict[str, Any]) -> None:
     """Add an index as a node would list it, so that an unchanged one is never built again."""
-    index = take.definition_of(definition_of(specification).specification())
+    definition = definition_of(specification)
+    index = take.definition_of({**definition.specification(), "unique": definition.unique, "sparse": definition.sparse})
     if index["name"] in indexes:
         raise InvalidRequest("another index has this name")
     if len(indexes) == INDEXES_MAX:

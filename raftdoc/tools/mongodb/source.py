@@ -41,6 +41,7 @@ NO_SEARCH: Final = frozenset({59, 115, 31082, 40324, 6047401})
 HISTORY_LOST: Final = frozenset({136, 280, 286})
 WRITES: Final = frozenset({"insert", "update", "replace", "delete"})
 ENDS: Final = frozenset({"dropDatabase", "invalidate"})
+_DRIVER_DETAILS: Final = re.compile(r"\[Errno -?\d+\] | \(configured timeouts: .*?\)|, Timeout: .*", re.DOTALL)
 _TIME_OF_TOKEN: Final = re.compile(r"82([0-9A-F]{8})([0-9A-F]{8})[0-9A-F]*")
 
 
@@ -84,7 +85,7 @@ async def open_source(address: Address) -> AsyncIterator[Source]:
 
 
 def _explained(address: Address, error: PyMongoError) -> Exception:
-    code, text = None, str(error).partition(", Timeout: ")[0]
+    code, text = None, _DRIVER_DETAILS.sub("", str(error))
     if isinstance(error, OperationFailure):
         code, text = error.code, (error.details or {}).get("errmsg", text)
     text = address.scrubbed(text).rstrip(".")
@@ -186,8 +187,8 @@ class Source:
                 # Unlike `$gt`, `min` passes from one type of id to the next. It includes its bound.
                 cursor.min([("_id", decoded(after)["_id"])])
             async with aclosing(_pages(cursor, without=after)) as pages:
-                page = await anext(pages, [])
-            if not page:
+                page = await anext(pages, None)
+            if page is None:
                 return
             yield page
             after = key_of(page[-1])
@@ -251,7 +252,7 @@ class Changes:
             event = await self._next()
             if event is None:
                 # A router has no events while it waits for a shard. Then its token shows how far it is.
-                found = _TIME_OF_TOKEN.fullmatch(str(self._stream.resume_token.get("_data")))
+                found = _TIME_OF_TOKEN.fullmatch(str((self._stream.resume_token or {}).get("_data")))
                 is_behind = found is not None and Timestamp(int(found[1], 16), int(found[2], 16)) < time
             else:
                 batch += self._changes_of(event)

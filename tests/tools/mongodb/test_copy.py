@@ -138,6 +138,28 @@ def test_a_document_that_differs_is_found_and_the_next_run_mends_it(node: Node, 
         assert pair.copied() == contents(pair.source)
 
 
+def test_a_copy_starts_again_without_its_changes_and_builds_no_index_at_the_switch(node: Node, tmp_path: Path) -> None:
+    def built(database_url: str) -> list[int]:
+        found = call("GET", f"{database_url}/collections/goods/indexes", **RESTORING).json()
+        return [index["created_ms"] for index in found["indexes"]]
+
+    with paired(node.uri, node, tmp_path) as pair:
+        pair.source.goods.insert_one({"_id": "ink"})
+        pair.source.goods.create_index("sku", sparse=True, collation={"locale": "de"})
+        with pair.copy() as first:
+            first.until(SWITCH)
+        url = f"{node.url}/v1/dbs/{pair.source.name}"
+        assert call("PATCH", url, b'{"changes": false}', content_type="application/json").status == 200
+        pair.source.goods.update_one({}, {"$set": {"sku": "a"}})
+        with pair.copy() as second:
+            second.until(SWITCH)
+            before = built(pair.unfinished)
+            second.switch()
+            assert "the copy starts again" in second.ends_with(0)
+        assert built(f"{node.url}/v1/dbs/{pair.name}") == before
+        assert pair.copied() == contents(pair.source)
+
+
 def test_what_does_not_fit_is_reported_before_anything_is_copied(real: Pair) -> None:
     source = real.source
     source.goods.insert_many([{"_id": number, "f": Code("f", {"a": 1})} for number in range(7)] + [{"_id": "ink"}])

@@ -37,7 +37,7 @@ def test_a_validator_or_an_index_that_does_not_fit_leaves_the_rest() -> None:
     assert [text.partition(":")[0] for text in form.misfits] == ["its validator", "the index hay"]
     assert form.collection is not None
     assert form.collection.options["cap_bytes"] == 9
-    assert form.collection.indexes == [{"name": "a_1", "fields": {"a": 1}}]
+    assert form.collection.indexes == [{"name": "a_1", "fields": {"a": 1}, "unique": False, "sparse": False}]
 
 
 def test_a_collection_with_an_unknown_option_does_not_fit() -> None:
