@@ -188,7 +188,7 @@ def _start(folder: Path | None, lock: IO[bytes] | None, deadline_s: float, meanw
         start = log.tell()
         process = subprocess.Popen(
             [*own_command("server.embedded"), str(folder or sockets / "data"), str(sockets)],
-            stdin=theirs,
+            stdin=theirs.fileno(),
             stdout=log,
             stderr=log,
             pass_fds=[] if lock is None else [lock.fileno()],
