@@ -223,7 +223,7 @@ class Column:
         if self.elements is None:
             return Column.filled(Kind.MISSING, 0), np.zeros(0, np.int64)
         lengths = self.lengths()
-        parents = np.repeat(np.arange(len(self)), lengths)
+        parents = parents_of(lengths)
         shifts = (self.data >> LENGTH_BITS) - (np.cumsum(lengths) - lengths)
         if len(parents) == len(self.elements) and not shifts[lengths > 0].any():
             return self.elements, parents
@@ -292,6 +292,11 @@ class Column:
                 if value is not MISSING:
                     each[name] = value
         return objects
+
+
+def parents_of(lengths: Numbers) -> Numbers:
+    """Return for each element the number of its array. `np.repeat` would hold the interpreter's lock."""
+    return np.cumsum(np.bincount(np.cumsum(lengths))[:-1])
 
 
 def array_data(lengths: Numbers) -> Numbers:

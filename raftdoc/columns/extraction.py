@@ -117,6 +117,16 @@ def _as_ids(id_keys: Sequence[bytes]) -> Numbers:
     return np.array([each + ID_END for each in id_keys], f"S{max(lengths, default=0) + 1}")
 
 
+def _joined(parts: Sequence[Numbers]) -> Numbers:
+    """Return ids after each other. As strings, numpy would copy them under the interpreter's lock."""
+    width, start = max([part.itemsize for part in parts]), 0
+    ids = np.zeros((sum(map(len, parts)), width), np.uint8)
+    for part in parts:
+        ids[start : start + len(part), : part.itemsize] = part.view(np.uint8).reshape(len(part), part.itemsize)
+        start += len(part)
+    return ids.view(f"S{width}").ravel()
+
+
 def too_large(bytes_max: int) -> TooLarge:
     return TooLarge(f"the columns would need more than the node's column_bytes_max of {bytes_max}")
 
@@ -136,7 +146,7 @@ def extracted(reader: DocumentReader, needs: Mapping[str, Need], bytes_max: int)
         if (id_bytes + extractor.byte_count / max(extractor.row_count, 1)) * reader.document_count > bytes_max:
             raise too_large(bytes_max)
         yield
-    return Table(np.concatenate(ids), (yield from extractor.columns()))
+    return Table(_joined(ids), (yield from extractor.columns()))
 
 
 def _batches(reader: DocumentReader, id_keys: Iterable[bytes], found: list[bytes]) -> Iterator[list[bytes]]:
@@ -189,7 +199,7 @@ def with_delta(
             continue
         if order is None:
             order = _order(table.ids, old_rows, new.ids)
-            ids = table.ids if is_in_place else np.concatenate([table.ids, new.ids])[order]
+            ids = table.ids if is_in_place else _joined([table.ids, new.ids])[order]
         columns[name] = concatenated([column, new.columns[name]]).take(order).settled()
         yield
     return Table(ids, columns)

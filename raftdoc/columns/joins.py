@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from raftdoc.columns.column import Column, Kind
+from raftdoc.columns.column import Column, Kind, parents_of
 from raftdoc.columns.encoding import concatenated, null_for_missing
 from raftdoc.columns.numbering import equal_key, numbered
 from raftdoc.columns.order import through_objects
@@ -29,7 +29,7 @@ def joined(join: Join, documents: Column, others: Column, rows_max: int) -> Step
         raise Declined("the result of $lookup needs too much memory")
     yield
     shifts = (np.cumsum(counts) - counts)[local] - (np.cumsum(lengths) - lengths)
-    positions = np.arange(lengths.sum()) + np.repeat(shifts, lengths)
+    positions = np.arange(lengths.sum()) + shifts[parents_of(lengths)]
     return Column.of_arrays(others.take(np.argsort(foreign, kind="stable")[positions]), lengths)
 
 

@@ -113,7 +113,9 @@ def sort_key(documents: Column, sort: Sort) -> Steps[list[Numbers]]:
         if is_open.any():
             read = documents.with_members({field.path[0]: member_of(documents, field.path[0])})
             keys, positions = yield from each_different(read, sort._replace(fields=(field,)).key)
-            key.append(ranks_of(pa.array(keys, pa.large_binary()))[positions])
+            starts = range(0, len(keys), _MANY_STRINGS)
+            pieces = [pa.array(keys[start : start + _MANY_STRINGS], pa.large_binary()) for start in starts]
+            key.append(ranks_of(pa.concat_arrays(pieces))[positions])
         else:
             key += [~part if field.is_descending else part for part in plain_key(column)]
         yield

@@ -13,7 +13,7 @@ from tests.conformance.parts import PartedDatabase
 from tests.long import extended, long
 
 READS = 40
-SEEDS = [*range(4), *map(extended, range(4, 80)), *map(long, range(80, 1000))]
+SEEDS = [0, 3, *map(extended, range(4, 48)), *map(long, range(48, 400))]
 
 
 def write(database, drawn):

@@ -1,0 +1,53 @@
+"""A node loads the libraries of columns when it first has a large collection, or says that it lacks them."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from raftdoc.columns.installed import installed_columns
+from raftdoc.database.reads import columns as module
+from raftdoc.database.reads.columns import ColumnsLoader
+from tests.columns.asking import put
+from tests.conformance.database import Database
+
+
+def loader_of(database, load, *, column_bytes_max=1000, memory_bytes_max=0):
+    executors = SimpleNamespace(derive=lambda *call: asyncio.get_running_loop().run_in_executor(None, *call))
+    node = SimpleNamespace(replicas={7: SimpleNamespace(machine=database.machine)}, executors=executors)
+    settings = SimpleNamespace(
+        column_bytes_max=column_bytes_max, column_documents_min=2, memory_bytes_max=memory_bytes_max
+    )
+    return ColumnsLoader(node, load, settings)
+
+
+def test_health_hears_of_the_missing_library_only_if_columns_would_be_used():
+    database = Database()
+    lacking, unwanted = loader_of(database, None), loader_of(database, None, column_bytes_max=0)
+    put(database, {"_id": 1})
+    assert not lacking.lacks_library()
+    put(database, {"_id": 2})
+    assert lacking.lacks_library()
+    assert not unwanted.lacks_library()
+    assert not loader_of(database, installed_columns()).lacks_library()
+
+
+@pytest.mark.parametrize(("memory_bytes_max", "bytes_max"), [(0, 1000), (400, 100)])
+async def test_the_library_is_loaded_for_the_first_large_collection(monkeypatch, memory_bytes_max, bytes_max):
+    monkeypatch.setattr(module, "LOOK_INTERVAL_S", 0)
+    database, loop, loaded = Database(), asyncio.get_running_loop(), asyncio.Queue()
+    loader = loader_of(
+        database,
+        lambda *bounds: loop.call_soon_threadsafe(loaded.put_nowait, bounds),
+        memory_bytes_max=memory_bytes_max,
+    )
+    running = asyncio.create_task(loader.run())
+    await asyncio.sleep(0)
+    assert loaded.empty()
+    put(database, {"_id": 1})
+    put(database, {"_id": 2})
+    assert await loaded.get() == (bytes_max, 2)
+    running.cancel()
+    await asyncio.wait([running])
