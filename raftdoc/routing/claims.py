@@ -81,17 +81,21 @@ class Claimer:
         self._taken: dict[GroupId, dict[bytes, bytes]] = {}
         self._admitted: dict[bytes, list[Want]] = {}
         """By claim key. Invariant: those of all shards but one are in `handed_over`."""
+        self._was_refused = False
+        self._now_ms = 0
+        """The log time that updates take for the present. 0: that of their entry, as long as the permits suffice."""
         self.handed_over: set[Holding] = set()
         """Safety: a transaction may commit only if its votes say that documents give up these keys."""
 
     def permitted(self, group: GroupId, command: bytes) -> bytes:
         """Return a command for a group, with all that is known of its keys."""
         granted, taken = self._granted.get(group, ()), self._taken.get(group, {})
-        return commands.permitted(command, self._ticket, granted, taken) if granted or taken else command
+        return commands.permitted(command, self._ticket, granted, taken, self._now_ms) if granted or taken else command
 
     def forget_duplicates(self) -> None:
         """Have them looked for again, because time has passed."""
         self._taken.clear()
+        self._was_refused, self._now_ms = False, 0
 
     def begin_again(self, log_ms: int) -> None:
         """Give up all permits, and take another ticket."""
@@ -121,6 +125,10 @@ class Claimer:
             if refusal.data["is_over"]:
                 self.begin_again(refusal.time_ms)
                 raise NotNow
+            if self._was_refused:
+                # A key that follows from the time would be another one at each attempt.
+                self._now_ms = self._now_ms or refusal.time_ms
+        self._was_refused = True
         own = {want: Take(want.key, want.owner) async for want in paced(wants) if self._admit(want, given_up)}
         blocked = await self._take(own)
         entries = [(want.table, want.key, entry) for want, in_the_way in blocked.items() for entry in in_the_way]
@@ -156,8 +164,11 @@ class Claimer:
         cleared, beside = list[Entry](), list[Entry]()
         for listed in in_the_way:
             entry, tenure, holding = listed[:2], tenures[want.key, listed], (want.key, listed.owner)
-            if listed.owner == want.owner or tenure == Tenure.LACKS:
+            if tenure == Tenure.LACKS:
                 cleared.append(entry)
+            elif listed.owner == want.owner:
+                # Safety: the new entry cannot stand for it. Its ticket may have ended, and a rival may yet remove it.
+                beside.append(entry)
             elif given_up.get(holding, want.position) < want.position:
                 # It stays listed, because the transaction may be aborted.
                 self.handed_over.add(holding)

@@ -156,7 +156,7 @@ EXAMPLES = [
     (commands.fenced(commands.claim(3, KEY), "a"), [52, 2, ["k", b"f" * 16, 7], "a", commands.claim(3, KEY)]),
     (
         commands.permitted(commands.put("c", "a", DOCUMENT, idempotency=KEY), b"t", [(b"g", A)], {b"h": A}),
-        [18, 3, [*KEY[:3]], [b"t", [[A, b"g"]], [[A, b"h"]]], commands.put("c", "a", DOCUMENT, idempotency=KEY)],
+        [18, 3, [*KEY[:3]], [b"t", [[A, b"g"]], [[A, b"h"]], 0], commands.put("c", "a", DOCUMENT, idempotency=KEY)],
     ),
     (
         commands.take_claims(TableRef("c", 1, 2), b"t", [Take(b"k", A, [(A, b"s")])]),

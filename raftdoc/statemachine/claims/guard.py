@@ -26,12 +26,12 @@ _OF_ONE_WRITE: Final = ONE_DOCUMENT_OPS | {Op.MODIFY}
 
 
 def do_permitted(target: DatabaseSlice, command: Command) -> Outcome:
-    _, level, _, (ticket, granted, taken), inner = command
+    _, level, _, (ticket, granted, taken, now_ms), inner = command
     op, _, *rest = msgpack.unpackb(inner, use_list=False)
     if is_over(target, ticket):
         target.permits = Permits(is_over=True)
     else:
-        target.permits = Permits(frozenset(unpack_holdings(granted)), dict(unpack_holdings(taken)))
+        target.permits = Permits(frozenset(unpack_holdings(granted)), dict(unpack_holdings(taken)), now_ms)
     try:
         return target.handlers[op](target, (op, level, *rest))
     finally:

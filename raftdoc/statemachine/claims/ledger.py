@@ -23,6 +23,8 @@ class Permits(NamedTuple):
     granted: AbstractSet[Holding] = frozenset()
     taken: Mapping[bytes, bytes] = MappingProxyType({})
     """By claim key: the id key of a document in another shard that has the key."""
+    now_ms: int = 0
+    """The time of the attempt that asked for the keys, which updates take for the present. 0: that of the entry."""
     is_over: bool = False
     """Whether the ticket has ended. Then nothing is granted."""
 

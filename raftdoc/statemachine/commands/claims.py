@@ -34,7 +34,7 @@ class Take(NamedTuple):
     owner: bytes | None
     """The id key of the document to list. None: entries are only removed."""
     cleared: Sequence[Entry] = ()
-    """Entries whose tickets have ended, and whose documents lack the key or are the owner. They are removed."""
+    """Entries whose tickets have ended, and whose documents lack the key. They are removed."""
     beside: Sequence[Entry] = ()
     """Entries that may stay."""
 
@@ -72,12 +72,14 @@ def unpack_holdings(packed: Holdings) -> Iterator[Holding]:
             yield keys[start : start + CLAIM_KEY_BYTES], owner
 
 
-def permitted(command: bytes, ticket: bytes, granted: Iterable[Holding], taken: Mapping[bytes, bytes]) -> bytes:
+def permitted(
+    command: bytes, ticket: bytes, granted: Iterable[Holding], taken: Mapping[bytes, bytes], now_ms: int = 0
+) -> bytes:
     """Return a command with the permits of a ticket. `taken` has the holders of keys in other shards, by claim key.
 
-    The outcome is that of the command.
+    `now_ms` is the time for `$currentDate`; 0: that of the entry. The outcome is that of the command.
     """
-    permits = ticket, pack_holdings(granted), pack_holdings(taken.items())
+    permits = ticket, pack_holdings(granted), pack_holdings(taken.items()), now_ms
     encoded: bytes = msgpack.packb((Op.PERMITTED.number, Op.PERMITTED.level, request_of(command), permits, command))
     return encoded
 

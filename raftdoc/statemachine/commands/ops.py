@@ -145,7 +145,7 @@ class Op(IntEnum):
     """collection, [[idempotency key, fingerprint, id key, document]]. The handler of PUT does each, with its checks of
     locks and shards"""
     PERMITTED = Row(18, level=3, traits=Trait.WRITES)
-    """[ticket, granted keys, taken keys], an encoded command: see `statemachine.claims`"""
+    """[ticket, granted keys, taken keys, time or 0], an encoded command: see `statemachine.claims`"""
 
     CREATE_COLLECTION = Row(32, level=1, traits=Trait.DEFINES)
     """name, options (JSON, sorted names), which are empty before version 2"""

@@ -231,8 +231,8 @@ class Run:
             _, body, array_filters, guard = encoded
             # Only `$pull` and `$pullAll` have conditions. Other operators store their values.
             staged.spend(effort_of_parsing(guard, array_filters, body if b'"$pull' in body else None))
-            level = staged.progress.feature_level
-            self._parsed = encoded, Change(encoded, bytes_max=self._bytes_max, now_ms=staged.time_ms, level=level)
+            level, now_ms = staged.progress.feature_level, self._target.permits.now_ms or staged.time_ms
+            self._parsed = encoded, Change(encoded, bytes_max=self._bytes_max, now_ms=now_ms, level=level)
         return self._parsed[1]
 
     def _shown(self, answer: ReturnDocument, old: bytes | None, after: bytes) -> bytes | None:

@@ -120,7 +120,8 @@ def maintain(
         try:
             work = DocumentWork(None, level) if is_accepted else making
             plan = grown.get(index.prefix) or _plan(index, before, after, removing, work)
-            if index.definition.unique or index.definition.prepare_unique:
+            # A decided write may store an old duplicate again: `prepare._commit` has removed the document first.
+            if index.definition.unique or (index.definition.prepare_unique and not is_decided):
                 _check_unique(target, id_key, plan, after or {}, is_here=not index.shares_keys)
         except (NotIndexable, DuplicateKey) as fault:
             # No index learns of the arrays of a document that is refused.

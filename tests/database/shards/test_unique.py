@@ -28,7 +28,7 @@ from raftdoc.routing.router import TICKET_MS
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.documents import update_steps
-from raftdoc.statemachine.documents.update_steps import Mode
+from raftdoc.statemachine.documents.update_steps import ChangeKind, Mode
 from tests.database.world import World
 
 SHARD_COUNT = 4
@@ -284,6 +284,32 @@ async def test_an_index_is_made_unique_after_it_has_kept_new_duplicates_out(worl
     assert (status.info.definition.name, status.info.definition.state) == ("email", "ready")
     with pytest.raises(DuplicateKey, match="unique index email"):
         await users.put(B, email="x")
+
+
+@pytest.mark.extended
+async def test_a_transaction_may_change_an_old_duplicate_of_an_index_that_keeps_new_ones_out(world: World) -> None:
+    users = Users(world)
+    await users.fill(["x"] * 12)
+    await users.index({"name": "email", "fields": {"email": 1}})
+    await users.store.change_index(*users.at(), "email", {"prepare_unique": True})
+    await users.transact(*[replace(f"f{n}", email="x", age=n) for n in range(12)])
+    assert sorted(each["age"] for each in await users.all()) == [*range(12)]
+    assert (await users.built()).info.definition.state == "ready"
+    with pytest.raises(DuplicateKey):
+        await users.put(A, email="x")
+
+
+@pytest.mark.extended
+async def test_a_key_may_come_from_the_time_of_its_write() -> None:
+    async with World(3) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": SHARD_COUNT})
+        users, stamp = Users(world), {"$currentDate": {"at": True}}
+        await users.index(BY_EMAIL | {"fields": {"email": 1, "at": 1}})
+        await users.transact(insert(A, email="a"), insert(B, email="b"))
+        assert await users.change(filter={"_id": A}, update=stamp) == (1, 1)
+        change = update_steps.change(ChangeKind.UPDATE, stamp)
+        await users.transact(*[BulkItem(id, update_steps.update(id_key(id)), change, 0) for id in (A, B)])
+        assert all("at" in each for each in await users.all())
 
 
 @pytest.mark.extended

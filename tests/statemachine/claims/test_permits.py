@@ -6,7 +6,9 @@ import pytest
 
 from raftdoc.document import id_key
 from raftdoc.document.shard_hash import spans
+from raftdoc.ids import GroupId
 from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.routing.claims import Claimer, Shards, Want
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.claims.ledger import UNCLAIMED
 from raftdoc.statemachine.commands import ParticipantShare
@@ -15,7 +17,7 @@ from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import Mode
-from raftdoc.statemachine.outcome import Idempotency
+from raftdoc.statemachine.outcome import Idempotency, Outcome
 from tests.statemachine.histories import KEYS, Runner
 
 TABLE = TableRef("users", 1, 1)
@@ -96,3 +98,18 @@ def test_a_claim_changes_hands_only_if_all_its_entries_are_cleared_and_outlasts_
     assert entry == [ADA, TICKET]
     assert shard.one(commands.take_claims(TABLE, OTHER_TICKET, [Take(key, bob, [(ADA, TICKET)])])).data == ()
     assert shard.machine.digest() == recompute_digest(shard.engine, KEYS)
+
+
+async def test_a_late_take_does_not_remove_the_entry_of_a_document_that_has_got_the_key_again(shard: Runner) -> None:
+    async def ask(_: GroupId, command: bytes) -> Outcome:
+        return shard.one(command)
+
+    key, bob, group = key_of(shard), id_key("bob"), GroupId(1)
+    # A rival has ended the ticket of a proposer. Before its take arrives, another write gives the document the key.
+    late = commands.take_claims(TABLE, TRANSACTION, [Take(key, bob, [(ADA, TICKET)])])
+    assert tenure(shard, key) == Tenure.LACKS
+    shard.one(commands.take_claims(TABLE, OTHER_TICKET, [Take(key, ADA)]))
+    assert shard.one(commands.permitted(PUT, OTHER_TICKET, [(key, ADA)], {})).is_ok
+    # The proposer has lost the answer to its own take, and repeats it.
+    await Claimer(Shards(lambda _: group, ask), lambda _: TICKET).satisfy([Want(group, TABLE, key, ADA)], [])
+    assert shard.one(late).data != ()
