@@ -180,7 +180,16 @@ class Components:
         )
         self.sharded_feeds = ShardedFeeds(placements, dispatcher, primary, snapshots, now_ns)
         self.found_changes = FoundChanges(
-            dispatcher, router, placements, primary, cross_shard, self.updates, reads, queries, self.sharded.change
+            dispatcher,
+            router,
+            placements,
+            primary,
+            cross_shard,
+            self.updates,
+            reads,
+            queries,
+            self.sharded.change,
+            self.sharded.request,
         )
         self.restores = Restores(self.catalog, placements, dispatcher, snapshots, writes, queries)
 

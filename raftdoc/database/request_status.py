@@ -265,17 +265,14 @@ def status_of_shards(claim: RequestStatus, statuses: Sequence[RequestStatus]) ->
     total = max(claim.total or 0, sum(request_status.total or 0 for request_status in statuses))
     first = next((request_status for request_status in statuses if not request_status.outcome.is_ok), statuses[0])
     outcome = first.outcome._replace(time_ms=max(request_status.outcome.time_ms for request_status in statuses))
-    are_all = len(statuses) >= claim.groups and done + refused >= (claim.total or 0)
+    # If all documents of a shard have refused an update, that shard reports it as one refusal of the whole.
+    refused_at_once = sum(each.total or 0 for each in statuses if not each.outcome.is_ok and not each.refused)
+    are_all = len(statuses) >= claim.groups and done + refused + refused_at_once >= (claim.total or 0)
     if not are_all or not all(request_status.is_finished for request_status in statuses):
         outcome = outcome._replace(code=UNFINISHED)
     elif done:
         outcome = outcome._replace(code=OK)
-        # If all documents of a shard have refused an update, that shard reports it as one refusal of the whole.
-        refused += sum(
-            request_status.total or 0
-            for request_status in statuses
-            if not request_status.outcome.is_ok and not request_status.refused
-        )
+        refused += refused_at_once
     return RequestStatus(
         first.key, outcome, min(request_status.expires_ms for request_status in statuses), refused, done, total
     )

@@ -39,7 +39,7 @@ def rpc_handlers(the: Components) -> dict[Kind[Any], Handlers]:
         rpcs.SET_COLLECTION: collection_write(rpcs.SET_COLLECTION, commands.set_collection),
         rpcs.INDEXES: Handlers(the.indexes.list, the.sharded.indexes),
         rpcs.CREATE_INDEX: Handlers(the.indexes.create, the.sharded.create_index),
-        rpcs.REQUEST: Handlers(the.statuses.get, the.sharded.request),
+        rpcs.REQUEST: Handlers(the.statuses.get, the.found_changes.status),
         rpcs.OPERATION: Handlers(the.database_operations.get_here, the.sharded.operation),
         rpcs.CHECKSUMS: Handlers(the.restores.checksums_here, the.restores.checksums_over_shards),
         # On the primary shard

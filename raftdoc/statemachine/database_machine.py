@@ -559,6 +559,12 @@ class DatabaseMachine:
         service = self._service
         return [] if service is None or service.span is not None else sorted(service.closed)
 
+    def named_like(self, prefix: str) -> list[CollectionInfo]:
+        """Return the collections of a primary shard whose names begin with a prefix. Any other group has none."""
+        if self._service is None or self._service.span is not None or self.is_closed:
+            return []
+        return [collection.info() for name, collection in self._collections.items() if name.startswith(prefix)]
+
     def reader(self) -> DatabaseReader:
         """Return the current state for queries. The caller has to close it.
 

@@ -2,23 +2,25 @@
 
 Every node makes sure that it is registered as it is now. The catalog's leader makes the cluster's first record, and
 finishes what a dead node left half done: databases that were created with shards, or dropped. The leader of a database
-removes what dropped collections left, makes its shards alike, and opens collections that nobody drops any more.
+removes what dropped collections and unfinished cappings left, makes its shards alike, and opens collections that nobody
+drops any more.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections.abc import Callable, Iterator
 
 from raftdoc.cluster.members.upgrade import Upgrade
 from raftdoc.cluster.releases import Releases
 from raftdoc.database.catalog.databases import Catalog
 from raftdoc.database.dependencies import NodeSettings, Platform
-from raftdoc.database.writes.primary_shard import PrimaryShard
+from raftdoc.database.writes.primary_shard import CAPPING_BYTES, CAPPING_PREFIX, PrimaryShard
 from raftdoc.errors import NOT_NOW, Fatal, NodeIdUsed, NodeRemoved, NodeTooOld, NodeUnreachable, WrongStore
 from raftdoc.ids import CATALOG_GROUP, GroupId
-from raftdoc.limits import NS_PER_MS
+from raftdoc.limits import NS_PER_MS, REQUEST_TIMEOUT_MS_MAX
 from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.node import Node
 from raftdoc.node.proposals import Proposal
@@ -41,6 +43,8 @@ FOUNDING_MS_MAX = 5000
 SWEEPS_PER_ROUND = 100
 CLOSED_MS_MAX = 5000
 """How long a drop may take to close a collection in every shard."""
+CAPPING_NAME = re.compile(f"{CAPPING_PREFIX}[0-9a-f]{{{2 * CAPPING_BYTES}}}")
+CAPPING_MS_MAX = 2 * REQUEST_TIMEOUT_MS_MAX
 
 
 class Janitor:
@@ -130,6 +134,7 @@ class Janitor:
         for replica, database in _led(replicas):
             with self._attempt("removing what was dropped or has expired", replica.group):
                 await self._sweep(replica, database)
+                await self._drop_cappings(replica, database)
             with self._attempt("making the shards alike", replica.group):
                 if database.unsettled():
                     self._patrol.keep(replica)
@@ -218,6 +223,14 @@ class Janitor:
             if not machine.has_to_forget(self._node.entry_time_ms()) or not replica.is_leader:
                 return
             await self._router.write(replica.group, command, self._deadline_ns(), has_key=True)
+
+    async def _drop_cappings(self, replica: Replica, machine: DatabaseMachine) -> None:
+        """Drop the copies that a node was filling to cap a collection when it was lost."""
+        for info in machine.named_like(CAPPING_PREFIX):
+            is_copy = CAPPING_NAME.fullmatch(info.name) and "cap_bytes" in info.options
+            if is_copy and self._node.entry_time_ms() - info.created_ms > CAPPING_MS_MAX:
+                command = commands.drop_collection(info.name)
+                await self._router.write(replica.group, command, self._deadline_ns(), has_key=True)
 
     async def _register(self) -> None:
         self._check_registered(await self._write(self._registration()))

@@ -1,7 +1,7 @@
 """$out in several steps into a collection that its pipeline reads: saves the result before the first step.
 
 Those steps destroy what the result was made of, so no second run could make it again. The node cannot just rename the
-staging collection: a sharded database has no renames, and the caller may own only some documents of the target.
+staging collection: the caller may own only some documents of the target.
 
 No retry finishes from the saved result. It may come hours later, and would undo all writes since then.
 """

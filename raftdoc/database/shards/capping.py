@@ -16,7 +16,7 @@ import orjson
 from raftdoc.database import rpcs
 from raftdoc.database.shards.bulks import ShardedBulks
 from raftdoc.database.writes.bulk_writes import BulkItem
-from raftdoc.database.writes.primary_shard import PrimaryShard
+from raftdoc.database.writes.primary_shard import CAPPING_BYTES, CAPPING_PREFIX, PrimaryShard
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document.document import id_json
 from raftdoc.document.value import stored_as_id
@@ -65,7 +65,7 @@ class ShardedCapping:
             Conflict: the collection was written meanwhile, and would be replaced. Nothing was done.
             LimitReached: it is too large.
         """
-        own, temporary = self._dispatcher.own_step(request), f"tmp-capped-{self._random_bytes(8).hex()}"
+        own, temporary = self._dispatcher.own_step(request), CAPPING_PREFIX + self._random_bytes(CAPPING_BYTES).hex()
         record = await self._placements.record(database, deadline_ns=request.deadline_ns)
         source = await self._dispatcher.do(rpcs.COLLECTION, own, database, name)
         if detail := too_large_to_copy(name, source.document_count, source.document_bytes):
@@ -73,27 +73,32 @@ class ShardedCapping:
         command = commands.rename_collection(temporary, to, drop_target=to == name, idempotency=request.idempotency)
 
         async def rename() -> Outcome:
-            if to == name and (await self._dispatcher.do(rpcs.COLLECTION, own, database, name)) != source:
+            # A document that came and went leaves the digest as it was. Only the count of the copy shows it.
+            if to == name and (
+                read_count != source.document_count
+                or (await self._dispatcher.do(rpcs.COLLECTION, own, database, name)) != source
+            ):
                 raise Conflict(f"{name} was changed while it was copied: stop its writers, and try again")
             return await self._writes.write(request.in_shard(record.group), database, command, collection=temporary)
 
         try:
             with not_applied():
-                await self._fill(own, database, source, temporary, bytes_max)
+                read_count = await self._fill(own, database, source, temporary, bytes_max)
             outcome = await self._primary.drop(request, record, [temporary, to], rename)
         finally:
-            # After the rename it is gone. If the cluster does not answer now, the user finds it in the list.
+            # After the rename it is gone. If the cluster does not answer now, the janitor drops it later.
             with suppress(NotFound, *NOT_NOW):
                 await self._writes.write(own, database, commands.drop_collection(temporary), collection=temporary)
         with applied():
             await self._primary.settle(record, request.deadline_ns)
             return outcome, await self._dispatcher.do(rpcs.COLLECTION, request, database, to)
 
-    async def _fill(self, own: Request, database: str, source: CollectionInfo, name: str, bytes_max: int) -> None:
+    async def _fill(self, own: Request, database: str, source: CollectionInfo, name: str, bytes_max: int) -> int:
+        """Create the capped copy. Return the number of documents that were found in the source."""
         options = {"cap_bytes": bytes_max, "whole": True}
         options |= {each: source.options[each] for each in ("collation",) if each in source.options}
         await self._writes.write(own, database, commands.create_collection(name, options), collection=name)
-        texts = await self._newest(own, database, source.name, bytes_max)
+        texts, read_count = await self._newest(own, database, source.name, bytes_max)
         items = [_inserting(text) async for text in paced(texts)]
         if items:
             done = await self._bulks.write(own, database, name, items, mode=Mode.ORDERED, bytes_max=DOCUMENT_BYTES_MAX)
@@ -103,19 +108,23 @@ class ShardedCapping:
         rules: dict[str, Any] = {each: source.options[each] for each in RULING if each in source.options}
         if rules:
             await self._writes.write(own, database, commands.set_collection(name, rules), collection=name)
+        if "cap_bytes" not in (await self._dispatcher.do(rpcs.COLLECTION, own, database, name)).options:
+            # Safety: the inserts have then created an ordinary collection, which may lack the first documents.
+            raise Conflict(f"the copy {name} was dropped while it was made: try again")
+        return read_count
 
-    async def _newest(self, own: Request, database: str, name: str, bytes_max: int) -> list[bytes]:
-        """Return the documents with the highest ids that fit into a cap, the lowest first."""
-        read, kept = parse_find(NEWEST_FIRST), list[bytes]()
+    async def _newest(self, own: Request, database: str, name: str, bytes_max: int) -> tuple[list[bytes], int]:
+        """Return the documents with the highest ids that fit into a cap, the lowest first; and the number of all."""
+        read, kept, count = parse_find(NEWEST_FIRST), list[bytes](), 0
         while True:
             page = await self._dispatcher.do(rpcs.QUERY, own, database, name, PreparedRead.of(read, find_work), None)
             for text in page.documents:
                 bytes_max -= len(text)
-                if bytes_max < 0 and kept:
-                    return kept[::-1]
-                kept.append(text)
+                if bytes_max >= 0 or not kept:
+                    kept.append(text)
+            count += len(page.documents)
             if page.after is None:
-                return kept[::-1]
+                return kept[::-1], count
             read = replace(read, query=go_on(read.query, page.after))
 
 

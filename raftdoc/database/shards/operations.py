@@ -80,7 +80,7 @@ class ShardedOperations:
         id = spec.only_id
         if id is not None:
             return await self._in_group_of(id, CHANGE, request, database, collection, spec)
-        if spec.multi and not spec.atomic and not spec.upsert:
+        if spec.multi and not spec.atomic:
             return await self._primary.follow(
                 request,
                 database,
@@ -90,7 +90,10 @@ class ShardedOperations:
         return await self._change_on_primary(request, database, collection, spec)
 
     async def _change_many(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> Changed:
-        """Have every shard change its own documents. With a key, each of them remembers how far it came."""
+        """Have every shard change its own documents. With a key, each of them remembers how far it came.
+
+        If there are several, the insert of an upsert is left to the caller. The claim says that one document is due.
+        """
         deadline_ns = request.deadline_ns
         groups = self._groups_of(database, collection)
         if len(groups) == 1:
@@ -104,11 +107,11 @@ class ShardedOperations:
                 if len(groups) == 1:
                     raise
         await self._primary.claim(
-            request, database, collection, Whole(len(groups), 0, is_ordered=False), must_exist=True
+            request, database, collection, Whole(len(groups), int(spec.upsert), is_ordered=False), must_exist=True
         )
         # Safety: after the change, the name may be gone. That error would say that nothing was done.
         record = await self._placements.record(database, deadline_ns=deadline_ns)
-        share = replace(spec, is_share=True)
+        share = replace(spec, is_share=True, upsert=False)
         request.now_ms = self._reads.wall_ms()
 
         async def change(group: GroupId) -> Changed:

@@ -19,6 +19,7 @@ import orjson
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import filter_of, redacted_outcome
 from raftdoc.database import rpcs
+from raftdoc.database.descriptions import RequestStatus
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.reads.queries import Queries
 from raftdoc.database.request_status import OWN_ANSWER
@@ -49,7 +50,7 @@ from raftdoc.query.reads.answers import find_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.outcomes import error_of
+from raftdoc.routing.outcomes import NO_COLLECTION, error_of
 from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
@@ -79,8 +80,9 @@ class FoundChanges:
         reads: Reads,
         queries: Queries,
         change_elsewhere: Change,
+        status_elsewhere: Callable[[Request, str, str], Awaitable[RequestStatus]],
     ) -> None:
-        """`change_elsewhere` does all changes that are not of this kind."""
+        """`change_elsewhere` does all changes that are not of this kind. `status_elsewhere` looks for one key."""
         self._dispatcher = dispatcher
         self._router = router
         self._placements = placements
@@ -90,6 +92,7 @@ class FoundChanges:
         self._reads = reads
         self._queries = queries
         self._change_elsewhere = change_elsewhere
+        self._status_elsewhere = status_elsewhere
         self._contention = ContentionQueues(reads.now_ns)
 
     async def change(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> Changed:
@@ -143,18 +146,36 @@ class FoundChanges:
     ) -> Changed:
         """Change all documents that match. If none does, do the upsert of one, under a key of its own."""
         try:
-            changed = await self._change_elsewhere(request, database, collection, replace(spec, upsert=False))
-            if changed.matched:
-                return changed
+            changed = await self._change_elsewhere(request, database, collection, spec)
         except NotFound as error:
             if error.what != "collection":
                 raise
+            changed = Changed()
         key = request.idempotency
-        step = replace(request, idempotency=key and key._replace(key=f"{key.key}{PART_MARK}upsert"), is_key_fresh=False)
+        if changed.modified or changed.upserted_id is not None or (changed.matched and key is None):
+            return changed
+        step = replace(request, idempotency=key and key._replace(key=_upsert_key(key.key)), is_key_fresh=False)
         try:
-            return await self.change(step, database, collection, replace(spec, multi=False))
+            if not changed.matched:
+                return await self.change(step, database, collection, replace(spec, multi=False))
+            # The records of the shards do not show that no insert is due. So `status` needs one of this step.
+            await self._transactions.commit(step, database, [], [], bytes_max=spec.bytes_max, answer=None)
+            return changed
         finally:
             request.take_in(step)
+
+    async def status(self, request: Request, database: str, key: str) -> RequestStatus:
+        """Return what became of a request. If it is an upsert of many that has changed nothing, its insert says so."""
+        found = await self._status_elsewhere(request, database, key)
+        lacks_one = not found.is_finished and (found.done, found.total) == (0, 1)
+        if not lacks_one and found.outcome.code != NO_COLLECTION:
+            return found
+        try:
+            return (await self._status_elsewhere(request, database, _upsert_key(key)))._replace(key=key)
+        except NotFound as error:
+            if error.what != "request":
+                raise
+            return found
 
     async def _rest(self, request: Request, attempt: int) -> None:
         """Wait a little before the next attempt, unless it is the second one.
@@ -286,6 +307,10 @@ class FoundChanges:
             len(stored.body), _is_in_the_way, plan, stored, writable, is_brief=plan.is_brief
         ):
             raise error_of(DuplicateKey.code, {"collection": collection, "document": id_text(id)})
+
+
+def _upsert_key(key: str) -> str:
+    return f"{key}{PART_MARK}upsert"
 
 
 def _id_of(document: bytes) -> DocumentId:

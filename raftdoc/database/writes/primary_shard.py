@@ -50,6 +50,9 @@ T = TypeVar("T")
 
 OPENING_MS: Final = 1000
 """How long a request that could not drop a collection tries to have it opened again."""
+CAPPING_PREFIX: Final = "tmp-capped-"
+CAPPING_BYTES: Final = 8
+"""With so many random bytes in hex, that is the name of the copy that `shards.capping` fills."""
 CREATED_AT_ONCE: Final = 16
 """New collections of one transaction. They share an entry in each shard."""
 

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from typing import Any
 
 import orjson
 import pytest
 import pytest_asyncio
 
+from raftdoc.database.catalog import janitor
 from raftdoc.database.changes.scope import Scope, Subject
 from raftdoc.database.changes.token import Joint
+from raftdoc.database.shards.capping import ShardedCapping
 from raftdoc.database.store import find
-from raftdoc.errors import NotFound
+from raftdoc.errors import Conflict, NotFound
 from tests.database.world import World
 
 COUNT = 12
@@ -68,3 +71,48 @@ async def test_a_feed_reports_a_rename_once_between_the_changes_of_both_names(wo
         events, since = events + [(each.operation, each.collection) for each in batch.events], batch.reached
     assert events[: COUNT + 1] == [("insert", "orders")] * COUNT + [("rename", "orders")]
     assert sorted(events[COUNT + 1 :]) == [("delete", "archive")] + [("insert", "orders")] * COUNT
+
+
+@pytest.mark.extended
+async def test_capping_does_not_bring_back_a_document_that_came_and_went_meanwhile(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database, newest = world.database("n1"), ShardedCapping._newest
+
+    async def beside_a_writer(*arguments: Any) -> Any:
+        await database.create_documents(world.request(), "shop", "jobs", [("z", b'{"_id":"z","of":"z"}')], atomic=False)
+        found = await newest(*arguments)
+        await database.delete_document(world.request(), "shop", "jobs", "z", if_match=None)
+        return found
+
+    await fill(world, "jobs")
+    with monkeypatch.context() as patch:
+        patch.setattr(ShardedCapping, "_newest", beside_a_writer)
+        with pytest.raises(Conflict, match="was changed while it was copied"):
+            await database.copy_capped(world.request(), "shop", "jobs", "jobs", 100)
+    await database.copy_capped(world.request(), "shop", "jobs", "jobs", 100)
+    assert set(await origins(world, "jobs")) == {"jobs"}
+
+
+@pytest.mark.extended
+async def test_the_copy_of_a_capping_that_nobody_finishes_is_dropped_and_replaces_nothing(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database, newest = world.database("n1"), ShardedCapping._newest
+
+    async def names() -> list[str]:
+        return [each.name for each in await database.collections(world.request(), "shop")]
+
+    async def stalled(*arguments: Any) -> Any:
+        assert len(await names()) == 3
+        await asyncio.sleep(2)
+        assert await names() == ["jobs", "tmp-capped-mine"]
+        return await newest(*arguments)
+
+    await fill(world, "jobs")
+    await database.create_collection(world.request(), "shop", "tmp-capped-mine", {"cap_bytes": 4096, "whole": True})
+    monkeypatch.setattr(janitor, "CAPPING_MS_MAX", 500)
+    monkeypatch.setattr(ShardedCapping, "_newest", stalled)
+    with pytest.raises(Conflict, match="was dropped while it was made"):
+        await database.copy_capped(world.request(timeout_ms=10_000), "shop", "jobs", "jobs", 100)
+    assert (await names(), await origins(world, "jobs")) == (["jobs", "tmp-capped-mine"], ["jobs"] * COUNT)

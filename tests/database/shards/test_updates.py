@@ -10,9 +10,11 @@ import orjson
 import pytest
 import pytest_asyncio
 
+from raftdoc.database.descriptions import UNFINISHED
+from raftdoc.database.transactions.found import FoundChanges
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.task import UpdateTask
-from raftdoc.errors import KeyReused, NotFound, OnePartOnly, UpdateRefused
+from raftdoc.errors import KeyReused, NoLeader, NotFound, OnePartOnly, RaftdocError, UpdateRefused
 from raftdoc.query.reads.answers import find_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
@@ -115,6 +117,35 @@ async def test_an_upsert_of_many_inserts_once_if_no_shard_has_a_match(world: Wor
     assert (first.upserted_id, again.upserted_id, again.replayed) == ("new", "new", True)
     changed = await change(world, "n3", filter={"n": {"$lt": 9}}, update={"$set": {"n": 0}}, upsert=True, new_id="no")
     assert (changed.matched, changed.upserted_id) == (10, None)
+
+
+@pytest.mark.extended
+async def test_the_status_of_an_upsert_of_many_includes_its_insert(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def status(key: str) -> tuple[str, str, int | None]:
+        found = await world.database("n3").request_outcome(world.request(), "shop", key)
+        return found.key, found.outcome.code, found.done
+
+    async def die(*_: object) -> None:
+        raise NoLeader("the node is lost between the two steps")
+
+    wanted = {"filter": {"n": -5}, "update": {"$inc": {"n": 1}}, "upsert": True, "new_id": "new"}
+    with monkeypatch.context() as patch:
+        patch.setattr(FoundChanges, "_attempt", die)
+        with pytest.raises(RaftdocError):
+            await change(world, "n1", "insert", **wanted)
+    assert await status("insert") == ("insert", UNFINISHED, 0)
+    await change(world, "n2", "insert", **wanted)
+    assert await status("insert") == ("insert", "ok", 1)
+    await change(world, "n1", "same", filter={"n": 3}, update={"$set": {"n": 3}}, upsert=True, new_id="no")
+    assert await status("same") == ("same", "ok", 0)
+    with pytest.raises(UpdateRefused):
+        await change(world, "n1", "refused", filter={"n": 3}, update={"$inc": {"text": 1}}, upsert=True, new_id="no")
+    assert (await status("refused"))[1] == UpdateRefused.code
+    await world.database("n1").drop_collection(world.request(), "shop", "orders")
+    await change(world, "n1", "first", **wanted)
+    assert await status("first") == ("first", "ok", 1)
 
 
 async def test_what_needs_all_shards_at_one_moment_is_refused(world: World) -> None:
