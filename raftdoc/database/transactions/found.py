@@ -310,7 +310,8 @@ class FoundChanges:
 
 
 def _upsert_key(key: str) -> str:
-    return f"{key}{PART_MARK}upsert"
+    """Return the key of the insert. A request has only one, also if its rest is done under a derived key."""
+    return f"{key.partition(PART_MARK)[0]}{PART_MARK}upsert"
 
 
 def _id_of(document: bytes) -> DocumentId:
