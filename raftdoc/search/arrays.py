@@ -46,6 +46,9 @@ class ArrayFile:
         self._table = msgpack.unpackb(self.data[ALIGNMENT : ALIGNMENT + length])
         self._start = ALIGNMENT + _aligned(length)
 
+    def __contains__(self, name: str) -> bool:
+        return name in self._table
+
     def array(self, name: str) -> Array:
         dtype, count, _ = self._table[name]
         return np.frombuffer(self.data, dtype, count, self.offset(name))

@@ -54,7 +54,8 @@ def scores(matrix: Array, rows: Array, vector: Array, field: VectorField) -> Arr
     step = BLOCK_ELEMENTS // field.dimensions
     for start in range(0, len(rows), step):
         some = rows[start : start + step]
-        block = matrix[some[0] : some[-1] + 1] if some[-1] - some[0] + 1 == len(some) else matrix[some]
+        first, last = some.item(0), some.item(-1)
+        block = matrix[first : last + 1] if last - first + 1 == len(some) else matrix.take(some, 0)
         # Unlike BLAS, `einsum` starts no threads, and the sum of a row does not depend on the rows beside it.
         if field.similarity == "euclidean":
             differences = block - vector
@@ -63,4 +64,4 @@ def scores(matrix: Array, rows: Array, vector: Array, field: VectorField) -> Arr
             sums[start : start + step] = np.einsum("ij,j->i", block, vector)
     if field.similarity == "euclidean":
         return 1 / (1 + np.sqrt(sums))
-    return (1 + (sums.clip(-1, 1) if field.similarity == "cosine" else sums)) / 2
+    return (1 + (np.minimum(np.maximum(sums, -1.0), 1.0) if field.similarity == "cosine" else sums)) / 2

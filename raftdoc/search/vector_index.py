@@ -2,14 +2,14 @@
 
     N.vectors   the matrix of the vector field with the number N, in single precision
     N.graph     its graph, if the segment is large
-    columns     which rows have a valid vector, and the values of the filter fields
+    columns     which rows have a valid vector, whose keys show their ids, and the values of the filter fields
 
 The matrix gives every score. A graph only chooses the rows that are scored first, and only if that saves time.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from math import ceil
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
@@ -17,9 +17,11 @@ from typing import Any, Final, NamedTuple, cast
 import numpy as np
 import orjson
 
+from raftdoc.document.json_writer import encode_json
+from raftdoc.document.key import decode_key, encode_key
 from raftdoc.query.derived.generation import LiveSegment
 from raftdoc.query.derived.vectors import Neighbour
-from raftdoc.query.filters.ast import Node
+from raftdoc.query.filters.ast import Always, Node
 from raftdoc.query.filters.nearest import VectorSearch
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.vector import VectorField, filter_paths, vector_fields
@@ -30,6 +32,8 @@ from raftdoc.search.similarity import prepared, scores, vectors_of
 from raftdoc.storage.segments import content_of
 
 COLUMNS: Final = "columns"
+SHOWN_IDS: Final = "shown ids"
+"""A flag for each row: see `Neighbour.shows_id`. The array is left out if no row has the flag."""
 GRAPH_ROWS_MIN: Final = 4096
 GRAPH_ELEMENTS_MIN: Final = 1 << 20
 """A segment needs both for a graph. A smaller one is scanned in about the time of a search in a graph."""
@@ -60,7 +64,8 @@ class VectorIndexes:
                 file.array(f"valid {field.path}"),
                 Graph(field, graph) if graph.exists() else None,
             )
-        return _Searcher(fields, {tuple(path.split(".")): Column(file, path) for path in filter_paths(index)})
+        columns = {tuple(path.split(".")): Column(file, path) for path in filter_paths(index)}
+        return _Searcher(fields, columns, file.array(SHOWN_IDS).data if SHOWN_IDS in file else None)
 
     def query(self, field: VectorField, search: VectorSearch) -> _Query:
         return _Query(field, search)
@@ -109,7 +114,7 @@ class _SegmentWriter:
         self._folder = folder
         self._fields = [_FieldWriter(field, folder / str(number)) for number, field in enumerate(vector_fields(index))]
         self._columns = [*map(ColumnWriter, filter_paths(index))]
-        self._row_count = 0
+        self._shown_ids = bytearray()
 
     @property
     def held_bytes(self) -> int:
@@ -120,9 +125,9 @@ class _SegmentWriter:
         for field in self._fields:
             field.add(documents)
         for column in self._columns:
-            for row, document in enumerate(documents, self._row_count):
+            for row, document in enumerate(documents, len(self._shown_ids)):
                 column.add(row, document)
-        self._row_count += len(documents)
+        self._shown_ids.extend([_is_shown_by_key(document["_id"]) for document in documents])
 
     def finish(self) -> None:
         arrays: dict[str, Array] = {}
@@ -131,18 +136,46 @@ class _SegmentWriter:
             arrays[f"valid {each.field.path}"] = np.frombuffer(each.valid, bool)
         for column in self._columns:
             arrays |= column.arrays()
+        if any(self._shown_ids):
+            arrays[SHOWN_IDS] = np.frombuffer(self._shown_ids, bool)
         write_arrays(self._folder / COLUMNS, arrays)
 
 
-class _Vectors(NamedTuple):
-    matrix: Array
-    is_valid: Array
-    graph: Graph | None
+def _is_shown_by_key(id: Any) -> bool:
+    """Return whether the key of an id shows how it is written. For example, 1.0 has the key of 1."""
+    return encode_json(decode_key(encode_key(id))[0]) == encode_json(id)
+
+
+class _Flagged(NamedTuple):
+    """Some rows of a segment."""
+
+    flags: Array
+    total: int
+
+    @classmethod
+    def of(cls, flags: Array) -> _Flagged:
+        return cls(flags, int(np.count_nonzero(flags)))
+
+
+class _Vectors:
+    def __init__(self, matrix: Array, is_valid: Array, graph: Graph | None) -> None:
+        self.matrix = matrix
+        self.graph = graph
+        self._is_valid = is_valid
+        self._last: tuple[bytes, _Flagged] | None = None
+        """The last argument of `findable`, and its result. Threads replace both at once."""
+
+    def findable(self, live: bytes) -> _Flagged:
+        """Return the live rows that have a vector. Searches share the result until a row dies, so none changes it."""
+        if (last := self._last) is None or last[0] is not live:
+            last = self._last = live, _Flagged.of(np.frombuffer(live, bool) & self._is_valid)
+        return last[1]
 
 
 class _Searcher(NamedTuple):
     fields: dict[str, _Vectors]
     columns: dict[tuple[str, ...], Column]
+    shown_ids: memoryview | None
 
 
 def _matrix_in(path: Path, field: VectorField) -> Array:
@@ -164,29 +197,33 @@ class _Query:
 
     def neighbours(self, segment: LiveSegment, filter: Node) -> Iterator[Neighbour | None]:
         searcher, id_key = cast(_Searcher, segment.segment.searcher), segment.segment.rows.id_key
-        vectors, chosen = searcher.fields[self._field.path], chosen_rows(filter, searcher.columns, len(segment.live))
-        left = np.frombuffer(segment.live, bool) & vectors.is_valid & chosen.possible
+        vectors, shown_ids = searcher.fields[self._field.path], searcher.shown_ids
+        left, certain = vectors.findable(segment.live), None
+        if not (isinstance(filter, Always) and filter.result):
+            chosen = chosen_rows(filter, searcher.columns, len(segment.live))
+            left, certain = _Flagged.of(left.flags & chosen.possible), chosen.certain.data
         for rows in self._rounds(vectors.graph, left):
             if rows is None or len(rows) * self._field.dimensions > BRIEF_ELEMENTS_MAX:
                 yield None
             if rows is None:
                 continue
             negated = -scores(vectors.matrix, rows, self._vector, self._field)
-            for positions in _ascending(negated, self._search.limit):
-                some = rows[positions]
-                id_keys = map(id_key, some.tolist())
-                yield from map(Neighbour, negated[positions].tolist(), id_keys, chosen.certain[some].tolist())
+            for part in _ascending(negated, rows, self._search.limit):
+                for negated_score, row in part:
+                    is_match = certain is None or bool(certain[row])
+                    yield Neighbour(negated_score, id_key(row), is_match, bool(shown_ids and shown_ids[row]))
 
-    def _rounds(self, graph: Graph | None, left: Array) -> Iterator[Array | None]:
-        """Yield the rows that are flagged in `left`: the candidates of the graph, more of them, and then all others.
+    def _rounds(self, graph: Graph | None, rows_left: _Flagged) -> Iterator[Array | None]:
+        """Yield some rows in ascending parts: the candidates of the graph, more of them, and then all others.
 
         Only a filter that needs the documents asks for a second round. None: as in `neighbours`.
         """
-        wanted, total = self._search.candidate_count, len(left)
-        if graph is not None and wanted is not None and (left_count := int(np.count_nonzero(left))):
+        left, left_count = rows_left
+        wanted, limit = self._search.candidate_count, self._search.limit
+        if graph is not None and wanted is not None and left_count:
             wanted, taken = max(wanted, CANDIDATES_MIN), 0
             # The graph knows neither the filter nor the dead rows, so it is asked for as many more as they take.
-            count = ceil(wanted * total / left_count)
+            count = ceil(wanted * len(left) / left_count)
             while count * ROWS_FOR_CANDIDATE < left_count:
                 is_brief = count * self._field.dimensions <= BRIEF_CANDIDATE_ELEMENTS_MAX
                 if (rows := graph.candidates_at_once(self._vector, count) if is_brief else None) is None:
@@ -194,21 +231,29 @@ class _Query:
                     rows = graph.candidates(self._vector, count)
                 rows, count = rows[left[rows]], 4 * count
                 # With few of them, the filter has taken the neighbourhood, and the graph is poor at its edge.
-                if taken or len(rows) >= max(self._search.limit, wanted // 2):
-                    left[rows], taken = False, taken + len(rows)
+                if taken or len(rows) >= max(limit, wanted // 2):
                     # The order of the graph is nearly that of the scores, so most searches score only the first part.
-                    yield from map(np.sort, np.split(rows, [SCORED_FOR_EACH * self._search.limit]))
+                    for part in rows[: SCORED_FOR_EACH * limit], rows[SCORED_FOR_EACH * limit :]:
+                        part.sort()
+                        yield part
+                    # Safety: other searches may have the same flags.
+                    left = left.copy()
+                    left[rows], taken = False, taken + len(rows)
         yield np.flatnonzero(left)
 
 
-def _ascending(values: Array, first_count: int) -> Iterator[Array]:
-    """Yield the positions of values in their stable order, in parts. The later ones are sorted only when needed."""
-    done = 0
-    if len(values) > PART_ROWS:
-        count = min(first_count, len(values))
-        first = np.flatnonzero(values <= np.partition(values, count - 1)[count - 1])
-        yield first[np.argsort(values[first], kind="stable")]
-        done = len(first)
+def _ascending(values: Array, rows: Array, first_count: int) -> Iterator[Iterable[tuple[float, int]]]:
+    """Yield the values of ascending rows in order, with their rows, in parts. Later ones are sorted only if needed."""
+    if len(values) <= PART_ROWS:
+        yield sorted(zip(values.tolist(), rows.tolist(), strict=True))
+        return
+
+    def at(positions: Array) -> Iterable[tuple[float, int]]:
+        return zip(values[positions].tolist(), rows[positions].tolist(), strict=True)
+
+    count = min(first_count, len(values))
+    first = np.flatnonzero(values <= np.partition(values, count - 1)[count - 1])
+    yield at(first[np.argsort(values[first], kind="stable")])
     order = np.argsort(values, kind="stable")
-    for start in range(done, len(order), PART_ROWS):
-        yield order[start : start + PART_ROWS]
+    for start in range(len(first), len(order), PART_ROWS):
+        yield at(order[start : start + PART_ROWS])

@@ -195,6 +195,8 @@ def test_a_fusion_adds_the_weighted_ranks_of_what_the_caller_may_see(tmp_path):
         [{"$project": {"v.x": 0}}],
         [{"$project": {"w": "$v"}}],
         [SCORE],
+        [{"$project": {"z.s": {"$meta": "vectorSearchScore"}}}],
+        [{"$set": {"_id.x": 1, "o.x": 1}}, {"$project": {"_id": True}}],
         [{"$set": SCORE["$project"]}, {"$project": {"v": False}}],
         [{"$set": {"w": "$v"}}, {"$project": {"v": 0}}],
     ],
@@ -204,6 +206,27 @@ def test_a_vector_is_left_undecoded_only_if_no_stage_can_tell(tmp_path, stages):
     documents = [{"_id": n, "o": other, "v": [1, n], "z": [n]} for n, other in enumerate(others)]
     collection, first = Lagging(tmp_path, index_of(2), documents), search([1, 0])
     assert collection.aggregate(first, *stages) == collection.aggregate(first, {"$skip": 0}, *stages)
+
+
+@pytest.mark.parametrize(
+    ("id_", "fetch_count"),
+    [
+        (7, 0),
+        ("a", 0),
+        ({"$oid": "0123456789abcdef01234567"}, 0),
+        (7.0, 2),
+        ({"$numberLong": "7"}, 2),
+        ({"a": 7.0}, 2),
+    ],
+)
+def test_ids_and_scores_need_no_documents_if_the_keys_show_the_ids(tmp_path, id_, fetch_count):
+    collection = Lagging(tmp_path, index_of(2), [{"_id": 1, "v": [1, 0]}, {"_id": id_, "v": [1, 1]}])
+    covered = collection.answer("aggregate", {"pipeline": [search([1, 0]), SCORE]})
+    fetched = collection.answer("aggregate", {"pipeline": [search([1, 0]), {"$skip": 0}, SCORE]})
+    assert covered.documents == fetched.documents
+    assert (covered.stats.documents_examined, fetched.stats.documents_examined) == (fetch_count, 2)
+    collection.delete(1)
+    assert collection.answer("aggregate", {"pipeline": [search([1, 0]), SCORE]}).documents == fetched.documents[1:]
 
 
 def test_only_a_short_vector_of_numbers_is_brief():

@@ -19,6 +19,8 @@ class Neighbour(NamedTuple):
     id_key: bytes
     is_match: bool
     """Whether it is known to match the filter. If not, only its document tells."""
+    shows_id: bool = False
+    """Whether its key is known to decode to the id as the document has it."""
 
 
 class VectorQuery(Protocol):

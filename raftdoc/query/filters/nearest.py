@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from array import array
 from math import hypot
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from raftdoc.errors import shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
@@ -22,6 +22,9 @@ CANDIDATES_FOR_EACH: Final = 10
 ELEMENT_MAX: Final = 1e15
 """Up to this size, no sum of squares overflows in single precision."""
 
+Needs: TypeAlias = Literal["all", "all but the vector", "id"]
+"""What the later stages of a pipeline need of each document."""
+
 
 class VectorSearch(NamedTuple):
     index_name: str | None
@@ -34,8 +37,7 @@ class VectorSearch(NamedTuple):
     spec: dict[str, Any]
     """As it was written, for the shards of a join."""
     pointer: str
-    is_dropped: bool = False
-    """Whether the pipeline drops the field with the vector before anything reads it."""
+    needs: Needs = "all"
 
 
 def parse_vector_search(spec: dict[str, Any], pointer: str) -> VectorSearch:

@@ -8,11 +8,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
-from typing import Final, cast
+from typing import Any, Final, cast
 
 import orjson
 
 from raftdoc.document.json_writer import encode_json
+from raftdoc.document.key import decode_key
 from raftdoc.errors import shown
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.query.context import Budget, Context
@@ -24,8 +25,9 @@ from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.nearest import VECTOR_METADATA, VectorSearch
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.vector import VECTOR, VectorField, vector_fields
+from raftdoc.query.metadata import METADATA
 from raftdoc.query.plans.counters import Counters
-from raftdoc.query.plans.execute import Document, Predicate, Rows
+from raftdoc.query.plans.execute import PAUSE_ROWS, Document, Predicate, Row, Rows
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.plans.requirements import PlanRequirements
@@ -57,14 +59,22 @@ class VectorRead:
         if split.delta or self.search.limit > BRIEF_LIMIT_MAX:
             yield from budget.leave_loop()
         query = cast(VectorLibrary, (yield from view.library(budget))).query(self.field, self.search)
-        delta = yield from self._of_delta(query, split, reader, predicate, budget)
-        begun = []
+        sources: list[Iterable[Neighbour]] = []
+        if split.delta:
+            sources.append((yield from self._of_delta(query, split, reader, predicate, budget)))
         for segment in split.segments:
-            begun.append((yield from self._begun(query.neighbours(segment, self.filter.root), budget)))
-        nearest = yield from self._first_matches(heapq.merge(delta, *begun), reader, predicate, counters)
-        hits = [Hit(each.id_key, dict.fromkeys(VECTOR_METADATA, -each.negated_score)) for each in sorted(nearest)]
-        is_unread = self.search.is_dropped and self.filter.is_everything
-        decode = partial(without_vector, self.field.path) if is_unread else orjson.loads
+            if sources:
+                yield None
+            sources.append((yield from self._begun(query.neighbours(segment, self.filter.root), budget)))
+        merged = sources[0] if len(sources) == 1 else heapq.merge(*sources)
+        nearest = sorted((yield from self._first_matches(merged, reader, predicate, counters)))
+        needs = self.search.needs if self.filter.is_everything else "all"
+        if needs == "id" and all(each.shows_id for each in nearest):
+            yield from _rows_of_keys(nearest, counters)
+            return
+        hits = [Hit(each.id_key, _metadata_of(each)) for each in nearest]
+        is_read = needs == "all" or "." in self.field.path
+        decode = orjson.loads if is_read else partial(without_vector, self.field.path)
         yield from fetched_hits(hits, reader, predicate, counters, decode)
 
     def count(self, reader: DocumentReader, context: Context, counters: Counters) -> Generator[None, None, int | None]:
@@ -99,7 +109,6 @@ class VectorRead:
             first.append(each)
             if len(first) == self.search.limit:
                 break
-        yield None
         return chain(first, filter(None, neighbours))
 
     def _first_matches(
@@ -122,13 +131,28 @@ class VectorRead:
         return found
 
 
+def _metadata_of(neighbour: Neighbour) -> dict[str, Any]:
+    return dict.fromkeys(VECTOR_METADATA, -neighbour.negated_score)
+
+
+def _rows_of_keys(nearest: list[Neighbour], counters: Counters) -> Rows:
+    """Yield rows that have only the id and the score. No document is read."""
+    counters.keys_examined += len(nearest)
+    for number, each in enumerate(nearest, 1):
+        document: Document = {"_id": decode_key(each.id_key)[0], METADATA: _metadata_of(each)}
+        yield Row(Position("p", 0, b"", each.id_key), None, document)
+        if not number % PAUSE_ROWS:
+            yield None
+
+
 def without_vector(name: str, body: bytes) -> Document:
     """Return a document that has a vector in a member. An empty array may take its place, which is much quicker."""
-    head, found, tail = body.partition(encode_json(name) + b":[")
-    if found:
+    opening = encode_json(name) + b":["
+    if (start := body.find(opening)) >= 0:
+        start += len(opening)
         # The first member with this name may be an inner one. Then the text is no JSON, or still has the vector.
         with suppress(orjson.JSONDecodeError):
-            document: Document = orjson.loads(head + found + tail[tail.find(b"]") :])
+            document: Document = orjson.loads(body[:start] + body[body.find(b"]", start) :])
             if document.get(name) == []:
                 return document
     return cast(Document, orjson.loads(body))
@@ -152,7 +176,8 @@ def vector_plan(wanted: PlanRequirements, reader: DocumentReader) -> tuple[Plan,
     if field.similarity == "cosine" and not any(search.vector):
         raise fault("queryVector has only zeros, so it has no cosine with another vector", at, BAD_VALUE)
     others = tuple([each for each in conditions if not isinstance(each, Nearest)])
-    plan = Plan(index, (), True, False, "none" if wanted.sort is None else "index", is_covered=False, is_exact=False)
+    is_covered = search.needs == "id" and not others
+    plan = Plan(index, (), True, False, "none" if wanted.sort is None else "index", is_covered, is_exact=False)
     return plan, VectorRead(index, field, search, Filter(And(others) if others else Always(True)))
 
 

@@ -13,7 +13,7 @@ from raftdoc.document.path import is_object
 from raftdoc.query.expressions.scope import Value
 from raftdoc.query.filters.ast import And, Nearest
 from raftdoc.query.filters.filter import Filter, parse_filter
-from raftdoc.query.filters.nearest import VECTOR_METADATA, parse_vector_search
+from raftdoc.query.filters.nearest import VECTOR_METADATA, Needs, parse_vector_search
 from raftdoc.query.metadata import METADATA, SCORE
 from raftdoc.query.sort import Sort, SortField
 from raftdoc.query.stages.facet import NOT_IN_FACET
@@ -51,24 +51,28 @@ def before_stages(stage: Stage, later: Sequence[Value]) -> Stage:
     match = cast(Match, stage)
     nearest, own = cast(And, match.filter.root).children
     search = cast(Nearest, nearest).search
-    if "." in search.path or not _drops(later, search.path):
+    if (needs := _needs(later, search.path)) == "all":
         return stage
-    return replace(match, filter=Filter(And((Nearest(search._replace(is_dropped=True)), own))))
+    return replace(match, filter=Filter(And((Nearest(search._replace(needs=needs)), own))))
 
 
-def _drops(specs: Sequence[Value], name: str) -> bool:
-    """Return whether valid stages surely drop a member of their input, and read only metadata until then."""
+def _needs(specs: Sequence[Value], name: str) -> Needs:
+    """Return what valid stages need, as far as they surely drop the rest, and read only metadata until then."""
     for spec in specs:
         ((stage, members),) = spec.items()
         if stage not in ("$project", "$set", "$addFields") or any(path.startswith(f"{name}.") for path in members):
-            return False
+            return "all"
         flags = {path: value for path, value in members.items() if not (is_object(value) and "$meta" in value)}
         if any(type(value) not in (int, bool) for value in flags.values()):
-            return False
-        if stage == "$project":
-            includes = any(flags.values()) if flags.keys() == {"_id"} else any(map(flags.get, flags.keys() - {"_id"}))
-            return not flags[name] if name in flags else includes or not flags
-    return False
+            return "all"
+        if stage != "$project":
+            continue
+        if flags.keys() <= {"_id"} and all(flags.values()) and not any("." in path for path in members):
+            return "id"
+        includes = any(flags.values()) if flags.keys() == {"_id"} else any(map(flags.get, flags.keys() - {"_id"}))
+        is_dropped = not flags[name] if name in flags else includes or not flags
+        return "all but the vector" if is_dropped and "." not in name else "all"
+    return "all"
 
 
 def check_place(name: str, pointer: str, setting: Setting, *, not_first: int) -> None:
