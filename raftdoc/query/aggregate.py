@@ -12,17 +12,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import lru_cache, partial
 from itertools import dropwhile
 from typing import Final
 
+import orjson
+
 from raftdoc.document.path import is_object
-from raftdoc.errors import escaped, shown
+from raftdoc.errors import InvalidQuery, escaped, shown
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.limits import PIPELINE_STAGES_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import Reading, Value
 from raftdoc.query.filters.filter import Filter
+from raftdoc.query.plans.inline_cost import is_brief
 from raftdoc.query.spec_size import check_spec_size
 from raftdoc.query.stages import fields, group, plain
 from raftdoc.query.stages.bucket_auto import build_bucket_auto
@@ -51,7 +54,7 @@ from raftdoc.query.stages.stage import (
     with_yield_points,
 )
 from raftdoc.query.stages.unwind import build_unwind
-from raftdoc.query.stages.vector_search import before_stages, build_vector_search
+from raftdoc.query.stages.vector_search import before_stages, build_vector_search, shape_of, with_arguments
 from raftdoc.query.stages.windows.fill import build_fill
 from raftdoc.query.stages.windows.stage import build_set_window_fields
 from raftdoc.query.values.collation import Collation
@@ -95,6 +98,8 @@ _ELSEWHERE: Final = frozenset(
 OTHER_STAGES: Final = WRITING | _ELSEWHERE | {"$search", "$vectorSearch", RANK_FUSION}
 """Every stage of MongoDB that raftdoc does not have."""
 
+_SHAPES_MAX: Final = 128
+"""The shapes of vector searches that stay parsed."""
 _SHORT: Final = 8
 """The number of stages that a document of any size passes without a pause."""
 _STAGES_IN_ONE_GO: Final = 4
@@ -187,7 +192,25 @@ def parse_pipeline(
         InvalidQuery: the specification is not a valid pipeline.
     """
     check_spec_size(spec, pointer)
-    return _parse(spec, pointer, Setting(_parse, variables, Reading(collation)))
+    setting = Setting(_parse, variables, Reading(collation))
+    shape = shape_of(spec) if collation is None and not variables else None
+    if shape is not None and (stages := _stages_of_shape(shape, pointer)) is not None:
+        return Pipeline(with_arguments(stages, spec, setting))
+    return _parse(spec, pointer, setting)
+
+
+@lru_cache(_SHAPES_MAX)
+def _stages_of_shape(shape: bytes, pointer: str) -> tuple[Stage, ...] | None:
+    """Return the stages that all pipelines of a shape share. None: each pipeline has to be parsed as a whole."""
+    spec = orjson.loads(shape)
+    # Other stages may hold much memory, such as the automata of patterns.
+    if not is_brief(spec):
+        return None
+    try:
+        return _parse(spec, pointer, Setting(_parse)).stages
+    except InvalidQuery:
+        # The pipeline may have an earlier fault, in its vector or its filter.
+        return None
 
 
 def _parse(spec: Value, pointer: str, setting: Setting) -> Pipeline:

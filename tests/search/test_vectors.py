@@ -143,6 +143,9 @@ def test_a_graph_finds_nearly_all_neighbours_with_any_filter(tmp_path, monkeypat
         ([search([1, 2, 1e300])], "not inf"),
         ([search([0, 0, 0])], "only zeros"),
         ([search("cafe")], "array of numbers"),
+        ([search("cafe"), {"$project": {}}], "array of numbers"),
+        ([search([1, 2, 3]), {"$project": {}}], "at least one field"),
+        ([search([1, 2, 3], filter=None)], "an object"),
         ([search([1, 2, 3], 0)], "limit must be"),
         ([search([1, 2, 3], numCandidates=4)], "from 5 to 10000"),
         ([search([1, 2, 3], numCandidates=9, exact=True)], "exact search"),
@@ -227,6 +230,13 @@ def test_ids_and_scores_need_no_documents_if_the_keys_show_the_ids(tmp_path, id_
     assert (covered.stats.documents_examined, fetched.stats.documents_examined) == (fetch_count, 2)
     collection.delete(1)
     assert collection.answer("aggregate", {"pipeline": [search([1, 0]), SCORE]}).documents == fetched.documents[1:]
+
+
+def test_searches_of_one_shape_keep_their_own_vectors_and_filters(tmp_path):
+    collection = Lagging(tmp_path, index_of(1, "euclidean"), [{"_id": n, "v": [n]} for n in range(9)])
+    searches = search([2], 1), search([5], 1, filter={"_id": {"$gt": 6}}), search([5], 1)
+    found = [collection.aggregate(each, {"$unset": "v"}) for each in searches]
+    assert found == [[{"_id": 2}], [{"_id": 7}], [{"_id": 5}]]
 
 
 def test_only_a_short_vector_of_numbers_is_brief():

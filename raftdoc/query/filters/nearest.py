@@ -51,7 +51,7 @@ def parse_vector_search(spec: dict[str, Any], pointer: str) -> VectorSearch:
         if candidate_count is None:
             raise fault("an exact search cannot have numCandidates", f"{pointer}/numCandidates", BAD_VALUE)
         candidate_count = _count(spec, "numCandidates", limit, pointer)
-    vector = _vector(spec["queryVector"], f"{pointer}/queryVector")
+    vector = parse_query_vector(spec, pointer)
     return VectorSearch(spec.get("index"), spec["path"], vector, limit, candidate_count, spec, pointer)
 
 
@@ -63,7 +63,9 @@ def _count(spec: dict[str, Any], name: str, least: int, pointer: str) -> int:
     return count
 
 
-def _vector(value: Any, pointer: str) -> array[float]:
+def parse_query_vector(spec: dict[str, Any], pointer: str) -> array[float]:
+    """Return the vector of the same object. Raises InvalidQuery if it is not valid."""
+    value, pointer = spec["queryVector"], f"{pointer}/queryVector"
     vector = floats_of(value)
     if vector is None:
         detail = f"queryVector must be an array of numbers or a binary vector, not {shown(value)}"

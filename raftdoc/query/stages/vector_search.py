@@ -1,6 +1,9 @@
 """`$vectorSearch`. It is three ordinary stages, so plans and shards treat it as they treat those.
 
 [$match with a Nearest, $sort by the score, $limit]
+
+A program sends the same pipeline again and again, with another vector and filter. The rest is its *shape*, which is
+parsed once: see `shape_of` and `with_arguments`.
 """
 
 from __future__ import annotations
@@ -9,11 +12,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final, cast
 
+import orjson
+
+from raftdoc.document.json_writer import encode_to_keep
 from raftdoc.document.path import is_object
 from raftdoc.query.expressions.scope import Value
-from raftdoc.query.filters.ast import And, Nearest
+from raftdoc.query.filters.ast import Always, And, Nearest
 from raftdoc.query.filters.filter import Filter, parse_filter
-from raftdoc.query.filters.nearest import VECTOR_METADATA, Needs, parse_vector_search
+from raftdoc.query.filters.nearest import VECTOR_METADATA, Needs, VectorSearch, parse_query_vector, parse_vector_search
 from raftdoc.query.metadata import METADATA, SCORE
 from raftdoc.query.sort import Sort, SortField
 from raftdoc.query.stages.facet import NOT_IN_FACET
@@ -26,6 +32,9 @@ from raftdoc.query.values.literals import fault
 NOT_FIRST: Final = 40602
 NOT_IN_LOOKUP: Final = 51047
 BY_SCORE: Final = Sort((SortField((METADATA, SCORE), is_descending=True),))
+SHAPE_BYTES_MAX: Final = 1024
+_IN_SHAPES: Final = frozenset({"$project", "$set", "$addFields", "$unset", "$limit"})
+"""The stages that seldom differ between the requests of a program."""
 
 
 def build_vector_search(spec: Value, pointer: str, setting: Setting) -> Several:
@@ -39,11 +48,42 @@ def build_vector_search(spec: Value, pointer: str, setting: Setting) -> Several:
         optional=("index", "numCandidates", "exact", "filter"),
     )
     search = parse_vector_search(members, pointer)
-    conditions = typed_member(members, "filter", pointer, is_object, "an object") if "filter" in members else {}
-    own = parse_filter(conditions, f"{pointer}/filter", variables=setting.variables, reading=setting.reading).checked()
+    match = _match(search, setting)
     setting.reading.metadata = VECTOR_METADATA
-    match = Match(Filter(And((Nearest(search), own.root))), conditions, pointer, None)
     return Several((match, SortStage(BY_SCORE, pointer), Limit(search.limit)))
+
+
+def _match(search: VectorSearch, setting: Setting) -> Match:
+    pointer = search.pointer
+    if "filter" not in search.spec:
+        return Match(Filter(And((Nearest(search), Always(True)))), {}, pointer, None)
+    conditions = typed_member(search.spec, "filter", pointer, is_object, "an object")
+    own = parse_filter(conditions, f"{pointer}/filter", variables=setting.variables, reading=setting.reading).checked()
+    return Match(Filter(And((Nearest(search), own.root))), conditions, pointer, None)
+
+
+def shape_of(specs: Value) -> bytes | None:
+    """Return the JSON of a short pipeline with an empty vector and no filter. None: it has no such shape."""
+    match specs:
+        case [{"$vectorSearch": {"queryVector": _} as members} as first, *later] if len(first) == 1:
+            if not all(type(spec) is dict and spec.keys() <= _IN_SHAPES for spec in later):
+                return None
+            emptied = {**members, "queryVector": []}
+            emptied.pop("filter", None)
+            try:
+                shape = encode_to_keep([{"$vectorSearch": emptied}, *later])
+            except orjson.JSONEncodeError:
+                return None
+            return shape if len(shape) <= SHAPE_BYTES_MAX else None
+    return None
+
+
+def with_arguments(stages: Sequence[Stage], specs: Sequence[Value], setting: Setting) -> tuple[Stage, ...]:
+    """Return the stages of a shape with the vector and the filter of a pipeline. Raises if these are not valid."""
+    nearest, _ = cast(And, cast(Match, stages[0]).filter.root).children
+    search, members = cast(Nearest, nearest).search, specs[0]["$vectorSearch"]
+    vector = parse_query_vector(members, search.pointer)
+    return _match(search._replace(vector=vector, spec=members), setting), *stages[1:]
 
 
 def before_stages(stage: Stage, later: Sequence[Value]) -> Stage:
