@@ -25,7 +25,6 @@ from raftdoc.limits import PIPELINE_STAGES_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import Reading, Value
 from raftdoc.query.filters.filter import Filter
-from raftdoc.query.plans.inline_cost import is_brief
 from raftdoc.query.spec_size import check_spec_size
 from raftdoc.query.stages import fields, group, plain
 from raftdoc.query.stages.bucket_auto import build_bucket_auto
@@ -202,12 +201,8 @@ def parse_pipeline(
 @lru_cache(_SHAPES_MAX)
 def _stages_of_shape(shape: bytes, pointer: str) -> tuple[Stage, ...] | None:
     """Return the stages that all pipelines of a shape share. None: each pipeline has to be parsed as a whole."""
-    spec = orjson.loads(shape)
-    # Other stages may hold much memory, such as the automata of patterns.
-    if not is_brief(spec):
-        return None
     try:
-        return _parse(spec, pointer, Setting(_parse)).stages
+        return _parse(orjson.loads(shape), pointer, Setting(_parse)).stages
     except InvalidQuery:
         # The pipeline may have an earlier fault, in its vector or its filter.
         return None

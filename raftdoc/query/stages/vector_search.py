@@ -66,7 +66,7 @@ def shape_of(specs: Value) -> bytes | None:
     """Return the JSON of a short pipeline with an empty vector and no filter. None: it has no such shape."""
     match specs:
         case [{"$vectorSearch": {"queryVector": _} as members} as first, *later] if len(first) == 1:
-            if not all(type(spec) is dict and spec.keys() <= _IN_SHAPES for spec in later):
+            if not all(map(_fits_shape, later)):
                 return None
             emptied = {**members, "queryVector": []}
             emptied.pop("filter", None)
@@ -76,6 +76,14 @@ def shape_of(specs: Value) -> bytes | None:
                 return None
             return shape if len(shape) <= SHAPE_BYTES_MAX else None
     return None
+
+
+def _fits_shape(spec: Value) -> bool:
+    """Return whether a stage may stay parsed. One with operators may hold much memory, such as automata of patterns."""
+    if type(spec) is not dict or not spec.keys() <= _IN_SHAPES:
+        return False
+    values = [value for operand in spec.values() if type(operand) is dict for value in operand.values()]
+    return all(value.keys() == {"$meta"} if type(value) is dict else type(value) is not list for value in values)
 
 
 def with_arguments(stages: Sequence[Stage], specs: Sequence[Value], setting: Setting) -> tuple[Stage, ...]:
