@@ -15,7 +15,7 @@ from raftdoc.errors import InvalidQuery
 from raftdoc.query.context import Budget, Context
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.kinds import parse_index_definition
-from raftdoc.query.plans.inline_cost import VECTOR_ELEMENTS_MAX, is_brief, vector_bytes
+from raftdoc.query.plans.inline_cost import VECTOR_ELEMENTS_MAX, bson_vector_bytes, is_brief, vector_bytes
 from raftdoc.query.reads.prepared import KINDS
 from raftdoc.search import vector_index
 from tests.search.lagging import Lagging
@@ -245,6 +245,8 @@ def test_only_a_short_vector_of_numbers_is_brief():
     assert not is_brief({"pipeline": [search([0.5], filter={"a": {"$regex": "a.*b"}})]})
     bodies = [orjson.dumps({"pipeline": [stage]}) for stage in (search([1, 2]), search([{}]), {"$set": search([1])})]
     assert [*map(vector_bytes, bodies)] == [3, 0, 0]
+    vectors = [0.5, 1.5], binary_value(bytes(6), 9), [{}], [0.5] * (VECTOR_ELEMENTS_MAX + 1), None
+    assert [bson_vector_bytes([search(vector)]) for vector in vectors] == [28, 6, 0, 0, 0]
 
 
 def test_a_search_stays_on_the_event_loop_only_while_its_work_is_short(tmp_path, monkeypatch):

@@ -49,7 +49,7 @@ from raftdoc.levels import KINDS_SINCE
 from raftdoc.limits import LIST_LIMIT_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.query.filters.named import named_id
-from raftdoc.query.plans.inline_cost import is_brief
+from raftdoc.query.plans.inline_cost import bson_vector_bytes, is_brief
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindAnswer, ValuesAnswer, Work
 from raftdoc.query.reads.find import FindQuery
@@ -307,7 +307,7 @@ class Reads:
             partial(parse, given),
             command.size,
             command.request.deadline_ns,
-            at_once_bytes=QUERY_PARSED_AT_ONCE_BYTES_MAX,
+            at_once_bytes=QUERY_PARSED_AT_ONCE_BYTES_MAX + bson_vector_bytes(given.get("pipeline")),
         )
         if transaction is None:
             return request

@@ -21,6 +21,8 @@ LARGE_DOCUMENT_BYTES: Final = 16 * 1024
 VECTOR_ELEMENTS_MAX: Final = 2048
 VECTOR_BYTES_MAX: Final = 24 * 1024
 """A `queryVector` up to these sizes counts as one part: nothing is compiled for its elements."""
+BSON_ELEMENT_BYTES: Final = 14
+"""The size of a double in the BSON of such an array, at most."""
 _BEFORE_VECTOR: Final = re.compile(rb'\{"pipeline": ?\[\{"\$vectorSearch": ?\{[^][{}]{0,200}"queryVector": ?\[')
 
 BRIEF_OPERATORS: Final = frozenset(
@@ -90,6 +92,17 @@ def vector_bytes(body: bytes) -> int:
     start = before.end()
     stop = body.find(b"]", start, start + VECTOR_BYTES_MAX)
     return stop - start if stop >= 0 and all(body.find(mark, start, stop) < 0 for mark in b'[{"') else 0
+
+
+def bson_vector_bytes(pipeline: Any) -> int:
+    """Return about how many bytes of a pipeline's BSON are the numbers of a short `queryVector`."""
+    match pipeline:
+        case [{"$vectorSearch": search}, *_] if _has_short_vector(search):
+            vector = search["queryVector"]
+            if not isinstance(vector, list):
+                return len(vector["$binary"]["base64"]) * 3 // 4
+            return BSON_ELEMENT_BYTES * len(vector) if {float}.issuperset(map(type, vector)) else 0
+    return 0
 
 
 def _is_prefix(condition: dict[str, Any], name: str) -> bool:
