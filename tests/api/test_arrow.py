@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import json
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
+
+from raftdoc.api.protocol.exchange import Streamed
+from raftdoc.api.routes import arrow_streams
 
 from .conftest import Api
 
@@ -42,6 +46,26 @@ async def test_the_last_document_of_a_long_result_changes_the_type_of_all(shop: 
     assert table["n"].num_chunks > 1
     assert table.schema.field("n").metadata == {b"raftdoc:type": b"json"}
     assert [json.loads(text) for text in table["n"].to_pylist()] == [*range(19_999), "last"]
+
+
+async def test_a_stream_that_breaks_off_does_not_look_complete(shop: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    import pyarrow
+
+    sent: list[bytes] = []
+
+    async def noted(pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        async for piece in pieces:
+            sent.append(piece)
+            yield piece
+
+    monkeypatch.setattr(arrow_streams, "BLOCK_BYTES", 1)
+    monkeypatch.setattr(arrow_streams, "Streamed", lambda code, fields, pieces: Streamed(code, fields, noted(pieces)))
+    for number in range(3):
+        await shop("POST", f"{C}/docs", {"_id": number})
+    assert (await table_of(shop, "query", {}))["_id"].num_chunks == 3
+    for count in range(1, len(sent)):
+        with pytest.raises((pyarrow.ArrowInvalid, OSError)):
+            pyarrow.ipc.open_stream(b"".join(sent[:count])).read_all()
 
 
 async def test_too_many_fields_are_refused_before_the_stream_begins(shop: Api) -> None:

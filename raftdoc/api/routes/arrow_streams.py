@@ -90,14 +90,18 @@ class ArrowStreams:
                         await self._in_thread(partial(result.add, documents))
             start = await self._in_thread(partial(result.start, about))
             yield b""
-            yield start
+            # Safety: readers take a stream that ends between two messages for complete, and a proxy or a file may hide
+            # that the response broke off. So the last byte of a message goes with the next one.
+            yield start[:-1]
+            held = start[-1:]
             for number in range(result.block_count):
                 call.request.check_not_cancelled()
                 piece = await self._in_thread(partial(result.piece, number))
                 call.is_resting = True
-                yield piece
+                yield held + piece[:-1]
+                held = piece[-1:]
                 call.is_resting = False
-            yield STREAM_END
+            yield held + STREAM_END
 
     async def _in_thread(self, work: Callable[[], T]) -> T:
         # Safety: the file must stay open until the thread is done with it.
