@@ -23,8 +23,7 @@ def id_ranges(sample: Sequence[Any], extremes: Sequence[Any], count: int) -> lis
     `sample` has random ids in their order. `extremes` are the lowest and the highest id of the collection.
     """
     types = Counter(filter(None, map(_type_of, sample)))
-    # In a view, an id can be an array, which may match several ranges.
-    if not types or any(isinstance(id, list) for id in sample):
+    if not types:
         return [{}]
     ((usual, _),) = types.most_common(1)
     ids = [id for id in sample if _type_of(id) == usual]
@@ -32,9 +31,14 @@ def id_ranges(sample: Sequence[Any], extremes: Sequence[Any], count: int) -> lis
     if not bounds:
         return [{}]
     has_one_type = all(_type_of(id) == usual for id in extremes)
-    first = {"$lt": bounds[0]} if has_one_type else {"$not": {"$gte": bounds[0]}}
-    middle = [{"$gte": low, "$lt": high} for low, high in pairwise(bounds)]
+    first = _below(bounds[0]) if has_one_type else {"$not": {"$gte": bounds[0]}}
+    middle = [{"$gte": low, **_below(high)} for low, high in pairwise(bounds)]
     return [{"_id": each} for each in (first, *middle, {"$gte": bounds[-1]})]
+
+
+def _below(bound: Any) -> dict[str, Any]:
+    """Return an upper bound. In a view, an id can be an array, which `$not` keeps to the range of its highest value."""
+    return {"$lt": bound, "$not": {"$gte": bound}}
 
 
 def _type_of(id: Any) -> str | None:

@@ -13,6 +13,8 @@ import pytest
 
 from raftdoc import AsyncClient, Client, Database
 from raftdoc.client.errors import InvalidUse
+from raftdoc.client.ranges import id_ranges
+from raftdoc.query.filters.filter import parse_filter
 from raftdoc.testing import LocalCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.one_node, pytest.mark.extended]
@@ -80,6 +82,18 @@ def test_each_document_is_in_one_range(raftdoc_database: Database, odd: list[Any
     )
     with pytest.raises(InvalidUse, match="without a sort"):
         orders.find().limit(3).split(2)
+
+
+def test_an_array_as_the_id_of_a_view_is_in_one_range() -> None:
+    ranges = [parse_filter(each) for each in id_ranges([*range(40)], [0, 39], 4)]
+    for id in (0, 10, 39, [5, 35], [15, 25], [5, "text"]):
+        assert sum(each.matches({"_id": id}) for each in ranges) == 1, id
+
+
+def test_a_range_reads_only_its_documents(raftdoc_database: Database) -> None:
+    raftdoc_database["orders"].insert_many([{"_id": id} for id in range(40)])
+    for cursor in raftdoc_database["orders"].find().split(4):
+        assert cursor.explain()["stats"]["docs_examined"] == 10
 
 
 def test_other_processes_read_the_ranges_of_a_sharded_database(raftdoc_cluster: LocalCluster) -> None:
