@@ -58,17 +58,42 @@ def _of_arrow(table: Any) -> Iterator[dict[str, Any]]:
 
 
 def _of_pandas(frame: Any, pyarrow: Any) -> Iterator[dict[str, Any]]:
-    # An index without a name only numbers the rows.
-    if named := [name for name in frame.index.names if name is not None and name not in frame.columns]:
-        frame = frame.reset_index(named)
     names = list(frame.columns)
     if len(set(names)) < len(names) or not all(isinstance(name, str) for name in names):
         raise ValueError(f"the names of its columns must be different strings, not {names!r:.100}")
+    if levels := _levels_to_store(frame):
+        frame = frame.reset_index(levels)
+        names = list(frame.columns)
     for row in zip(*[_values(frame[name], name, pyarrow) for name in names], strict=True):
         yield dict(zip(names, row, strict=True))
 
 
+def _levels_to_store(frame: Any) -> list[str]:
+    """Return the levels of an index that become fields. The others only number the rows, or repeat a column.
+
+    Raises:
+        ValueError: a level has values of its own, but no name for them.
+    """
+    levels = []
+    for number, name in enumerate(frame.index.names):
+        values = frame.index.get_level_values(number)
+        if isinstance(name, str) and name not in frame.columns:
+            levels.append(name)
+        elif not (values.empty or (values.dtype.kind in "iu" if name is None else _repeats(frame, name, values))):
+            raise ValueError(
+                "its index needs a name that no column has: use rename_axis, or leave it out by reset_index(drop=True)"
+            )
+    return levels
+
+
+def _repeats(frame: Any, name: object, values: Any) -> bool:
+    return name in frame.columns and bool(values.equals(sys.modules["pandas"].Index(frame[name])))
+
+
 def _values(column: Any, name: str, pyarrow: Any) -> Iterator[Any]:
+    if column.dtype.name.startswith("period"):
+        # Arrow would give the number of each period since 1970.
+        raise ValueError(f"the column {name!r} has periods: use to_timestamp, or astype(str)")
     if column.dtype == object:
         # Arrow would refuse mixed values, and give all objects the same members.
         yield from [None if is_missing else each for each, is_missing in zip(column, column.isna(), strict=True)]

@@ -83,8 +83,15 @@ class ModelSchema:
 
 
 def model_schema(kind: type | None) -> ModelSchema | None:
-    """Return what a new handle needs of a class. None: its documents are dicts, as those of a TypedDict are."""
-    return ModelSchema(kind) if kind is not None and models.is_model(kind) else None
+    """Return what a new handle needs of a class. None: its documents are dicts, as those of a TypedDict are.
+
+    Raises:
+        InvalidUse: the class cannot read what it writes.
+    """
+    if kind is None or not models.is_model(kind):
+        return None
+    models.check_aliases(kind)
+    return ModelSchema(kind)
 
 
 async def _options_of(caller: Caller, database: str, path: str, options: CallOptions) -> dict[str, Any] | None:

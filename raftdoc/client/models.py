@@ -74,6 +74,41 @@ def id_name(kind: Any) -> str | None:
     return next((name for name in ("_id", "id") if name in names), None)
 
 
+@lru_cache(CLASSES_MAX)
+def check_aliases(kind: type) -> None:
+    """Check that each pydantic model within a class reads its fields under the names that it writes.
+
+    Raises:
+        InvalidUse: one does not. It would get its default in place of the stored value.
+    """
+    hints: list[Any] = [kind]
+    seen = set()
+    while hints:
+        hint = hints.pop()
+        hints += get_args(hint)
+        if not is_model(hint) or hint in seen:
+            continue
+        seen.add(hint)
+        if not is_pydantic(hint):
+            hints += hints_of(hint).values()
+            continue
+        for name, field in hint.model_fields.items():
+            hints.append(field.annotation)
+            written = field.serialization_alias or name
+            if not field.exclude and written not in _read_names(hint.model_config, name, field.validation_alias):
+                raise InvalidUse(
+                    f"{hint.__name__}.{name} is written as {written!r}, but read under another name: give it one alias "
+                    "for both, as in Field(alias=...)"
+                )
+
+
+def _read_names(config: Mapping[str, Any], name: str, alias: Any) -> list[Any]:
+    if alias is None or config.get("validate_by_alias") is False:
+        return [name]
+    by_name = [name] if config.get("validate_by_name") or config.get("populate_by_name") else []
+    return [*getattr(alias, "choices", [alias]), *by_name]
+
+
 def document_of(model: Any) -> dict[str, Any]:
     """Return an object as a document. An id of None is left out, so that the document gets one."""
     members = stored(model)

@@ -15,7 +15,8 @@ import pytest
 
 from raftdoc import Database, InsertOne, ReplaceOne
 from raftdoc.client.errors import BulkWriteError, InvalidRequest, InvalidUse, NotFound
-from raftdoc.client.frames import PART_ROWS_MAX
+from raftdoc.client.frames import PART_ROWS_MAX, documents_of
+from raftdoc.client.model_schemas import model_schema
 from raftdoc.client.models import document_of, model_of
 from raftdoc.client.notebooks import Documents
 from raftdoc.client.typed import read_typed
@@ -217,3 +218,32 @@ class TestWithNode:
             assert len(found) == 30
             assert "<td>0</td>" in cursor._repr_html_()
         assert isinstance(orders.with_options(notebook_tables=True).aggregate([]), Documents)
+
+
+@pytest.mark.extended
+def test_a_class_that_would_read_a_default_for_a_stored_value_is_refused() -> None:
+    from pydantic import AliasChoices, Field, create_model
+
+    for names in ({"serialization_alias": "_id"}, {"validation_alias": "_id"}):
+        inner = create_model("Inner", id=(int, Field(0, **names)))
+        for kind in (inner, create_model("Outer", all=(list[inner] | None, None))):
+            with pytest.raises(InvalidUse, match=r"Inner\.id is written as"):
+                model_schema(kind)
+    for names in ({"alias": "_id"}, {"validation_alias": AliasChoices("key", "id")}):
+        kind = create_model("Fine", id=(int, Field(0, **names)))
+        assert model_schema(kind) is not None
+        assert document_of(model_of(kind, {"_id": 7})) == {"_id": 7}
+
+
+@pytest.mark.extended
+def test_no_value_of_a_data_frame_is_dropped_or_changed_in_silence() -> None:
+    pandas = pytest.importorskip("pandas")
+    frame = pandas.DataFrame({"item": ["pen", "ink", "pen"], "qty": [1, 2, 3]})
+    for kept in (frame, frame.set_index("item"), frame.set_index("item", drop=False), frame.set_axis([7, 5, 3])):
+        assert list(documents_of(kept)) == frame.to_dict("records")
+    days = pandas.date_range("2026-03-05", periods=3)
+    for lossy in (frame.set_axis(days), frame.groupby("item").agg({"item": "count"})):
+        with pytest.raises(InvalidUse, match="its index needs a name"):
+            list(documents_of(lossy))
+    with pytest.raises(InvalidUse, match="'month' has periods"):
+        list(documents_of(frame.assign(month=days.to_period("M"))))
