@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass
 from os import PathLike
-from typing import Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from raftdoc.client.credentials import NOBODY, Credentials
 from raftdoc.client.errors import InvalidUse
+
+if TYPE_CHECKING:
+    import ssl
 
 Consistency = Literal["linearizable", "snapshot", "stale"]
 Balance = Literal["round_robin", "random", "least_connections", "leader", "nearest"]

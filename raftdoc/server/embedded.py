@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from raftdoc import folder_names as names
 from raftdoc.errors import Fatal, InvalidSettings, WrongCluster
+from raftdoc.limits import MIB
 from raftdoc.server.config import Layer, identity_layer, parse_settings
 from raftdoc.server.crash import exit_code
 from raftdoc.server.setting_values import Address
@@ -36,6 +37,8 @@ NEW_IDENTITY: Final = {"node": "n1", "cluster_id": "local"}
 FOLDER_POLL_S: Final = 0.1
 DRAIN_MS: Final = 1000
 """No program waits for the requests that are still open."""
+SEGMENT_BYTES: Final = 4 * MIB
+"""A new folder needs two segments of the log, and its program waits until they are filled with zeros."""
 
 
 class Programs:
@@ -154,7 +157,12 @@ def _line(error: InvalidSettings | Fatal | None = None) -> bytes:
 
 def _settings(data: Path, sockets: Path) -> Settings:
     """Return the settings. The variables RAFTDOC_* do not count: they are meant for another node."""
-    own = {"data": str(data), "http_advertise": names.URL, "drain_timeout_ms": DRAIN_MS}
+    own = {
+        "data": str(data),
+        "http_advertise": names.URL,
+        "drain_timeout_ms": DRAIN_MS,
+        "log_segment_bytes": SEGMENT_BYTES,
+    }
     settings = parse_settings([Layer("the defaults", NEW_IDENTITY), identity_layer(data), Layer("raftdoc.open", own)])
     return replace(settings, http=Address(str(sockets / names.HTTP_SOCKET), 0))
 

@@ -178,3 +178,11 @@ def serve(nodes: ExitStack, *flags: str) -> str:
                 return f"http://{http}"
         Event().wait(0.05)
     raise AssertionError(f"the node has ended with {node.returncode}")
+
+
+@pytest.mark.extended
+def test_a_node_starts_without_the_libraries_of_single_features() -> None:
+    program = "import sys, raftdoc.server.embedded, raftdoc.server.server; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    late = {"aiohttp", "bson", "cryptography", "duckdb", "numpy", "pyarrow", "regex", "raftdoc.cli", "raftdoc.gateway"}
+    assert late.isdisjoint(loaded), late.intersection(loaded)

@@ -18,13 +18,13 @@ from __future__ import annotations
 import base64
 import binascii
 import hmac
-from functools import lru_cache
-from typing import Final
-
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+from functools import cached_property, lru_cache
+from typing import TYPE_CHECKING, Final
 
 from raftdoc.errors import InvalidCursor
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
 ENCRYPTED_SINCE: Final = 2
 """The cluster version from which on all nodes can read encrypted cursors."""
@@ -40,8 +40,14 @@ class CursorKey:
     def __init__(self, secret: bytes, level: int) -> None:
         """`secret` is the same on every node, `level` is the cluster version."""
         self._secret = secret
-        self._cipher = AESSIV(hmac.digest(secret, _PURPOSE, "sha512"))
         self._encrypts = level >= ENCRYPTED_SINCE
+
+    @cached_property
+    def _cipher(self) -> AESSIV:
+        # The library takes 10 ms to load, which the start of a node does without.
+        from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+
+        return AESSIV(hmac.digest(self._secret, _PURPOSE, "sha512"))
 
     def seal(self, scope: tuple[str, ...], position: bytes) -> str:
         """Return the cursor that continues behind a position. `scope` names the list: database, collection, order."""
@@ -66,6 +72,8 @@ class CursorKey:
         return position
 
     def _opened(self, scope: tuple[str, ...], raw: bytes) -> bytes | None:
+        from cryptography.exceptions import InvalidTag
+
         signature, position = raw[:SIGNATURE_BYTES], raw[SIGNATURE_BYTES:]
         if not position:
             return None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from functools import cache
 from typing import Final
 
 from raftdoc.query.expressions.calendar import (
@@ -102,12 +103,17 @@ _FORMS: Final = (
     rf"\(?(?P<zone>{ZONE_FORM})\)?",
 )
 """Of two pieces of the same length, the earlier one counts. An empty month or day is the first."""
-_PIECES: Final = tuple(re.compile(form, re.ASCII) for form in _FORMS)
 _SEPARATORS: Final = " \t\n\0,.\xa0\u202f"
 _SPACES: Final = " \t\n\r\v\f"
 _UNIX_TIME: Final = re.compile(r"@(-?)(\d{1,15})(?:\.(\d{0,6}))?", re.ASCII)
 _CENTURY_TURN: Final = 70
 """A short year below this one is in the 2000s, and any other in the 1900s."""
+
+
+@cache
+def _pieces() -> tuple[re.Pattern[str], ...]:
+    """Return the forms as patterns. They take 10 ms to compile, which the start of a node does without."""
+    return tuple(re.compile(form, re.ASCII) for form in _FORMS)
 
 
 def parse_written_date(text: str, zone: Zone | None) -> int | None:
@@ -148,7 +154,7 @@ def _scan(text: str) -> dict[str, str] | None:
     """Return the fields of all pieces, or None if something is not a piece, or a field comes twice."""
     fields: dict[str, str] = {}
     while text := text.lstrip(_SEPARATORS):
-        matches = [match for piece in _PIECES if (match := piece.match(text))]
+        matches = [match for piece in _pieces() if (match := piece.match(text))]
         if not matches:
             return None
         longest = max(matches, key=lambda match: match.end())

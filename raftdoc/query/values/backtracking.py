@@ -19,8 +19,6 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final
 
-import regex
-
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import EXCEEDED_MEMORY_LIMIT
 from raftdoc.query.values.backtracking_syntax import Translation, UnknownSyntax
@@ -44,7 +42,6 @@ SHORT_TEXT_LENGTH: Final = 1000
 """The first attempt at such a text keeps the GIL, because to get it back would take longer than the search."""
 
 _COUNTS: Final = re.compile(r"\{(\d+)(?:,\d*)?\}")
-_FLAGS: Final = {"i": regex.IGNORECASE, "m": regex.MULTILINE, "s": regex.DOTALL}
 
 Spend = Callable[[int], None]
 """Charges steps to a budget, and raises QueryOverBudget if they are too many."""
@@ -125,8 +122,12 @@ def _compile(source: str, options: str) -> Any:
     size = pattern_size(_COUNTS.sub(r"{\1,}", translated))
     if size > min(SIZE_MAX, GROWTH_MAX * pattern_size(translated.replace("{1,}", "+"))):
         raise UnknownSyntax("its repeats are too large, or nested too deeply")
+    # Few nodes ever need the library, and each start would take 10 ms longer.
+    import regex
+
+    flags = {"i": regex.IGNORECASE, "m": regex.MULTILINE, "s": regex.DOTALL}
     try:
-        return regex.compile(translated, sum(flag for letter, flag in _FLAGS.items() if letter in options))
+        return regex.compile(translated, sum(flag for letter, flag in flags.items() if letter in options))
     except regex.error as error:
         raise UnknownSyntax(error.msg) from None
     except RecursionError:
