@@ -35,6 +35,7 @@ nav:
       - guide/files.md
       - guide/import-export.md
       - guide/sharding.md
+      - guide/splitting.md
       - guide/shell.md
       - guide/admin-page.md
       - guide/glossary.md

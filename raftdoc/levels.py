@@ -175,6 +175,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "documents: the `_id` may be null, empty, `.`, `..`, a DBRef, or have up to 2 KiB",
                 "documents: one fits the limit of 16 MiB also if only its BSON does, and commands are longer for that",
                 "log: the commands PIECE and ASSEMBLE, which bring a large command in several entries",
+                "databases: splits, with their commands in the catalog and in the groups, and their RPCs",
                 "idempotency: the command REMEMBER, by which the attempts of an insert agree on ids that rise",
                 "indexes: unique ones over shards; the commands PERMITTED, TAKE_CLAIMS, REVOKE and FAIL_INDEX",
                 "collections: one that spans shards can be renamed; ALIGN follows by its id",

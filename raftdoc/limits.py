@@ -122,6 +122,10 @@ with its node."""
 DATABASES_MAX: Final = 8192
 SHARDS_MAX: Final = 64
 """The shards of one database."""
+SHARD_BYTES_LARGE: Final = 16 * 1024 * MIB
+"""With `"parts": "auto"`, a database gets more shards when the documents of one exceed this."""
+SHARD_BUSY_SHARE: Final = 0.5
+"""Or when the leader of one needs more than this share of a core for it."""
 GROUPS_MAX: Final = 16_384
 """The groups of all databases: one for each primary shard, and one for each other shard."""
 NODE_GROUPS_MAX: Final = 8192

@@ -31,6 +31,8 @@ class Shared:
     timeout_s: float = TIMEOUT_S
     mongo_url: str = ""
     """The URL of all nodes, for a MongoDB driver."""
+    has_splits: bool = False
+    """Whether the database gets other shards during the run."""
 
 
 class Client:

@@ -134,3 +134,8 @@ def judge(request: Request, status: int, headers: Mapping[str, str], text: bytes
         return lost(request, f"status {status} without a problem", node)
     is_certain = request.is_read or body.get("outcome") == "not_applied"
     return Reply(status, headers, body, "fail" if is_certain else "info", str(body["code"]), node)
+
+
+def is_being_split(database: Mapping[str, Any]) -> bool:
+    """Return whether the description of a database has a split that is under way."""
+    return database.get("split", {"state": "done"})["state"] not in ("done", "cancelled")

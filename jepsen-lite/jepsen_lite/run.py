@@ -67,6 +67,7 @@ class _Run:
             options.clients,
             self._cluster.credentials,
             mongo_url=self._cluster.mongo_url,
+            has_splits="splits" in options.nemesis,
         )
         self._equip()
         self._observer = Observer(self._cluster, self._clock)

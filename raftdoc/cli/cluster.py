@@ -34,6 +34,7 @@ To add a node, start it with an empty data directory, a name that no node ever h
   raftdoc cluster drain n2                move the replicas of n2 elsewhere, but keep the node (--undo: reverse that)
   raftdoc cluster rebalance               put replicas and leaderships where they belong (--dry-run: only show how)
   raftdoc cluster transfer 7 --to n3      hand the leadership of group 7 over to n3
+  raftdoc cluster split shop 8            give the database shop 8 shards, while it serves
   raftdoc cluster finish-upgrade          when every node runs this release: enable its new features
   raftdoc cluster suspend-collations      before the nodes get another version of ICU; then: rebuild-collations
   raftdoc cluster recover DIR ...         only if most nodes are lost for good: see its own --help
@@ -82,6 +83,13 @@ TRANSFER_DESCRIPTION = """\
 The group stays with its new leader for an hour, even if other nodes have less to do. It leaves earlier if the node
 stops, is drained or removed, and with `raftdoc cluster rebalance`.
 """
+SPLIT_DESCRIPTION = """\
+The documents are copied to new shards while the database is read and written. At the switch, writes wait for a moment.
+The nodes need room for a second copy of the database. With `auto`, it gets more shards by itself when one is too large
+or too busy; a number ends that.
+
+Exit code 1: the split was refused or cancelled, or it did not end in time.
+"""
 SUSPEND_DESCRIPTION = """\
 Suspend all indexes with a collation, so that the nodes can get another version of ICU one after the other. Queries
 give the same results without them. A suspended unique index refuses the writes that it would have to check.
@@ -117,6 +125,7 @@ def add_parser(commands: Subparsers) -> None:
         parsers, "rebalance", _rebalance, "put replicas and leaderships where they belong", REBALANCING
     )
     transfer = add_action(parsers, "transfer", _transfer, "hand the leadership of a group over", TRANSFER_DESCRIPTION)
+    split = add_action(parsers, "split", _split, "give a database more shards while it serves", SPLIT_DESCRIPTION)
     add_action(
         parsers,
         "finish-upgrade",
@@ -129,7 +138,7 @@ def add_parser(commands: Subparsers) -> None:
     replace.add_argument("old", metavar="OLD", help="the node to replace")
     for each in (add, replace, remove, drain):
         each.add_argument("node", metavar="NEW" if each is replace else "NODE", help="id of the node")
-    for each in (add, replace, remove, drain, rebalance):
+    for each in (add, replace, remove, drain, rebalance, split):
         each.add_argument(
             "--wait",
             type=whole_number(0, 1 << 31),
@@ -141,7 +150,23 @@ def add_parser(commands: Subparsers) -> None:
     rebalance.add_argument("--dry-run", action="store_true", help="show the steps, but do nothing")
     transfer.add_argument("group", type=whole_number(0, (1 << 32) - 1), metavar="GROUP", help="id of the group")
     transfer.add_argument("--to", metavar="NODE", help="the node that is to lead")
+    split.add_argument("database", metavar="DATABASE", help="name of the database")
+    wish = split.add_mutually_exclusive_group(required=True)
+    wish.add_argument("parts", nargs="?", type=_parts, metavar="SHARDS", help="a number, or auto")
+    wish.add_argument("--cancel", action="store_true", help="give up the split that is under way")
     recover.add_parser(parsers)
+
+
+def _parts(text: str) -> int | str:
+    if text != "auto" and not (text.isascii() and text.isdigit()):
+        raise argparse.ArgumentTypeError(f"{text!r} is neither a number of shards nor auto")
+    return text if text == "auto" else int(text)
+
+
+def _split(arguments: argparse.Namespace) -> int:
+    from raftdoc.tools.splits import split
+
+    return split(control_of(arguments), arguments.database, arguments.parts, arguments.wait)
 
 
 def _status(arguments: argparse.Namespace) -> int:

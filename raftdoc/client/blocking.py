@@ -651,6 +651,8 @@ class Database(PymongoNames):
     collections = _blocking(AsyncDatabase.collections)
     list_collection_names = _blocking(AsyncDatabase.list_collection_names)
     keep_changes = _blocking(AsyncDatabase.keep_changes)
+    split = _blocking(AsyncDatabase.split)
+    cancel_split = _blocking(AsyncDatabase.cancel_split)
     info = _blocking(AsyncDatabase.info)
 
 

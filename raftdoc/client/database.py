@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from typing import Any, TypeVar, overload
+from typing import Any, Literal, TypeVar, overload
 
 from raftdoc.client import files
 from raftdoc.client.call import path_of
@@ -212,6 +212,20 @@ class AsyncDatabase(PymongoNames):
             database=self.name,
             body=encode({"changes": False if keep is False else settings or True}),
         )
+
+    async def split(self, parts: int | Literal["auto"]) -> dict[str, Any]:
+        """Begin to give the database so many shards while it serves. With `"auto"`, it gets more when it needs them.
+
+        Return its description at once. `info()["split"]` shows the progress, and the end.
+        """
+        path, body = path_of("dbs", self.name), encode({"parts": parts})
+        response = await self._caller.call("PATCH", path, self._options, is_write=True, database=self.name, body=body)
+        return response.object()
+
+    async def cancel_split(self) -> None:
+        """Give up the split that is under way. The database keeps the shards that it has."""
+        path = path_of("dbs", self.name, "split")
+        await self._caller.call("DELETE", path, self._options, is_write=True, database=self.name)
 
     async def info(self) -> dict[str, Any]:
         """Return the cluster's description of this database."""

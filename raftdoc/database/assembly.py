@@ -114,6 +114,7 @@ class Assembly:
         the.dispatcher.serve(rpc_handlers(the))
         self.database = Database(the)
         self.diagnostics = the.diagnostics
+        self._look_at_splits = the.split_coordinator.look
         self.background_tasks = tasks = the.background_tasks
         readiness = Readiness(directory, node.clock.now_ns, the.dispatcher.own_request, self.database.stored_indexes)
         keeper = ClaimKeeper(
@@ -132,6 +133,7 @@ class Assembly:
                 settings,
                 self.releases,
                 self.reconciler.run,
+                the.split_coordinator.look,
                 tasks,
             ),
             ReplicaScheduler(node, directory, the.router, the.views, the.group_calls, tasks),
@@ -195,6 +197,7 @@ class Assembly:
     def _applied(self, replica: Replica) -> None:
         if replica.group == CATALOG_GROUP:
             self.reconciler.run()
+            self._look_at_splits()
         else:
             self._index_driver.applied(replica)
             self._derived.applied(replica)

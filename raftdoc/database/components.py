@@ -32,6 +32,11 @@ from raftdoc.database.reads.memory_breaker import MemoryBreaker
 from raftdoc.database.reads.queries import Queries
 from raftdoc.database.reads.results import Results
 from raftdoc.database.request_status import RequestStatuses
+from raftdoc.database.resharding.coordinator import SplitCoordinator
+from raftdoc.database.resharding.cut_bulks import CutBulks
+from raftdoc.database.resharding.cut_changes import CutChanges
+from raftdoc.database.resharding.reports import GroupReports
+from raftdoc.database.resharding.splits import Splits
 from raftdoc.database.shards.bulks import ShardedBulks
 from raftdoc.database.shards.capping import ShardedCapping
 from raftdoc.database.shards.feeds import ShardedFeeds
@@ -51,6 +56,7 @@ from raftdoc.database.updates.updates import Updates
 from raftdoc.database.writes.bulk import Bulk
 from raftdoc.database.writes.bulk_writes import BulkWrites
 from raftdoc.database.writes.collections import CollectionWrites
+from raftdoc.database.writes.predecessors import Predecessors
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.database.writes.shared_puts import SharedPuts
 from raftdoc.database.writes.writes import Writes
@@ -108,6 +114,7 @@ class Components:
         self.accounts = Accounts(node, directory, router, random, self.status.propagate)
         self.dispatcher = dispatcher = RpcDispatcher(node, directory, router, placements, leaders, random, callers)
         self.primary = PrimaryShard(node, router, placements, dispatcher)
+        self.predecessors = Predecessors(directory, placements, dispatcher, node.passed_time_ms)
         self.transaction_janitor = TransactionJanitor(node, directory, router, dispatcher, self.background_tasks)
 
     def _build_cluster(self, platform: Platform, settings: NodeSettings, leaders: Leaders, releases: Releases) -> None:
@@ -124,6 +131,11 @@ class Components:
         self.membership = Membership(directory, router, views, group_calls, platform.reaches, status, node.clock.now_ns)
         self.rebalancing = Rebalancing(directory, router, views, group_calls)
         self.upgrade = Upgrade(directory, router, releases)
+        self.splits = Splits(node, directory, router, self.placements, self.dispatcher, views, groups_max)
+        self.group_reports = GroupReports(node, router)
+        self.split_coordinator = SplitCoordinator(
+            node, directory, router, self.dispatcher, self.splits, self.transaction_janitor.begin, self.background_tasks
+        )
         self.backups = BackupSchedules(directory, router)
 
     def _build_single_group(self, platform: Platform, settings: NodeSettings, leaders: Leaders) -> None:
@@ -141,8 +153,8 @@ class Components:
             "raftdoc_column_bytes", "Memory of the columns that this node keeps for reports.", columns.byte_count
         )
         self.results = Results(node, dispatcher, queries, self.random)
-        self.writes = writes = Writes(directory, router, placements, self.primary)
-        self.shared_puts = SharedPuts(directory, router, placements, writes)
+        self.writes = writes = Writes(directory, router, placements, self.primary, self.predecessors)
+        self.shared_puts = SharedPuts(directory, router, placements, writes, self.predecessors)
         self.collection_writes = CollectionWrites(placements, dispatcher, reads, writes)
         self.default_collations = DefaultCollations(directory, dispatcher)
         collations = IndexCollations(directory, dispatcher, self.diagnostics.nodes, self.default_collations)
@@ -164,12 +176,14 @@ class Components:
         cross_shard = CrossShardTransactions(
             node, directory, router, placements, primary, janitor, queries, self.random
         )
-        self.transactions = Transactions(dispatcher, reads, queries, writes, placements, cross_shard)
+        self.transactions = Transactions(dispatcher, reads, queries, writes, placements, cross_shard, self.predecessors)
         sizes = DocumentSizes(placements, dispatcher, now_ns)
         joined = JoinedBulks(cross_shard, router, reads.replay_here, sizes.mean_bytes)
         bulk, bulk_writes = Bulk(directory, router, placements), BulkWrites(writes, reads.replay_here)
         self.bulks = ShardedBulks(directory, placements, primary, bulk, bulk_writes, joined)
         self.capping = ShardedCapping(placements, dispatcher, primary, writes, self.bulks, self.random.randbytes)
+        self.cut_bulks = CutBulks(placements, self.predecessors, primary, self.bulks, bulk, bulk_writes, joined)
+        self.cut_changes = CutChanges(placements, dispatcher, self.predecessors, primary, writes, self.updates, queries)
         self.snapshots = snapshots = SnapshotCoordinator(node, router, placements, dispatcher, janitor.begin)
         self.history = History(
             node, directory, router, placements, dispatcher, reads, self.feeds, snapshots, queries.earlier_states

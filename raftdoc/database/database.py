@@ -89,6 +89,15 @@ class Database(Store):
             request, name, self.components.change_settings.stop
         )
 
+    async def set_parts(self, request: Request, name: str, parts: object) -> tuple[Outcome, DatabaseInfo]:
+        """See `Splits.set_parts`."""
+        begin = partial(self.components.splits.set_parts, parts=parts)
+        return await self._placements.bound_to_newest(self._set_database)(request, name, begin)
+
+    async def cancel_split(self, request: Request, name: str) -> tuple[Outcome, DatabaseInfo]:
+        """See `Splits.cancel`."""
+        return await self._placements.bound_to_newest(self._set_database)(request, name, self.components.splits.cancel)
+
     async def _set_database(
         self, request: Request, name: str, write: Callable[[Request, str], Awaitable[Outcome]]
     ) -> tuple[Outcome, DatabaseInfo]:

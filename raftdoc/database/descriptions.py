@@ -16,8 +16,6 @@ from raftdoc.statemachine.outcome import (
 )
 from raftdoc.statemachine.shards.service import is_claim
 
-FILE_COLLECTIONS: Final = ("fs.files", "fs.chunks", "fs.upkeep")
-"""The collections that hold the files of a database: see `database.files.layout`."""
 DESCRIPTION_WAIT_NS: Final = NS_PER_S
 """How long a description waits for a group without a leader. Then it has only what the other groups know."""
 UNFINISHED: Final = "outcome_unknown"
@@ -38,6 +36,20 @@ class ShardInfo(NamedTuple):
     """None: this node has not heard of it yet."""
 
 
+class SplitInfo(NamedTuple):
+    """The split of a database that is under way, or else its last one."""
+
+    state: str
+    """`copying`, `switching` or `cancelling`; after its end, `done` or `cancelled`."""
+    parts: int | None
+    """The number of new shards. None: it was cancelled."""
+    detail: str
+    """Why it began by itself, what it waits for, or why it was cancelled."""
+    done: int | None = None
+    """The documents that the new shards have, of `total`. None: nothing is being copied, or a group does not answer."""
+    total: int | None = None
+
+
 class DatabaseInfo(NamedTuple):
     name: str
     group: GroupId
@@ -48,6 +60,12 @@ class DatabaseInfo(NamedTuple):
     """The shards, in the order of their hash ranges. Empty: the database is not sharded."""
     changes: ChangesInfo | None = None
     """None: not asked for, or the database's own group does not answer now."""
+    split: SplitInfo | None = None
+    """None: it was never split."""
+    layout: int = 0
+    """How often it was split."""
+    is_auto: bool = False
+    """Whether it gets more shards by itself."""
 
 
 class IndexStatus(NamedTuple):

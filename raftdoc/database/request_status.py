@@ -26,6 +26,7 @@ from raftdoc.database.updates.progress import missed, newest, resume_of
 from raftdoc.database.writes.bulk import chunk_key, rest_key
 from raftdoc.errors import NotFound
 from raftdoc.ids import GroupId
+from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.fingerprints import is_of
 from raftdoc.routing.outcomes import error_of
@@ -62,8 +63,10 @@ class RequestStatuses:
         self._router = router
         self._time_ms = time_ms
 
-    async def get(self, request: Request, database: str | None, key: str) -> RequestStatus:
+    async def get(self, request: Request, database: str | None, key: str, next_layout: int = 0) -> RequestStatus:
         """Return the outcome of the write with this idempotency key; without a database, of a write to the catalog.
+
+        With `next_layout`, only what the group did before that layout began is asked for.
 
         Only the sender of the write gets it, and callers that may read everything.
 
@@ -76,7 +79,9 @@ class RequestStatuses:
             await self._router.catalog_barrier(request)
             machine = self._directory.catalog
         else:
-            replica = await self._reads.barrier(request, database)
+            replica = await (
+                self._retired(request, database, next_layout) if next_layout else self._reads.barrier(request, database)
+            )
             machine = database_machine(replica)
         record = _visible(request, database, machine.request_outcome(key))
         if record is None:
@@ -109,6 +114,14 @@ class RequestStatuses:
             if revision
             else _with_found_revision(request_status)
         )
+
+    async def _retired(self, request: Request, database: str, next_layout: int) -> Replica:
+        """Return a replica that has all entries from before a layout. Once it has them, it needs no leader."""
+        replica = await self._reads.find(request, database)
+        if database_machine(replica).participation.layout < next_layout:
+            replica = await self._router.read_barrier(replica.group, request.deadline_ns)
+        request.indexes = ((replica.group, replica.machine.applied_index),)
+        return replica
 
     async def operation(self, request: Request, id: str) -> OperationInfo:
         """Return the progress of a change by filter.
@@ -208,6 +221,14 @@ def progress_of_change(id: str, request_status: RequestStatus) -> OperationInfo:
         done=request_status.done or 0,
         total=request_status.total or 0,
     )
+
+
+def status_with_rest(first: RequestStatus, rest: RequestStatus) -> RequestStatus:
+    """Return what became of a request that a split has cut in two."""
+    done, refused = (first.done or 0) + (rest.done or 0), first.refused + rest.refused
+    outcome = rest.outcome._replace(code=OK) if rest.is_finished and done else rest.outcome
+    total = done + refused if rest.is_finished else max(first.total or 0, done + refused)
+    return first._replace(outcome=outcome, done=done, refused=refused, total=total, entry=None)
 
 
 def status_of_one(record: RequestRecord) -> RequestStatus:

@@ -11,8 +11,9 @@ from typing import Any
 
 from raftdoc.cluster.diagnostics.nodes import DIAGNOSE
 from raftdoc.database import rpcs
-from raftdoc.database.changes.rpcs import FOLLOW
+from raftdoc.database.changes.rpcs import DRAIN, FOLLOW
 from raftdoc.database.components import Components
+from raftdoc.database.resharding.rpcs import EXPORT, SURVEY
 from raftdoc.database.updates.rpcs import ADMIT, CHANGE, RELEASE, RESERVE
 from raftdoc.routing.dispatcher import Handlers
 from raftdoc.routing.rpc.encoding import Kind
@@ -60,6 +61,11 @@ def rpc_handlers(the: Components) -> dict[Kind[Any], Handlers]:
         RESERVE: Handlers(the.document_holds.take),
         ADMIT: Handlers(the.document_holds.admit),
         RELEASE: Handlers(the.document_holds.release),
+        # On a group that takes part in a split, or has retired in one
+        SURVEY: Handlers(the.group_reports.survey),
+        EXPORT: Handlers(the.group_reports.export),
+        rpcs.EARLIER_REQUEST: Handlers(the.statuses.get),
+        DRAIN: Handlers(partial(the.feeds.follow, drains=True)),
         # On a node
         rpcs.RESULT_PAGE: Handlers(the.results.page_here),
         rpcs.CLOSE_RESULT: Handlers(the.results.close_here),

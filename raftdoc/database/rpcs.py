@@ -185,6 +185,7 @@ CREATE_INDEX: Final[Kind[tuple[Outcome, IndexStatus]]] = Kind(
     is_write=True,
 )
 REQUEST: Final[Kind[RequestStatus]] = Kind("request", tuple, _decode_status)
+EARLIER_REQUEST: Final[Kind[RequestStatus]] = Kind("earlier_request", tuple, _decode_status)
 OPERATION: Final[Kind[OperationInfo]] = Kind("operation", unchanged, lambda value: OperationInfo(*value))
 UNSETTLED: Final[Kind[Unsettled]] = Kind("unsettled", unchanged, lambda value: (Index(value[0]), value[1], value[2]))
 DECISIONS: Final[Kind[Sequence[int | None]]] = Kind("decisions", unchanged, unchanged)

@@ -21,7 +21,7 @@ from raftdoc.database.changes.feeds import Since, redacted_batch
 from raftdoc.database.changes.rpcs import FOLLOW
 from raftdoc.database.changes.scope import Scope
 from raftdoc.database.components import Components
-from raftdoc.database.descriptions import FILE_COLLECTIONS, DatabaseInfo, IndexStatus, RequestStatus
+from raftdoc.database.descriptions import DatabaseInfo, IndexStatus, RequestStatus
 from raftdoc.database.indexes.changes import ChangedIndex, CreatedIndexes
 from raftdoc.database.indexes.indexes import index_of
 from raftdoc.database.reads.documents import Page
@@ -30,10 +30,10 @@ from raftdoc.database.reads.views import Views
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import Changed
-from raftdoc.database.updates.rpcs import CHANGE
 from raftdoc.database.writes.bulk import Items
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.document import DocumentId, JsonValue
+from raftdoc.document.names import FILE_COLLECTIONS
 from raftdoc.errors import (
     Conflict,
     DatabaseReplaced,
@@ -169,14 +169,14 @@ class Store:
         self, request: Request, database: str, collection: str, items: Items, *, atomic: bool
     ) -> list[Outcome]:
         """Return one outcome for each item, in order. An item that fails raises nothing."""
-        create = self._placements.bound_to_newest(self.components.bulks.create)
+        create = self._placements.bound_to_newest(self.components.cut_bulks.create)
         return await create(request, database, collection, items, atomic=atomic)
 
     async def write_bulk(
         self, request: Request, database: str, collection: str, items: Sequence[BulkItem], *, mode: Mode, bytes_max: int
     ) -> BulkResult:
         """Do the operations, in one or more commands. An operation that fails raises nothing."""
-        write = self._placements.bound_to_newest(self.components.bulks.write)
+        write = self._placements.bound_to_newest(self.components.cut_bulks.write)
         return await write(request, database, collection, items, mode=mode, bytes_max=bytes_max)
 
     async def commit_transaction(
@@ -226,11 +226,11 @@ class Store:
         if spec.collation is not None and self._must_omit(spec.collation, database):
             spec = replace(spec, collation=None)
         if not spec.takes_default:
-            return await self._dispatcher.do(CHANGE, request, database, collection, spec)
+            return await self.components.cut_changes.change(request, database, collection, spec)
 
         def send(collation: JsonValue) -> Awaitable[Changed]:
             own = spec if collation is None else replace(spec, collation=collation, following=())
-            return self._dispatcher.do(CHANGE, request, database, collection, own)
+            return self.components.cut_changes.change(request, database, collection, own)
 
         return await self.collations.applied(request, database, collection, send)
 
@@ -309,14 +309,13 @@ class Store:
 
     async def follow(self, request: Request, database: str, scope: Scope, since: Since, *, wait_ms: int) -> FeedBatch:
         """Return what comes next in a feed, from a node that has the data."""
-        known = self.primary_of(database)
+        known = self.record_of(database)
         try:
             feed_batch = await self._dispatcher.do(FOLLOW, request, database, scope, since, wait_ms)
         except (DatabaseReplaced, InvalidRequest):
-            # The token or the end may be of a database that got the name while this node was away.
-            if (
-                await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
-            ).group == known:
+            # The token or the end may be of a database that got the name, or other shards, while this node was away.
+            now = await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
+            if known is not None and (now.group, now.layout) == (known.group, known.layout):
                 raise
             feed_batch = await self._dispatcher.do(FOLLOW, request, database, scope, since, wait_ms)
         return redacted_batch(request, database, feed_batch)
@@ -512,7 +511,10 @@ class Store:
     async def _describe(self, request: Request, name: str) -> DatabaseInfo:
         info = await self.components.catalog.info(request, name)
         shards = await self.components.sharded.sizes(request, name, info.parts)
-        return info._replace(parts=shards, changes=await self.components.change_settings.info(request, name))
+        split = await self.components.splits.progress(request, name, info.split)
+        return info._replace(
+            parts=shards, split=split, changes=await self.components.change_settings.info(request, name)
+        )
 
     def request_outcome(self, request: Request, database: str | None, key: str) -> Awaitable[RequestStatus]:
         if database is None:

@@ -20,6 +20,9 @@ from raftdoc.limits import COLLECTION_NAME_BYTES_MAX, INDEX_NAME_BYTES_MAX, NAME
 NAMES_SINCE: Final = 3
 """The cluster version from which names need not be plain."""
 
+FILE_COLLECTIONS: Final = ("fs.files", "fs.chunks", "fs.upkeep")
+"""The collections that hold the files of a database: see `database.files.layout`."""
+
 _PLAIN: Final = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.-]{{0,{NAME_LENGTH_MAX - 1}}}")
 _NOT_IN_DATABASE: Final = re.compile(r'[\x00-\x20\x7f-\x9f/\\"$]')
 _NOT_IN_COLLECTION: Final = re.compile(r"[\x00$]")

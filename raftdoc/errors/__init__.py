@@ -59,6 +59,7 @@
     │   ├── NoLeader
     │   ├── NotHosted                        carries the nodes with a replica
     │   ├── Moved                            another group has the document; carries how to find it
+    │   ├── Resharded                        the database has just got other shards
     │   ├── Locked                           by a transaction over several groups
     │   ├── OverBudget                       carries which budget
     │   ├── Draining
@@ -103,6 +104,7 @@ from raftdoc.errors.availability import (
     NotReady,
     OutcomeUnknown,
     OverBudget,
+    Resharded,
     StalenessNotMet,
     Unavailable,
 )
@@ -268,6 +270,7 @@ __all__ = [
     "QuorumAtRisk",
     "RaftdocError",
     "RangeNotSatisfiable",
+    "Resharded",
     "RoleInUse",
     "SchemaViolation",
     "StalenessNotMet",

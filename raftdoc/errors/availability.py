@@ -64,6 +64,20 @@ class Moved(Unavailable):
         self.is_missing = is_missing
 
 
+class Resharded(Unavailable):
+    """The database has other shards than the request went by. Nodes do the request again themselves.
+
+    `progress`: how far a change by filter has come in each of the old groups (`database.resharding.cut_changes`).
+    """
+
+    code = "resharded"
+    title = "The database has just got other shards"
+
+    def __init__(self, progress: bytes = b"") -> None:
+        super().__init__("the database has just got other shards", retry_after_ms=100)
+        self.progress = progress
+
+
 class Locked(Unavailable):
     """A transaction over several groups has locked a document. Nodes wait for its end themselves."""
 

@@ -9,11 +9,13 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from raftdoc.errors import NotFound
+from raftdoc.errors import NotFound, Resharded
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId, StoreId
 from raftdoc.levels import CALLS_SINCE
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.catalog.layouts import NEVER_SPLIT
 from raftdoc.statemachine.catalog.machine import CatalogMachine, DatabaseRecord, GroupRecord, NodeRecord
 from raftdoc.statemachine.catalog.records import RESTORING
 from raftdoc.statemachine.claims.view import ClaimsView
@@ -39,6 +41,10 @@ class Directory:
         """The names of the databases by group, as they were last seen here, for requests about a group that is gone."""
         self.unfinished: frozenset[str] = frozenset()
         """The names of the databases that are being restored."""
+        self.layouts: dict[GroupId, int] = {}
+        """Of the shards that a split has made: the number of their layout."""
+        self.resharded: frozenset[str] = frozenset()
+        """The names of the databases that are being split, or were, or may be by themselves."""
         self.is_current = False
         """Whether the catalog of this process was ever as new as the cluster's. Before that, a restart may have
         taken it back in time, and nothing may be dropped because of it."""
@@ -96,6 +102,9 @@ class Directory:
             if (before := self._records.pop(group, None)) is not None:
                 self._routes.pop(before.name, None)
                 self.unfinished -= {before.name}
+                if before.resharding != NEVER_SPLIT:
+                    self.resharded -= {before.name}
+                    self.layouts = {shard: its for shard, its in self.layouts.items() if shard not in before.parts}
         for group in changed:
             if isinstance(record := self.catalog.groups.get(group), DatabaseRecord):
                 self._note(record)
@@ -106,13 +115,16 @@ class Directory:
 
     def noted_groups(self) -> Collection[GroupId]:
         """Return the groups of all databases as of the last `refresh`, shards included."""
-        return [group for record in self._records.values() for group in (record.group, *record.parts)]
+        return [group for record in self._records.values() for group in record.groups]
 
     def _note(self, record: DatabaseRecord) -> None:
         self._records[record.group] = record
-        self._names.update(dict.fromkeys((record.group, *record.parts), record.name))
+        self._names.update(dict.fromkeys(record.groups, record.name))
         if RESTORING in record.options:
             self.unfinished |= {record.name}
+        if record.resharding != NEVER_SPLIT:
+            self.resharded |= {record.name}
+            self.layouts |= dict.fromkeys(record.parts, record.layout)
         replica = self._node.replicas.get(record.group)
         if record.state == "open" and not record.parts and replica is not None:
             self._routes[record.name] = replica
@@ -137,6 +149,20 @@ class Directory:
     def owner_of(self, group: GroupId) -> DatabaseRecord | None:
         """Return the record of the database that a group belongs to, whatever its state."""
         return self.catalog.owner_of(group)
+
+    def check_target(self, request: Request, database: str, group: GroupId) -> None:
+        """Make sure that a request may go to a group.
+
+        Raises:
+            NotFound: the request is bound to another database.
+            Resharded: an earlier attempt under its key may have been done in the shards before this one.
+        """
+        if request.bound_to is not None:
+            # The request may have been bound before a split made the group.
+            owner = self.owner_of(group) if database in self.resharded else None
+            request.check_bound(database, group if owner is None else owner.group)
+        if request.layout is not None and self.layouts.get(group, 0) > request.layout and request.idempotency:
+            raise Resharded
 
     def group_record(self, group: GroupId) -> GroupRecord | None:
         """Return where a group is, whatever the state of its database."""

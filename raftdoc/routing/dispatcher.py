@@ -284,7 +284,7 @@ class RpcDispatcher:
         record = await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=is_doubted)
         if request.shard is None and not record.parts:
             return self._placements.of(record.group)
-        if request.shard is None or request.shard not in (record.group, *record.parts):
+        if request.shard is None or request.shard not in record.groups:
             # It is of an earlier database of this name.
             raise NotFound("database", database)
         return self._placements.of(request.shard)
@@ -301,8 +301,8 @@ class RpcDispatcher:
         if self._directory.level < CALLS_SINCE:
             raise self._not_hosted(group)
         request.check_not_cancelled()
-        request.check_bound(database, group)
-        operation = encode_call(kind, database, arguments, request)
+        self._directory.check_target(request, database, group)
+        operation = encode_call(kind, database, arguments, request, is_divided=self._is_divided(request, database))
         if self._directory.level < TYPES_LEVEL and has_later_operands(operation):
             # Safety: the peer may run an earlier release, whose filters would take such a value for an object.
             raise UpgradeUnfinished(TYPES_LEVEL, self._directory.level)
@@ -321,6 +321,13 @@ class RpcDispatcher:
             if request.leader is not None:
                 self._leaders.learn(group, request.leader)
 
+    def _is_divided(self, request: Request, database: str) -> bool:
+        """Return whether a request goes by the shards of a database that had one group once."""
+        if request.shard is None or request.is_undivided or database not in self._directory.resharded:
+            return False
+        record = self._directory.database(database)
+        return record is not None and record.was_undivided
+
     def _perform(self, group: GroupId, call: Call) -> Awaitable[Any] | Any:
         """Do an operation for another node, on the replica here.
 
@@ -333,9 +340,10 @@ class RpcDispatcher:
             return self._for_peers[call.kind.name](call.request, *call.kind.decode_arguments(call.arguments))
         owner = self._directory.owner_of(group)
         is_served = owner is not None and owner.name == call.database and owner.state == "open"
-        if not is_served or self._directory.replica_of(group) is None:
+        if owner is None or not is_served or self._directory.replica_of(group) is None:
             raise self._not_hosted(group)
         call.request.shard = group
+        call.request.is_undivided = not call.is_divided and (not owner.parts or owner.was_undivided)
         self._know_sender(call)
         if call.byte_count > QUERY_PARSED_AT_ONCE_BYTES_MAX:
             return self._perform_large(call)

@@ -19,6 +19,7 @@ from raftdoc.errors import (
     NotFound,
     NotIndexable,
     RaftdocError,
+    Resharded,
     StateCorrupt,
     UpgradeUnfinished,
 )
@@ -139,6 +140,8 @@ def error_of(code: str, names: dict[str, str], data: Any = None) -> RaftdocError
         return _refusal_of_index(code, data)
     if code == Moved.code:
         return _moved(data)
+    if code == Resharded.code:
+        return Resharded()
     if code == PASSED:
         return Conflict("another $out went ahead while this one stalled")
     if code == UpgradeUnfinished.code:
@@ -163,7 +166,9 @@ def error_of(code: str, names: dict[str, str], data: Any = None) -> RaftdocError
     return cls(DETAILS.get(code, Conflict.title).format_map(_Names(names)))
 
 
-def _moved(data: tuple[str | None, bool] | dict[str, Any] | None) -> Moved:
+def _moved(data: tuple[str | None, bool] | dict[str, Any] | str | None) -> Moved | Resharded:
+    if isinstance(data, str):
+        return Resharded()
     if data is None:
         return Moved(is_missing=True)
     if isinstance(data, dict):
@@ -232,7 +237,7 @@ DETAILS = {
     ),
     "locked": (
         "a transaction has locked a document, or a condition of one does not allow the change; or the collection is "
-        "being created or dropped; or many changes of large documents came at once"
+        "being created or dropped; or many changes of large documents came at once; or a split is at its switch"
     ),
     "conflict": "it already exists with other options",
     "other_cluster": "the node belongs to another cluster",

@@ -17,9 +17,12 @@ from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
 from raftdoc.document import DocumentId, id_key
 from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import (
+    KeyExpired,
     Moved,
     NotFound,
     OnePartOnly,
+    RaftdocError,
+    Resharded,
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.node.replica import Replica
@@ -32,6 +35,7 @@ from raftdoc.statemachine.catalog.machine import DatabaseRecord
 from raftdoc.statemachine.shards.service import PLAIN, Distribution
 
 LEARNED_MAX: Final = 10_000
+QUICK_LOOKS: Final = 8
 SAMPLE_DOCUMENTS: Final = 100
 """The mean size of this many documents is good enough, so further shards are left out."""
 
@@ -60,6 +64,9 @@ class Placements:
         """
         record = self._directory.database(database)
         return None if record is None else self.of(self._group(record, self._distribution(record, collection), id))
+
+    def known_record(self, database: str) -> DatabaseRecord | None:
+        return self._directory.database(database)
 
     def of_document(self, database: str, collection: str, id: DocumentId | None) -> Placement:
         """Return the placement of a document in a database that this node has known.
@@ -124,7 +131,7 @@ class Placements:
         byte_count = count = 0
         for group in () if record is None else record.parts:
             if (replica := self._directory.replica_of(group)) is not None:
-                with suppress(NotFound):
+                with suppress(NotFound, Resharded):
                     info = database_machine(replica).collection(collection)
                     byte_count, count = byte_count + info.document_bytes, count + info.document_count
             if count >= SAMPLE_DOCUMENTS:
@@ -176,17 +183,56 @@ class Placements:
         return record
 
     async def in_newest(self, request: Request, database: str, act: Callable[[], Awaitable[T]]) -> T:
-        """Do an operation. Do it again if its database is gone, and another one has the name.
+        """Do an operation. Do it again if its database has other shards, or is gone and another one has the name.
 
         This node may have been away while the database was deleted and created again.
         """
-        known = None if request.shard is not None or request.is_forwarded else self._directory.database(database)
-        try:
-            return await act()
-        except NotFound as error:
-            if known is None or not await self.is_anew(request, database, known.group, error):
-                raise
-        return await act()
+        is_whole, is_anew = request.shard is None and not request.is_forwarded, False
+        while True:
+            known = self._directory.database(database) if is_whole else None
+            try:
+                return await act()
+            except (NotFound, Resharded, Moved, OnePartOnly, KeyExpired) as error:
+                if not is_whole:
+                    raise
+                if known is not None and isinstance(error, NotFound) and not is_anew:
+                    is_anew = await self.is_anew(request, database, known.group, error)
+                    if is_anew:
+                        continue
+                if not await self.is_resharded(request, database, known, error):
+                    raise
+
+    async def is_resharded(
+        self, request: Request, database: str, known: DatabaseRecord | None, error: RaftdocError
+    ) -> bool:
+        """Return whether an operation did nothing because of a split, and may begin again. Wait until this node knows
+        the new shards. `known` is the record with which the operation began."""
+        is_pinned = request.layout is not None and request.idempotency is not None
+        if error.outcome != "not_applied" or is_pinned or (isinstance(error, NotFound) and error.what != "database"):
+            return False
+        if isinstance(error, Resharded) or (isinstance(error, Moved) and known is not None and not known.parts):
+            await self.after_split(database, known, request.deadline_ns)
+            return True
+        now = self._directory.database(database)
+        return known is not None and now is not None and now.group == known.group and now.layout > known.layout
+
+    async def after_split(self, database: str, known: DatabaseRecord | None, deadline_ns: int) -> DatabaseRecord:
+        """Return the record of a database, after a group has refused what went by the record `known`.
+
+        Raises:
+            NotFound: there is no such database any more.
+            DeadlineExceeded: the split does not end in time.
+        """
+        record, attempt = await self.record(database, deadline_ns=deadline_ns), 0
+        while known is None or (record.group, record.layout) == (known.group, known.layout):
+            if attempt:
+                # The coordinator needs two more commits. Longer pauses would add to the wait of every writer.
+                await self._router.back_off(attempt // QUICK_LOOKS, deadline_ns, Resharded())
+            record = await self.record(database, deadline_ns=deadline_ns, is_doubted=True)
+            if attempt and (record.resharding.split is None or record.resharding.split.state != "switching"):
+                break
+            attempt += 1
+        return record
 
     def newest(
         self, operation: Callable[Concatenate[Request, str, P], Awaitable[T]]
@@ -231,7 +277,7 @@ class Placements:
         if error.what != "database" or error.outcome != "not_applied":
             return False
         newer = await self.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
-        return group not in (newer.group, *newer.parts)
+        return group not in newer.groups
 
     async def has_shards(self, database: str, deadline_ns: int) -> bool:
         """Return whether a database has several groups. Raises NotFound as `find` does."""

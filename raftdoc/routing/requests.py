@@ -95,6 +95,10 @@ class Request:
     """In a sharded database, the one group in which all of this is done; None: that is not decided yet."""
     bound_to: DatabaseRecord | None = None
     """The only database that it may write, and read under that name, even if another one gets the name. None: any."""
+    layout: int | None = None
+    """The layout in which its key was looked for: no command of it may go to the shards of a later one. None: any."""
+    is_undivided: bool = False
+    """Another node has sent it to `shard` as to the only group of the database."""
     attempt: str | None = None
     """The attempt at a restore that must have the database, or nothing is written: see `statemachine.fencing`."""
     lease: tuple[str, int] | None = None

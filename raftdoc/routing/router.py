@@ -29,6 +29,7 @@ from raftdoc.errors import (
     NotLeader,
     OutcomeUnknown,
     RaftdocError,
+    Resharded,
     UpgradeUnfinished,
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
@@ -60,8 +61,8 @@ FORESEEN_BYTES_MAX = 128 * KIB
 TICKET_MS = 2 * TRANSACTION_MS
 """How long permits last: as long as the largest transaction may take."""
 
-Gone: TypeAlias = Callable[[GroupId, NotFound], Awaitable[Outcome]]
-"""Finishes a write to a group whose database does not exist any more."""
+Gone: TypeAlias = Callable[[GroupId, RaftdocError], Awaitable[Outcome]]
+"""Finishes a write to a group whose database does not exist any more, or has other shards now."""
 Beginning: TypeAlias = RaftdocError | Outcome | list[Want]
 """How a write has begun: with an error, with a refusal for lack of permits, or with the keys to claim ahead."""
 
@@ -78,6 +79,11 @@ async def _claim(claimer: Claimer, group: GroupId, lack: Outcome | list[Want]) -
         await (claimer.take_ahead(lack) if isinstance(lack, list) else claimer.satisfy(wants_of(group, lack), [lack]))
     except NotNow:
         raise Locked("another write is about to take the key of a unique index, or the index is changing") from None
+
+
+def is_gone(error: RaftdocError) -> bool:
+    """Return whether an error may say that a request went by an outdated record of its database."""
+    return isinstance(error, Resharded | Moved) or (isinstance(error, NotFound) and error.what == "database")
 
 
 class FirstAttempt:
@@ -164,7 +170,7 @@ class FirstAttempt:
 
     def _fail(self, error: BaseException) -> None:
         gone, self._gone = self._gone, None
-        if gone is not None and isinstance(error, NotFound) and error.what == "database":
+        if gone is not None and isinstance(error, RaftdocError) and is_gone(error):
             self._leave_to(asyncio.ensure_future(gone(self._group, error)), self._finished)
         else:
             self.future.set_exception(error)
@@ -484,8 +490,8 @@ class Router:
             raise UpgradeUnfinished(NAMES_SINCE, self._directory.level)
         if request is not None:
             self._callers.check(request)
-            if request.bound_to is not None:
-                request.check_bound(request.bound_to.name, group)
+            if request.bound_to is not None or request.layout is not None:
+                self._directory.check_target(request, "" if request.bound_to is None else request.bound_to.name, group)
             if request.attempt is not None and group != CATALOG_GROUP:
                 command = fenced(command, request.attempt)
             elif request.lease is not None:

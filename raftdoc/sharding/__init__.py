@@ -4,6 +4,7 @@
     placement     chooses the nodes of a new group, and the replicas that have to move
     balance       rates how much a move evens out the load
     rebalancing   plans the moves of replicas and leaderships for a rebalancing pass
+    splitting     when a database needs more shards, and whether there is room for them
     steps         the next change of a Raft group's members on the way to its new placement
     quorums       which groups would lose their majority
 

@@ -27,7 +27,7 @@ command goes to the *handler* of its op, which changes the slice and returns an 
     checksum            what copies of a collection compare
 
 Each feature has a folder: `documents`, `indexes`, `capped`, `transactions`, `shards`, `claims`, `changes`,
-`idempotency` and `fencing`. `catalog` is the state machine of group 0.
+`resharding`, `idempotency` and `fencing`. `catalog` is the state machine of group 0.
 
 The caller's duties:
 1. Apply every committed entry once and in order, whatever its kind, from applied_index + 1 on.

@@ -14,7 +14,7 @@ import msgpack
 
 from raftdoc.document import JsonValue
 from raftdoc.document.json_writer import encode_json
-from raftdoc.errors import Fatal, IsView, Moved, NotFound
+from raftdoc.errors import Fatal, IsView, Moved, NotFound, Resharded
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.limits import APPLY_WORK_BYTES_MAX, ENTRY_BYTES_MAX, KIB, LONG_COMMAND_US
 from raftdoc.query.derived.columns import ColumnNotes
@@ -95,6 +95,9 @@ from raftdoc.statemachine.outcome import (
 )
 from raftdoc.statemachine.pieces import are_abandoned
 from raftdoc.statemachine.reader import DatabaseReader
+from raftdoc.statemachine.resharding.export import Export
+from raftdoc.statemachine.resharding.state import Stage, hide_remains, load_participation
+from raftdoc.statemachine.resharding.survey import Survey, holdings_of, shapes_of
 from raftdoc.statemachine.shards.handlers import describe, describe_log
 from raftdoc.statemachine.shards.service import (
     ALIGNED_BYTES_MAX,
@@ -183,6 +186,10 @@ class DatabaseMachine:
         self._progress = load_progress(engine, keys)
         self._requests = Requests(engine, keys, request_bounds)
         self._collections = load_collections(engine, keys)
+        self.participation = load_participation(engine, keys)
+        """The group's part in the splits of its database. Only apply changes it."""
+        for collection in self._collections.values() if self.participation.was_undivided else ():
+            hide_remains(keys, collection)
         self._next_collection_id = load_number(engine, keys, NEXT_COLLECTION_NAME, FIRST_COLLECTION_ID)
         self._dropped = load_dropped(engine, keys)
         self._driven: set[str] = set()
@@ -386,7 +393,7 @@ class DatabaseMachine:
         staged.gathered = self._gathered
         return DatabaseSlice(
             staged,
-            handlers_of(self._service, closed=self._closed, has_locks=self._progress.prepared_count > 0),
+            handlers_of(self._service, closed=self._closed, has_locks=self.has_locks, stage=self.participation.stage),
             self._collections,
             next_collection_id=self._next_collection_id,
             dropped=self._dropped,
@@ -394,6 +401,7 @@ class DatabaseMachine:
             service=self._service,
             log=self._log,
             change_bounds=self._change_bounds,
+            participation=self.participation,
         )
 
     def _staged(self, engine: EngineReads, effort_max: int) -> Staged:
@@ -441,6 +449,7 @@ class DatabaseMachine:
         self._dropped = target.dropped
         self._closed = target.closed
         self._service = target.service
+        self.participation = target.participation
         self._log = target.log
         self._revisions_begin = target.staged.revisions_begin
         self._revisions_above = target.staged.revisions_above
@@ -497,7 +506,7 @@ class DatabaseMachine:
         Raises:
             NotFound: the collection does not exist, or the database is closed.
         """
-        prefix = self._collection(collection).prefix
+        prefix = self._prefix_of(collection)
         start = prefix if after is None else prefix + after + b"\x00"
         documents: list[StoredDocument] = []
         byte_count, last = 0, b""
@@ -519,7 +528,7 @@ class DatabaseMachine:
 
     def last_id_key(self, collection: str) -> bytes:
         """Return the highest id key of a collection; empty: it has no documents. Raises as `list_documents` does."""
-        prefix = self._collection(collection).prefix
+        prefix = self._prefix_of(collection)
         last = next(iter(self._engine.scan(prefix, prefix_stop(prefix), reverse=True)), None)
         return b"" if last is None else last[0][len(prefix) :]
 
@@ -554,6 +563,30 @@ class DatabaseMachine:
             found[0] = EVERYTHING, (0, 0, encode_json(ids), (), False) if has_known else None
         return found
 
+    def survey(self, *, has_shapes: bool) -> Survey:
+        """Return what the coordinator of a split needs to know. Only the primary shard has shapes."""
+        collections, service = self._collections, self._service
+        return Survey(
+            self.applied_index,
+            self.participation,
+            holdings_of(collections, service),
+            shapes_of(collections, service) if has_shapes else (),
+            self._next_collection_id,
+            self.has_locks,
+            service is None or not (service.unsettled or service.closed),
+            self._progress.request_count,
+        )
+
+    def export(self, position: int) -> Export | None:
+        """Return the current state, for the copy of a split. The caller has to close it.
+
+        None: the change log lacks changes behind this position.
+        """
+        if self._log is None or position < self._log.first:
+            return None
+        snapshot, is_sharded = self._engine.snapshot(), self._service is not None
+        return Export(snapshot, self._keys, self._collections, self.applied_index, is_sharded=is_sharded)
+
     def closing(self) -> list[str]:
         """Return the collections that this primary shard is about to drop."""
         service = self._service
@@ -571,7 +604,7 @@ class DatabaseMachine:
         Raises:
             NotFound: the database is closed.
         """
-        self._check_open()
+        self._check_serving()
         return DatabaseReader(self._engine, self._collections, service=self._service, estimates=self._estimates)
 
     @property
@@ -626,7 +659,7 @@ class DatabaseMachine:
 
     def draft_source(self) -> tuple[DraftSource, EngineSnapshot]:
         """Return the current state, for drafts that begin later. The caller closes the snapshot. Raises as `draft`."""
-        self._check_open()
+        self._check_serving()
         collections, keys, progress = dict(self._collections), self._keys, self._progress.copy()
         revisions = self._revisions_begin, self._revisions_above
         slice_of = partial(
@@ -743,8 +776,8 @@ class DatabaseMachine:
 
     @property
     def has_derived(self) -> bool:
-        """Whether a collection has a derived index."""
-        return bool(self._deriving)
+        """Whether a collection has a derived index, and is still read."""
+        return bool(self._deriving) and self.participation.stage != Stage.RETIRED
 
     def largest_document_count(self) -> int:
         """Return the number of documents in the largest collection."""
@@ -843,7 +876,20 @@ class DatabaseMachine:
         try:
             return self._collections[name]
         except KeyError:
+            self._check_serving()
             raise NotFound("collection", name) from None
+
+    def _prefix_of(self, name: str) -> bytes:
+        collection = self._collection(name)
+        if self.participation.was_undivided and not distribution_of(collection.options).is_whole:
+            # Safety: a scan that began before the split would end here, as if it had seen all documents.
+            raise Resharded
+        return collection.prefix
+
+    def _check_serving(self) -> None:
+        self._check_open()
+        if self.participation.stage == Stage.RETIRED:
+            raise Resharded
 
     def _check_own(self, service: Service, collection: Collection | None, id_key: bytes) -> None:
         distribution = PLAIN if collection is None else distribution_of(collection.options)

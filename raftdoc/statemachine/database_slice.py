@@ -37,6 +37,7 @@ from raftdoc.statemachine.documents.guards import Guards
 from raftdoc.statemachine.indexes.records import CollectionIndex, cohort_of
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import Undecided
+from raftdoc.statemachine.resharding.state import RESHARDING_NAME, UNINVOLVED, Participation
 from raftdoc.statemachine.shards.service import MOVED, SERVICE_NAME, Service
 from raftdoc.statemachine.staging import Progress, Staged, enough
 from raftdoc.storage.engine import Changes, Engine, EngineSnapshot
@@ -100,6 +101,7 @@ class DatabaseSlice:
         "ledger",
         "log",
         "next_collection_id",
+        "participation",
         "permits",
         "service",
         "staged",
@@ -119,6 +121,7 @@ class DatabaseSlice:
         service: Service | None,
         log: ChangeLog | None,
         change_bounds: ChangeBounds,
+        participation: Participation = UNINVOLVED,
     ) -> None:
         self.staged = staged
         self.handlers = handlers
@@ -132,6 +135,7 @@ class DatabaseSlice:
         self.closed = closed
         self.service = service
         """What this group serves of a sharded database. None: the database is not sharded."""
+        self.participation = participation
         self.log = log
         self._change_bounds = change_bounds
         self.guards: Guards | None = None
@@ -227,6 +231,18 @@ class DatabaseSlice:
     def set_service(self, service: Service) -> None:
         self.service = service
         self.staged.put_meta(self.staged.keys.meta(SERVICE_NAME), service.encode())
+
+    def set_participation(self, participation: Participation) -> None:
+        self.participation = participation
+        self.staged.put_meta(self.staged.keys.meta(RESHARDING_NAME), participation.encode())
+
+    def drop_documents(self, collection: Collection) -> None:
+        """Have the documents and index entries of a collection removed, in limited steps. It must get no new ones."""
+        if collection.document_count:
+            self._set_dropped(documents_name(collection.id), b"")
+        collection.document_count = collection.document_bytes = collection.digest = 0
+        for index in collection.indexes:
+            self.drop_entries(collection, index)
 
     def drop_collection(self, collection: Collection) -> None:
         """Drop a collection at once. Its documents are removed later, in limited steps (`sweep`)."""

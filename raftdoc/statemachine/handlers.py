@@ -1,20 +1,21 @@
 """Which handler applies which op: one table for the groups of a database, and one for the catalog.
 
-A group of a database is in one of a few states: unsharded, primary shard or other shard; with or without locks; or
-closed. `handlers_of` returns the handlers for a state. They are derived once, from the table here and the traits in
+A group of a database is in one of a few states: unsharded, primary shard or other shard; with or without locks; in a
+stage of a split; or closed.
+ `handlers_of` returns the handlers for a state. They are derived once, from the table here and the traits in
 `commands.ops`, so a group without shards and locks pays for neither. The commands that change the state are here too.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from functools import partial
 from typing import Final, NamedTuple, TypeAlias
 
 from raftdoc.document.shard_hash import HashRange
 from raftdoc.statemachine import database_handlers as database
 from raftdoc.statemachine.capped import handlers as capped
-from raftdoc.statemachine.catalog import access_handlers, backup_handlers, membership
+from raftdoc.statemachine.catalog import access_handlers, backup_handlers, membership, splits
 from raftdoc.statemachine.catalog import handlers as catalog
 from raftdoc.statemachine.catalog.slice import CatalogSlice
 from raftdoc.statemachine.changes import handlers as changes
@@ -29,6 +30,8 @@ from raftdoc.statemachine.fencing import fences, output_leases
 from raftdoc.statemachine.indexes import definitions as index_definitions
 from raftdoc.statemachine.indexes import handlers as indexes
 from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.resharding import filling, retiring
+from raftdoc.statemachine.resharding.state import Stage
 from raftdoc.statemachine.shards import handlers as shards
 from raftdoc.statemachine.shards.service import Service
 from raftdoc.statemachine.transactions import decide, locks, prepare
@@ -80,15 +83,16 @@ def _refuse(target: DatabaseSlice, command: Command) -> Outcome:
     return Outcome("database_not_found", time_ms=target.staged.time_ms)
 
 
-def _locking(handler: DatabaseHandler) -> DatabaseHandler:
-    """Wrap the handler of a command that takes or releases locks, so that the next command finds the right handlers."""
+def _staging(handler: DatabaseHandler) -> DatabaseHandler:
+    """Wrap the handler of a command that changes the locks or the stage, so the next one finds the right ones."""
 
     def handle(target: DatabaseSlice, command: Command) -> Outcome:
         try:
             return handler(target, command)
         finally:
             has_locks = target.staged.progress.prepared_count > 0
-            target.handlers = handlers_of(target.service, closed=None, has_locks=has_locks)
+            stage = target.participation.stage
+            target.handlers = handlers_of(target.service, closed=None, has_locks=has_locks, stage=stage)
 
     return handle
 
@@ -105,9 +109,9 @@ DATABASE_HANDLERS: Final[Mapping[Op, Handlers]] = {
     Op.GUARDED: Handlers(documents.do_guarded),
     # Transactions
     Op.TRANSACTION: Handlers(transactions.transact),
-    Op.PREPARE: Handlers(_locking(prepare.prepare)),
+    Op.PREPARE: Handlers(_staging(prepare.prepare)),
     Op.DECIDE: Handlers(decide.decide),
-    Op.FINISH: Handlers(_locking(prepare.finish)),
+    Op.FINISH: Handlers(_staging(prepare.finish)),
     Op.RESOLVE: Handlers(decide.resolve),
     # Collections and indexes
     Op.CREATE_COLLECTION: Handlers(
@@ -157,6 +161,15 @@ DATABASE_HANDLERS: Final[Mapping[Op, Handlers]] = {
     Op.TAKE_CLAIMS: Handlers(claims.take_claims),
     Op.REVOKE: Handlers(claims.revoke),
     Op.FAIL_INDEX: Handlers(shards.refuse_moved, on_primary=shards.noted(claims.fail_index)),
+    # Splits
+    Op.FILL: Handlers(_staging(filling.fill)),
+    Op.SHAPE: Handlers(filling.shape),
+    Op.COPY_IN: Handlers(filling.copy_in),
+    Op.OPEN_SHARD: Handlers(_staging(filling.open_shard)),
+    Op.FREEZE: Handlers(_staging(retiring.freeze)),
+    Op.THAW: Handlers(_staging(retiring.thaw)),
+    Op.RETIRE: Handlers(_staging(retiring.retire)),
+    Op.RECALL: Handlers(retiring.refuse_retired),
     # Fencing
     Op.SET_FENCE: Handlers(fences.set_fence),
     Op.FENCED: Handlers(fences.do_fenced),
@@ -181,6 +194,11 @@ CATALOG_HANDLERS: Final[Mapping[int, Handler[CatalogSlice]]] = {
     Op.BEGIN_REBALANCING: catalog.begin_rebalancing,
     Op.END_REBALANCING: catalog.end_rebalancing,
     Op.KEEP_LEADER: catalog.keep_leader,
+    Op.BEGIN_SPLIT: splits.begin_split,
+    Op.STEP_SPLIT: splits.step_split,
+    Op.END_SPLIT: splits.end_split,
+    Op.SET_AUTO_SPLIT: splits.set_auto_split,
+    Op.FORGET_LAYOUT: splits.forget_layout,
     Op.RAISE_LEVEL: catalog.raise_level,
     Op.SET_USER: access_handlers.set_user,
     Op.CHANGE_ROLES: access_handlers.change_roles,
@@ -192,16 +210,34 @@ CATALOG_HANDLERS: Final[Mapping[int, Handler[CatalogSlice]]] = {
 }
 
 
-def handlers_of(service: Service | None, *, closed: str | None, has_locks: bool = False) -> dict[int, DatabaseHandler]:
-    """Return the handlers of a group, by what it serves, whether its database is closed, and whether it has locks."""
+def handlers_of(
+    service: Service | None, *, closed: str | None, has_locks: bool = False, stage: Stage = Stage.SERVING
+) -> dict[int, DatabaseHandler]:
+    """Return the handlers of a group, by what it serves, whether it is closed or has locks, and its stage."""
     if closed is not None:
         return _CLOSED
+    if stage:
+        return _in_stage(service, stage)
     if service is None:
         return _UNSHARDED_WITH_LOCKS if has_locks else _UNSHARDED
     if service.span is None:
         # The primary shard coordinates transactions. It is never prepared, so it has no locks.
         return _PRIMARY
     return _SHARD_WITH_LOCKS if has_locks else _SHARD
+
+
+def _in_stage(service: Service | None, stage: Stage) -> dict[int, DatabaseHandler]:
+    if stage != Stage.FROZEN:
+        return _FILLING if stage == Stage.FILLING else _RETIRED
+    if service is None:
+        return _FROZEN_UNSHARDED
+    return _FROZEN_PRIMARY if service.span is None else _FROZEN_SHARD
+
+
+def _only(
+    ops: Container[int], table: Mapping[int, DatabaseHandler], refuse: DatabaseHandler
+) -> dict[int, DatabaseHandler]:
+    return {op: handler if op in ops else refuse for op, handler in table.items()}
 
 
 def _on_primary(op: Op) -> DatabaseHandler:
@@ -237,3 +273,14 @@ _CLOSED: Final[_Table] = {
     # The retry of a large command still has to find its idempotency record.
     Op.PIECE: database.keep_piece,
 }
+_IN_EVERY_STAGE: Final = frozenset(
+    {Op.FINISH, Op.RESOLVE, Op.SWEEP, Op.SET_CHANGES, Op.BEGIN_EPOCH, Op.CLOSE_DATABASE, Op.PIECE, Op.ASSEMBLE}
+    | {Op.FILL, Op.SHAPE, Op.COPY_IN, Op.OPEN_SHARD, Op.FREEZE, Op.THAW, Op.RETIRE, Op.RECALL}
+)
+# The copy brings the claims of unique indexes, so a build needs no permits.
+_FILLING: Final = _only(_IN_EVERY_STAGE, _SHARD, retiring.refuse_frozen) | {Op.BUILD_INDEX: indexes.build_index}
+_FROZEN_UNSHARDED: Final = _only(_IN_EVERY_STAGE, _UNSHARDED, retiring.refuse_frozen)
+_FROZEN_SHARD: Final = _only(_IN_EVERY_STAGE, _SHARD, retiring.refuse_frozen)
+_FROZEN_PRIMARY: Final = _only(_PRIMARY.keys() - DEFINING_OPS - {Op.TAKE_LEASE}, _PRIMARY, retiring.refuse_frozen)
+_RETIRED: Final = _only(_IN_EVERY_STAGE, _SHARD, retiring.refuse_retired)
+_CLOSED: Final[_Table] = {**dict.fromkeys(_UNSHARDED, _refuse), Op.CLOSE_DATABASE: _already_closed}

@@ -5,6 +5,7 @@
     mongodb            moves a database in from a running MongoDB, or from its dump
     recovery           reads and repairs the data directories of stopped nodes
     bench              the load generator
+    splits       `raftdoc cluster split`
     shell              the interactive shell
     dev                a cluster on one machine
     init               writes the files of a production cluster

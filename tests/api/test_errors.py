@@ -13,6 +13,7 @@ from raftdoc.ids import GroupId, Index, NodeId
 
 EXPECTED = {
     "moved": 503,
+    "resharded": 503,
     "locked": 503,
     "one_part_only": 409,
     "unfinished_output": 409,

@@ -81,7 +81,7 @@ CASES = OF_DATA | {
     "create_token": Case(TOKEN, (ADA,)),
     "delete_token": Case(Ask("DELETE", TOKEN.path), (ADA, TOKEN)),
 }
-NOT_SWEPT = {"cancel_request", "set_slow", "rebalance", "finish_upgrade", "set_order"}
+NOT_SWEPT = {"cancel_request", "set_slow", "rebalance", "finish_upgrade", "set_order", "cancel_split"}
 """The first two change only the memory of nodes. The others have one write, which is their last step."""
 ALWAYS = {"note_restore", "add_member", "transfer_leader"}
 """The other cases run with `--long`."""

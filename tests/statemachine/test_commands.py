@@ -17,7 +17,7 @@ from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
 from raftdoc.limits import COMMAND_BYTES_MAX
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.commands import AccessKind, Op
+from raftdoc.statemachine.commands import AccessKind, Op, resharding
 from raftdoc.statemachine.commands.claims import TableRef, Take
 from raftdoc.statemachine.commands.ops import OPS, Trait
 from raftdoc.statemachine.documents import update_steps
@@ -165,6 +165,19 @@ EXAMPLES = [
     (commands.revoke(TableRef("c", 1, 2), [(b"k", A, b"t")]), [107, 3, None, "c", 1, 2, [[b"k", A, b"t"]]]),
     (commands.fail_index(TableRef("c", 1, 2), "why"), [108, 3, None, "c", 1, 2, "why"]),
     (commands.drop_database("d", attempt="a"), [67, 2, None, "d", "a"]),
+    (resharding.copy_in(1, [2], [3], b"s"), [103, 3, None, 1, [2], [3], b"s"]),
+    (resharding.fill(HashRange(0, 8), [5]), [96, 3, None, 0, 7, [5]]),
+    (resharding.shape(1, Index(7), 4, [], []), [97, 3, None, 1, 7, 4, [], []]),
+    (resharding.open_shard([[7]], 2, [("c", 3)]), [98, 3, None, [[7]], 2, [["c", 3]]]),
+    (resharding.freeze(2), [99, 3, None, 2]),
+    (resharding.thaw(2), [100, 3, None, 2]),
+    (resharding.retire(2, 1), [101, 3, None, 2, 1]),
+    (resharding.recall(KEY), [102, 3, [*KEY[:3]], None]),
+    (resharding.begin_split(GroupId(3), 0, [(["n"], NodeId("n"))], 9), [87, 3, None, 3, 0, [[["n"], "n"]], 9, ""]),
+    (resharding.step_split(GroupId(3), 2, "frozen"), [88, 3, None, 3, 2, "frozen", ""]),
+    (resharding.end_split(GroupId(3), 2, [7], [4], ended_ms=5, keep_ms=6), [89, 3, None, 3, 2, [7], [4], 5, 6]),
+    (resharding.set_auto_split(GroupId(3), is_auto=True), [90, 3, None, 3, True]),
+    (resharding.forget_layout(GroupId(3), 0), [91, 3, None, 3, 0]),
     (commands.piece(2, b"abc", 9), [112, 3, None, 2, b"abc", 9]),
     (commands.assemble(9), [113, 3, None, 9]),
     (commands.begin_epoch(9), [50, 2, None, 9]),

@@ -375,6 +375,15 @@ def test_a_document_stays_open_until_its_change_is_answered(look: Look, raftdoc_
 
 
 @pytest.mark.extended
+def test_a_database_is_split(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    page = look.at(f"data/{raftdoc_database.name}")
+    page.get_by_role("button", name="Split").click()
+    page.get_by_label("Shards", exact=False).first.fill("3")
+    page.get_by_role("dialog").get_by_role("button", name="Split").click()
+    expect(page.get_by_text(f"{raftdoc_database.name} has 3 shards.")).to_be_visible()
+
+
+@pytest.mark.extended
 def test_a_collection_is_renamed(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     page.get_by_role("button", name="More").click()

@@ -11,7 +11,7 @@ from http import HTTPStatus
 from typing import Any
 
 from jepsen_lite.cluster import Cluster
-from jepsen_lite.exchange import DATABASE
+from jepsen_lite.exchange import DATABASE, is_being_split
 from jepsen_lite.faults.fault import Plain, World
 
 REMOVED = 78
@@ -24,6 +24,9 @@ BALLAST_TRIES = 200
 DESCRIPTORS_SPARE = 3
 CONNECTIONS = 60
 SILENCE_S = 1.0
+SPLIT_REST_S = 0.5
+NEXT_SHARD_COUNTS = {2: 4, 4: 3}
+"""All counts divide `workloads.feed_reader.LANES`."""
 
 
 @dataclass(slots=True)
@@ -133,6 +136,40 @@ class Moves(Plain):
                 if status == HTTPStatus.ACCEPTED or (status == HTTPStatus.CONFLICT and not undo):
                     return
             await asyncio.sleep(POLL_S)
+
+
+@dataclass(slots=True)
+class Splits(Plain):
+    """The database gets other shards, again and again. Noticed: how often it has."""
+
+    task: asyncio.Task[None] | None = None
+    is_over: bool = False
+
+    async def start(self, world: World) -> Any:
+        self.is_over = False
+        self.task = asyncio.create_task(self._work(world))
+        return "one after the other"
+
+    async def stop(self, world: World) -> Any:
+        """Ask for no further one. The last one goes on, also into other faults."""
+        self.is_over = True
+        if self.task is not None:
+            await self.task
+
+    async def seen(self, world: World) -> int:
+        logs = [world.cluster.log(node) for node in world.cluster.nodes]
+        if any("differs from the original" in log for log in logs):
+            world.findings.append("a split was given up, because its copy was not right")
+        return sum(log.count("a database has new shards") for log in logs)
+
+    async def _work(self, world: World) -> None:
+        while not self.is_over:
+            node = world.random.choice(world.cluster.running() or list(world.cluster.founders))
+            status, text = await world.cluster.ask(node, DATABASE)
+            if status == HTTPStatus.OK and not is_being_split(info := json.loads(text)):
+                parts = NEXT_SHARD_COUNTS.get(len(info.get("parts", ())), 2)
+                await world.cluster.ask(node, DATABASE, method="PATCH", body={"parts": parts})
+            await asyncio.sleep(SPLIT_REST_S)
 
 
 @dataclass(slots=True)

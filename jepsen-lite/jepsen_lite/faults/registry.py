@@ -12,7 +12,7 @@ from jepsen_lite.faults.damage import Damage
 from jepsen_lite.faults.disks import PowerLoss
 from jepsen_lite.faults.fault import Fault
 from jepsen_lite.faults.network import Bend
-from jepsen_lite.faults.operators import DescriptorExhaustion, MembershipChurn, Moves, SnapshotStorm, Transfer
+from jepsen_lite.faults.operators import DescriptorExhaustion, MembershipChurn, Moves, SnapshotStorm, Splits, Transfer
 from jepsen_lite.faults.processes import CrashLoop, Kill, Pause, RollingRestart
 from jepsen_lite.faults.upgrade import FIRST_RELEASE, Upgrade
 from jepsen_lite.links import Rule
@@ -60,6 +60,7 @@ FAULTS: Final[dict[str, Callable[[], Fault]]] = {
     "membership-churn": lambda: MembershipChurn("membership-churn"),
     "transfer": lambda: Transfer("transfer"),
     "moves": lambda: Moves("moves"),
+    "splits": lambda: Splits("splits"),
     "snapshot-storm": lambda: SnapshotStorm("snapshot-storm", settings={"log-bytes-max": "16MiB"}),
     "chores": lambda: BackgroundTasks("chores"),
     "descriptors": lambda: DescriptorExhaustion("descriptors"),
@@ -70,5 +71,5 @@ FAULTS: Final[dict[str, Callable[[], Fault]]] = {
 WIDE: Final = {"partition-ring": 5, "partition-bridge": 3, "moves": 4}
 """The minimal number of nodes for a fault."""
 
-BY_NAME_ONLY: Final = frozenset(("upgrade", "upgrade-first"))
-"""Not in a package, because an older release may lack what a workload needs."""
+BY_NAME_ONLY: Final = frozenset(("upgrade", "upgrade-first", "splits"))
+"""Not in a package, because an older release may lack what a workload needs, and so may a database with shards."""

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from itertools import cycle
 from random import Random
 from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
-from jepsen_lite.exchange import DATABASE, EVENTS, NDJSON, Request
+from jepsen_lite.exchange import DATABASE, EVENTS, NDJSON, Request, is_being_split
 from jepsen_lite.workloads.feed_reader import (
     COLLECTIONS,
     JSON,
     Feed,
     FeedReader,
     drawn_feed,
+    lanes_of,
     problems,
     readings,
     shards_of,
@@ -47,6 +49,7 @@ LEAVE_SHARE = 0.04
 """The share of readers that leave permanently, so that others start in the middle."""
 CUT_SHARE = 0.3
 LAST = "last"
+SPLIT_POLL_S = 0.2
 REWRITES = ("put", "put"), ("put", "set", "set"), ("put", "delete"), ("put", "delete", "put")
 """What one transaction may do to one document. The first write makes sure that there is one."""
 
@@ -81,6 +84,8 @@ class ChangeFeedWorkload:
 
     async def finish(self, client: Client) -> Any:
         """Write for the last time, let every reader come to that, and read all changes again from every node."""
+        database = await _after_splits(client)
+        self._shard_count = await count_shards(client)
         writes: list[Step] = [
             ["put", collection, id, color]
             for collection in COLLECTIONS
@@ -96,7 +101,7 @@ class ChangeFeedWorkload:
             feed = Feed(f"{ALL}{node}", None, None, has_documents=False)
             await self._drain(client, FeedReader(feed, self._beginning), node)
         documents = {collection: await read_all(client, collection) for collection in COLLECTIONS}
-        return {"documents": documents, "last": writes}
+        return {"documents": documents, "last": writes, "was_split": "layout" in database}
 
     async def _drain(self, client: Client, reader: FeedReader, node: str | None) -> None:
         """Read up to the last write in every shard, because each shard delivers it separately."""
@@ -127,7 +132,7 @@ class ChangeFeedWorkload:
             # A deleted document cannot name its writer, so a document that is written with it does.
             chosen = random.sample(places, random.randint(2, 4))
             writes: list[Step] = [["put", *place, random.choice(COLORS)] for place in chosen]
-            if random.random() < 0.5 and self._shard_count == 1:
+            if random.random() < 0.5 and self._shard_count == 1 and not client.shared.has_splits:
                 writes[-1] = ["delete", *chosen[-1], None]
             headers = keyed(client)
             if random.random() < 0.5:
@@ -150,7 +155,8 @@ class ChangeFeedWorkload:
             return [report("changes", [], ["the changes were not read at the end"])]
         told = list(readings(evidence.operations))
         changes = next(reading.received for reading, _ in told if reading.name.startswith(ALL))
-        shards = shards_of(evidence.operations)
+        was_split = evidence.final.get("was_split")
+        shards = lanes_of(reading for reading, _ in told) if was_split else shards_of(evidence.operations)
         names = sorted({shard for found in shards.values() for shard in found})
         if len(names) > 1:
             known = {(one.collection, one.id) for one in changes}
@@ -176,6 +182,16 @@ class ChangeFeedWorkload:
         return [report("changes", illegal), check_feeds(changes, [_bounded(*one, spans) for one in told])]
 
 
+async def _after_splits(client: Client) -> Any:
+    """Return the description of the database when no split is under way."""
+    deadline_s = client.shared.clock.given_s() + SETTLE_TIMEOUT_S
+    while is_being_split(database := (await insist(client, Request("GET", DATABASE))).body):
+        if client.shared.clock.given_s() > deadline_s:
+            raise NotSettled(f"the split does not end: {database['split']}")
+        await asyncio.sleep(SPLIT_POLL_S)
+    return database
+
+
 def _check_shard(
     evidence: Evidence, told: Sequence[tuple[Reading, Operation]], shards: Mapping[str, Sequence[str]], shard: str
 ) -> list[Report]:
@@ -192,8 +208,14 @@ def _check_shard(
         for collection, documents in evidence.final["documents"].items()
     }
     writes = Writes(evidence.operations, evidence.effects, (LAST, evidence.final["last"]), there)
-    spans = [writes.span(by) for by, together in groups(changes) for _ in together]
-    illegal = [*writes.judge(changes, final), *problems(evidence.operations)]
+    counted = changes
+    if evidence.final.get("was_split"):
+        # An event counts those that became visible with it in its shard, which had other ranges too.
+        whole = next(reading.received for reading, _ in told if reading.name.startswith(ALL))
+        shares = [[one for one in together if (one.collection, one.id) in there] for _, together in groups(whole)]
+        counted = [one._replace(together=len(share)) for share in shares for one in share]
+    spans = [writes.span(by) for by, together in groups(counted) for _ in together]
+    illegal = [*writes.judge(counted, final), *problems(evidence.operations)]
     return [report("changes", illegal), check_feeds(changes, [_bounded(*one, spans) for one in own])]
 
 

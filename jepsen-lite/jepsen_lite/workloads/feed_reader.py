@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from random import Random
 from typing import Any, NamedTuple
@@ -12,6 +12,8 @@ from urllib.parse import quote
 from jepsen_lite.clients import Client
 from jepsen_lite.exchange import DATABASE, EVENTS, NDJSON, Reply, Request, revision_of
 from jepsen_lite.workloads.workload import command
+from raftdoc.document import id_key
+from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.simulation.checkers.feeds import FeedEvent, Reading
 from raftdoc.simulation.history import Operation
 
@@ -19,6 +21,7 @@ COLLECTIONS = "orders", "stock"
 FOLLOW = "follow"
 JSON = "application/json"
 LISTEN_MAX_S = 1.5
+LANES = 12
 PASSING = (503, 504)
 """The error statuses with which a stream may end. It then continues on another node."""
 
@@ -141,6 +144,14 @@ def shards_of(operations: Sequence[Operation]) -> dict[str, list[str]]:
         if one.f == FOLLOW and one.type == "ok":
             shards.setdefault(str(one.key), []).extend(one.result.get("parts", ["0"] * len(one.result["events"])))
     return shards
+
+
+def lanes_of(told: Iterable[Reading]) -> dict[str, list[str]]:
+    """Return for each event a range of hashes that lay in one shard before and after every split."""
+    return {
+        reading.name: [str(one.id and shard_of(hash_of(id_key(json.loads(one.id))), LANES)) for one in reading.received]
+        for reading in told
+    }
 
 
 def _has(wanted: Mapping[str, Any], document: Mapping[str, Any]) -> bool:

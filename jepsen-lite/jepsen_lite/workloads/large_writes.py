@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 from jepsen_lite.clients import Client
 from jepsen_lite.exchange import DATABASE, NDJSON, Reply, Request
 from jepsen_lite.workloads.transactions import SNAPSHOT
-from jepsen_lite.workloads.workload import Evidence, command, count_shards, insist, keyed
+from jepsen_lite.workloads.workload import Evidence, command, insist, keyed, meets_shards
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, KIB, MIB
 from raftdoc.simulation.checkers.list_append import check_list_append
 from raftdoc.simulation.checkers.verdict import Report, report
@@ -53,7 +53,7 @@ class LargeWritesWorkload:
 
     async def prepare(self, client: Client) -> None:
         await insist(client, Request("PUT", command(COLLECTION, "").rstrip("/"), {}))
-        if await count_shards(client) > 1:
+        if await meets_shards(client):
             self._one_moment = SNAPSHOT
 
     async def step(self, client: Client) -> None:

@@ -7,7 +7,16 @@ from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
 from jepsen_lite.exchange import DATABASE, Reply, Request
-from jepsen_lite.workloads.workload import Evidence, NotSettled, command, count_shards, insist, keyed, nothing, path_of
+from jepsen_lite.workloads.workload import (
+    Evidence,
+    NotSettled,
+    command,
+    insist,
+    keyed,
+    meets_shards,
+    nothing,
+    path_of,
+)
 from raftdoc.simulation.checkers.list_append import check_list_append
 from raftdoc.simulation.checkers.verdict import Report, report
 
@@ -92,7 +101,7 @@ class BankWorkload:
         documents = [{"_id": f"a{number}", "money": MONEY} for number in range(ACCOUNTS)]
         body = {"writes": [{"collection": BANK, "insert": document} for document in documents]}
         await insist(client, Request("POST", f"{DATABASE}/txn", body, {"Idempotency-Key": "opening"}))
-        if await count_shards(client) > 1:
+        if await meets_shards(client):
             self._levels = (SNAPSHOT,)
 
     async def step(self, client: Client) -> None:

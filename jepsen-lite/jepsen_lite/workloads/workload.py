@@ -101,6 +101,11 @@ async def count_shards(client: Client) -> int:
     return len((await insist(client, Request("GET", DATABASE))).body.get("parts", [None]))
 
 
+async def meets_shards(client: Client) -> bool:
+    """Return whether the tested database has several shards at any time of the run."""
+    return client.shared.has_splits or await count_shards(client) > 1
+
+
 def ids_in_all_shards(prefix: str, shard_count: int) -> list[str]:
     """Return one id for each shard of a database."""
     found: dict[int, str] = {}

@@ -28,7 +28,7 @@ from raftdoc.auth.permissions import require_whole
 from raftdoc.database.descriptions import DatabaseInfo
 from raftdoc.errors import InvalidRequest, UnknownOption, escaped, shown
 from raftdoc.ids import Index
-from raftdoc.limits import CHANGES_KEEP_MS_MAX, CHANGES_KEEP_MS_MIN
+from raftdoc.limits import CHANGES_KEEP_MS_MAX, CHANGES_KEEP_MS_MIN, SHARDS_MAX
 from raftdoc.periods import parse_period, shown_period
 from raftdoc.statemachine.outcome import ChangesInfo, Outcome
 
@@ -46,6 +46,9 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "options": {"type": "object", "description": "`parts`: the number of its shards."},
             "replicas": array_of(NODE) | {"description": "The replicas of its primary shard."},
             "parts": array_of(ref("Part")) | {"description": "The shards. Only a sharded database has this member."},
+            "auto_parts": {"const": True, "description": "It gets more shards by itself."},
+            "split": ref("Split"),
+            "layout": COUNT | {"description": "How often it was split. Only a database that was has this member."},
             "changes": {
                 "description": "The change log; false: it is off. Only in the response for a single database.",
                 "anyOf": [
@@ -54,7 +57,16 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 ],
             },
         },
-        optional=("parts", "changes"),
+        optional=("parts", "auto_parts", "split", "layout", "changes"),
+    ),
+    "Split": object_of(
+        {
+            "state": {"enum": ["copying", "switching", "cancelling", "done", "cancelled"]},
+            "parts": {"type": ["integer", "null"], "description": "The number of new shards."},
+            "detail": TEXT | {"description": "Why it began by itself, what it waits for, or why it was cancelled."},
+            "done": {"type": ["integer", "null"], "description": "The copied documents, while it is copying."},
+            "total": {"type": ["integer", "null"]},
+        }
     ),
     "Part": object_of(
         {
@@ -74,9 +86,13 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "changes": {
                 "description": "true or an object keeps the change log on; false switches it off and deletes it.",
                 "anyOf": [{"type": "boolean"}, object_of(_CHANGES_SETTINGS, optional=tuple(_CHANGES_SETTINGS))],
-            }
+            },
+            "parts": {
+                "description": "Begins a split into so many shards. `auto`: the database gets more by itself.",
+                "anyOf": [{"type": "integer", "minimum": 1, "maximum": SHARDS_MAX}, {"const": "auto"}],
+            },
         },
-        optional=("changes",),
+        optional=("changes", "parts"),
     ),
     "Databases": object_of({"databases": array_of(ref("Database"))}),
     "NewName": object_of({"to": TEXT | {"description": "The new name."}}),
@@ -149,7 +165,7 @@ class Databases:
         id="set_database",
         method="PATCH",
         path=DATABASE,
-        summary="Change settings of a database: how long its changes are kept for feeds.",
+        summary="Change settings of a database: its number of shards, and how long its changes are kept.",
         access=Access.WRITE,
         needs=SCHEMA,
         body=Body.OPTIONS,
@@ -159,14 +175,34 @@ class Databases:
         errors=(409,),
     )
     async def set_database(self, call: Call) -> Response:
-        name, wanted = checked_database(call.parameters[0]), parse_changes(parse_object(call.body))
-        if wanted is None:
+        name, body = checked_database(call.parameters[0]), parse_object(call.body)
+        wanted = parse_changes({member: value for member, value in body.items() if member != "parts"})
+        if "parts" in body:
+            if wanted is not None:
+                raise InvalidRequest("parts and changes need a request each", pointer="/changes")
+            change = self._database.set_parts(call.request, name, body["parts"])
+        elif wanted is None:
             return json_response(_shown(await self._database.database_info(call.request, name)))
-        if wanted.is_on:
+        elif wanted.is_on:
             change = self._database.keep_changes(call.request, name, old=wanted.old, keep_ms=wanted.keep_ms)
         else:
             change = self._database.stop_changes(call.request, name)
         outcome, info = await change
+        return json_response(_shown(info), fields=replay_fields(call, outcome, self._retention_ms))
+
+    @Operation(
+        id="cancel_split",
+        method="DELETE",
+        path=DATABASE + "/split",
+        summary="Cancel the split of a database. It keeps the shards that it has.",
+        access=Access.WRITE,
+        needs=SCHEMA,
+        responses=(ResponseSpec(200, "Its new state.", "Database", headers=REPLAY),),
+        level=3,
+        errors=(409,),
+    )
+    async def cancel_split(self, call: Call) -> Response:
+        outcome, info = await self._database.cancel_split(call.request, checked_database(call.parameters[0]))
         return json_response(_shown(info), fields=replay_fields(call, outcome, self._retention_ms))
 
     @Operation(
@@ -266,6 +302,12 @@ def _shown(info: DatabaseInfo) -> dict[str, Any]:
     }
     if info.parts:
         shown["parts"] = [shard._asdict() | {"load": shown_load(shard.load)} for shard in info.parts]
+    if info.layout:
+        shown["layout"] = info.layout
+    if info.is_auto:
+        shown["auto_parts"] = True
+    if info.split is not None:
+        shown["split"] = info.split._asdict()
     return shown if info.changes is None else shown | {"changes": shown_changes(info.changes)}
 
 

@@ -17,6 +17,7 @@ from raftdoc.node.node import Node
 from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.reader import CollectionReader, DatabaseReader
+from raftdoc.statemachine.resharding.state import Stage
 from raftdoc.threads import finished
 
 INDEXES: Final = "indexes"
@@ -82,8 +83,8 @@ class IndexOverview:
                 if replica is None or not (replica.is_leader or replica.core.leader is None):
                     continue
                 machine = database_machine(replica)
-                if machine.is_closed:
-                    # The database is being dropped.
+                if machine.is_closed or machine.participation.stage == Stage.RETIRED:
+                    # The database is being dropped, or has got other shards a moment ago.
                     continue
                 applied_index = machine.applied_index
                 with closing(machine.reader()) as reader:

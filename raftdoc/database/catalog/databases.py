@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftdoc.cluster.view import ClusterView, node_groups_max_at
-from raftdoc.database.descriptions import DatabaseInfo, ShardInfo
+from raftdoc.database.descriptions import DatabaseInfo, ShardInfo, SplitInfo
 from raftdoc.document.shard_hash import spans
 from raftdoc.errors import Conflict, InvalidRequest, NoLeader, NotFound, OutcomeUnknown, shown, unknown_member
 from raftdoc.ids import CATALOG_GROUP, NodeId
@@ -187,7 +187,7 @@ class Catalog:
             if self._node.node in record.replicas:
                 await self._router.hosted(record.group, deadline_ns)
             await self._router.write(record.group, command, deadline_ns, has_key=True)
-            await fan_out(self._router.write(shard, command, deadline_ns, has_key=True) for shard in record.parts)
+            await fan_out(self._router.write(shard, command, deadline_ns, has_key=True) for shard in record.groups[1:])
         except (NotFound, OutcomeUnknown):
             await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
             if self._directory.group_record(record.group) is None:
@@ -234,7 +234,8 @@ class Catalog:
                 for shard in record.parts
             ]
         )
-        return DatabaseInfo(record.name, record.group, record.created_ms, options, placement, shards)
+        info = DatabaseInfo(record.name, record.group, record.created_ms, options, placement, shards)
+        return info._replace(split=_split_of(record), layout=record.layout, is_auto=record.resharding.is_auto)
 
     def _record(self, name: str) -> DatabaseRecord:
         record = self._directory.database(name)
@@ -263,7 +264,17 @@ class Catalog:
         return result_of(outcome, {"database": name})
 
 
-def checked_options(options: dict[str, Any]) -> dict[str, Any]:
+def _split_of(record: DatabaseRecord) -> SplitInfo | None:
+    history, split = record.resharding, record.resharding.split
+    if split is not None:
+        state = {"frozen": "copying", "cancelled": "cancelling"}.get(split.state, split.state)
+        return SplitInfo(state, len(split.parts), "; ".join(filter(None, (split.reason, history.note))))
+    if history.has_failed:
+        return SplitInfo("cancelled", None, history.note)
+    return SplitInfo("done", len(record.parts), history.note) if history.layouts else None
+
+
+def checked_options(options: dict[str, Any], *, others: str = "") -> dict[str, Any]:
     """Return the options of a new database without those that have their default value: `{"parts": 8}`.
 
     Raises:
@@ -276,6 +287,6 @@ def checked_options(options: dict[str, Any]) -> dict[str, Any]:
     shard_count = options.get("parts", 1)
     if type(shard_count) is not int or not 1 <= shard_count <= SHARDS_MAX:
         raise InvalidRequest(
-            f"parts must be a number from 1 to {SHARDS_MAX}, not {shown(shard_count)}", pointer="/parts"
+            f"parts must be a number from 1 to {SHARDS_MAX}{others}, not {shown(shard_count)}", pointer="/parts"
         )
     return {} if shard_count == 1 else {"parts": shard_count}

@@ -59,6 +59,7 @@ class Janitor:
         settings: NodeSettings,
         releases: Releases,
         reconcile: Callable[[], None],
+        look_at_splits: Callable[[], None],
         background_tasks: BackgroundTasks,
     ) -> None:
         self._node = node
@@ -69,6 +70,7 @@ class Janitor:
         self._me = settings.me
         self._cluster_id = settings.cluster_id
         self._reconcile = reconcile
+        self._look_at_splits = look_at_splits
         self._refusal = platform.transport.refusal
         self._random = platform.random
         self._attempt = background_tasks.attempt
@@ -129,6 +131,7 @@ class Janitor:
             await self._register()
         self.is_registered = self._is_known()
         if replica.is_leader:
+            self._look_at_splits()
             await self._finish_databases()
         replicas = self._patrol.round()
         for replica, database in _led(replicas):

@@ -14,7 +14,7 @@ from raftdoc.database.changes.batches import EVERYTHING, NOTHING, Batch, Event, 
 from raftdoc.database.changes.scope import Scope, Subject
 from raftdoc.database.changes.tail import Tail
 from raftdoc.database.changes.token import BEGINNING, REPLACED, Joint, Reached, decode_token, epoch_of
-from raftdoc.database.reads.documents import Reads
+from raftdoc.database.reads.documents import Reads, check_layout
 from raftdoc.database.reads.queries import Queries
 from raftdoc.errors import (
     Compacted,
@@ -68,6 +68,12 @@ def _lacks(replica: Replica, reached: Reached) -> bool:
     return reached.position > end_of(replica.machine.applied_index)
 
 
+def _check_serves(request: Request, replica: Replica, *, drains: bool) -> None:
+    """Keep a feed from waiting for changes, or from ending its snapshot, where the documents are no longer."""
+    if not drains:
+        check_layout(request, replica)
+
+
 def _is_limited(request: Request, database: str, scope: Scope) -> bool:
     """Return whether the reader must not learn of some documents."""
     return scope.filter is not None and filter_of(request, Verb.READ, database, scope.collection or "") is not None
@@ -108,8 +114,12 @@ class Feeds:
         self._throttle = Throttle(self._now_ns)
         self._is_ending = False
 
-    async def follow(self, request: Request, database: str, scope: Scope, since: Since, wait_ms: int) -> FeedBatch:
+    async def follow(
+        self, request: Request, database: str, scope: Scope, since: Since, wait_ms: int, *, drains: bool = False
+    ) -> FeedBatch:
         """Return what comes next in a feed: nothing, if nothing comes within the time.
+
+        `drains`: the caller knows that the group has retired, and where.
 
         Raises:
             Compacted: it is no longer kept, or does not show what the reader may see of it.
@@ -129,11 +139,12 @@ class Feeds:
             replica = await self._reads.find(request, database)
             epoch, reached = self._epoch(replica), since
         else:
-            replica = await self._reads.barrier(request, database)
+            replica = await (self._reads.find if drains else self._reads.barrier)(request, database)
             epoch = self._epoch(replica)
             reached = await self._begin(replica, scope, since, request.deadline_ns)
             if since == "start" and _is_limited(request, database, scope):
                 reached = Reached(max(reached.position, self._first_old(replica)))
+        _check_serves(request, replica, drains=drains)
         end = scope.end(replica.group)
         if end is None and scope.subject.until:
             raise InvalidRequest("until must be the Raftdoc-Index of an answer of this database", pointer="/until")
@@ -144,6 +155,7 @@ class Feeds:
         # A peer needs the time for another replica.
         until_ns = self._now_ns() if request.is_forwarded and self.lack_of(replica) else until_ns
         batch = await self._next(replica, scope, reached, until_ns, request.deadline_ns)
+        _check_serves(request, replica, drains=drains)
         if epoch != (epoch := self._epoch(replica)) and isinstance(since, bytes):
             # The replica was behind: it has learnt in between that the end of the log was lost.
             raise DatabaseReplaced(REPLACED)
@@ -337,7 +349,7 @@ class Feeds:
             # It was switched off just now.
             return Batch((), reached)
         # Nothing was applied since the view was made: both are of one state.
-        documents = None if reached.watermark is None else machine.reader()
+        documents = None if reached.watermark is None or scope.subject.is_put_off else machine.reader()
         budget = Budget(on_loop=True)
         try:
             with closing(read_batch(view, documents, scope, reached, budget)) as steps:

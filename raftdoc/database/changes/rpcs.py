@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from raftdoc.database.changes.batches import Batch, Event, FeedBatch
@@ -48,3 +49,5 @@ FOLLOW: Final[Kind[FeedBatch]] = Kind(
     decode_arguments=_decode_feed,
     is_patient=True,
 )
+DRAIN: Final[Kind[FeedBatch]] = replace(FOLLOW, name="drain", is_patient=False)
+"""The same for what a group did before a split."""

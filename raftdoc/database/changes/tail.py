@@ -197,6 +197,7 @@ class Tail:
 
     async def _follow(self) -> None:
         """Read what is applied as long as a feed waits."""
+        layout = database_machine(self.replica).participation.layout
         while self._audience:
             if not self._node.hosts(self.replica):
                 raise NotHosted(self.replica.group, ())
@@ -208,6 +209,9 @@ class Tail:
                 # Maybe no feed waits any more.
                 continue
             await self._read()
+            if layout != (layout := database_machine(self.replica).participation.layout):
+                # The next changes are in other groups.
+                self.release()
             await asyncio.sleep(REST_S)
         # At once, not when the loop comes to `_ended`: a feed that comes in between would wait for a task that is over.
         self._task = None

@@ -21,6 +21,7 @@ from raftdoc.document import JsonValue, encode_json
 from raftdoc.document.shard_hash import spans
 from raftdoc.errors import AccessDenied, DatabaseReplaced, InvalidCursor
 from raftdoc.ids import GroupId
+from raftdoc.statemachine.catalog.records import DatabaseRecord
 
 FORM: Final = 1
 FIRST_HASH: Final = 0
@@ -123,20 +124,41 @@ def _first_hashes(group_count: int) -> tuple[int | None, ...]:
 
 
 @lru_cache(maxsize=1024)
-def epoch_of(group: GroupId, created_ms: int, revisions_above: int = 0) -> bytes:
+def epoch_of(group: GroupId, created_ms: int, revisions_above: int = 0, layout: int = 0) -> bytes:
     """Return the epoch, which distinguishes a database from an earlier one of its name, and from itself before it lost
     the end of its log.
 
-    `group` is the primary shard, or a shard. `revisions_above` is that of its state.
+    `group` is the primary shard, or a shard. `revisions_above` is that of its state. Each `layout` has its own.
     """
-    database = hashlib.sha256(f"{group}:{created_ms}".encode()).digest()[:EPOCH_BYTES]
+    database = hashlib.sha256(f"{group}:{created_ms}{f':{layout}' if layout else ''}".encode()).digest()[:EPOCH_BYTES]
     return database + (revisions_above.to_bytes(EPOCH_BYTES, "big") if revisions_above else b"")
 
 
-def joint_epoch_of(group: GroupId, created_ms: int, epochs: Iterable[bytes]) -> bytes:
+def joint_epoch_of(group: GroupId, created_ms: int, epochs: Iterable[bytes], layout: int = 0) -> bytes:
     """Return the same of a sharded database. `group` is the primary shard; `epochs` are those of all groups."""
     above = [epoch[EPOCH_BYTES:] or NOTHING_LOST for epoch in epochs]
-    return epoch_of(group, created_ms) + (b"".join(above) if any(map(any, above)) else b"")
+    return epoch_of(group, created_ms, 0, layout) + (b"".join(above) if any(map(any, above)) else b"")
+
+
+def layout_of(record: DatabaseRecord, epoch: bytes) -> int:
+    """Return the layout of a database that an epoch is of; the present one if it is of none."""
+    earlier = (
+        each for each in range(record.layout) if epoch.startswith(epoch_of(record.group, record.created_ms, 0, each))
+    )
+    return next(earlier, record.layout)
+
+
+def shards_of(record: DatabaseRecord, layout: int) -> tuple[GroupId, ...]:
+    return record.parts if layout == record.layout else record.resharding.layouts[layout].parts
+
+
+def epoch_in(token: bytes) -> bytes:
+    """Return the epoch that a token names. Empty: it names none."""
+    try:
+        _, epoch, *_ = msgpack.unpackb(token)
+    except (ValueError, TypeError):
+        return b""
+    return epoch if isinstance(epoch, bytes) else b""
 
 
 def is_in_epoch(joint: bytes, number: int, epoch: bytes) -> bool:
@@ -163,7 +185,7 @@ def decode_joint(token: bytes, incarnation: bytes, scope: bytes, shard_count: in
         InvalidCursor: it is of another feed, or of a form that this release does not know.
         DatabaseReplaced: it is of an earlier database of this name, which was dropped or restored since.
     """
-    return _decode(token, incarnation, scope, _first_hashes(shard_count + 1))
+    return _decode(token, incarnation, scope, _first_hashes(shard_count + 1) if shard_count else (FIRST_HASH,))
 
 
 def _decode(

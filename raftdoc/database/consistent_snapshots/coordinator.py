@@ -11,11 +11,12 @@ from typing import Any, Final, TypeVar
 from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots.holds import Holds
 from raftdoc.database.consistent_snapshots.pins import Pins
-from raftdoc.errors import DeadlineExceeded, NotLeader, RaftdocError, Unavailable
+from raftdoc.errors import DeadlineExceeded, NotLeader, RaftdocError, Resharded, Unavailable
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.pauses import doubled
+from raftdoc.routing.directory import database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import Begin, check_answers, fan_out
 from raftdoc.routing.placement import Placements
@@ -31,7 +32,10 @@ T = TypeVar("T")
 HOLD_MS: Final = 250
 """How long writes may be held for a snapshot."""
 HOLD_MS_MAX: Final = 1000
-"""It doubles with each try that fails, up to this: nodes may have too much to do."""
+"""It doubles with each try that fails, up to this."""
+HOLD_ROUNDS: Final = 10
+"""Where nodes have too much to do, a hold may last as long as so many rounds over the groups. It needs about four."""
+BUSY_HOLD_MS_MAX: Final = 4000
 PAUSE_S: Final = 0.1
 """The pause between two snapshots of a database, so that writes and transactions make progress. It doubles with each
 try that fails."""
@@ -39,7 +43,7 @@ PAUSE_S_MAX: Final = 1.0
 SHARED_MAX: Final = 32
 """The number of requests that share a snapshot: each has a state of its own in every group."""
 LET_GO_MS: Final = 1000
-TRY_MS_MAX: Final = round(PAUSE_S_MAX * 1000) + 2 * HOLD_MS_MAX
+TRY_MS_MAX: Final = round(PAUSE_S_MAX * 1000) + 2 * BUSY_HOLD_MS_MAX
 """A try has a pause, a look for the leaders, and a hold."""
 
 
@@ -70,6 +74,17 @@ class _Line:
         """The failed tries since the last snapshot. Pauses grow with them."""
         self.reason = "others were waiting"
         """Why the last try failed."""
+        self.round_ms = 0
+        """How long it has lately taken to ask the leaders of all groups, with a read barrier in each."""
+
+    @property
+    def hold_ms(self) -> int:
+        usual_ms = doubled(HOLD_MS, self.failed_count, bound=HOLD_MS_MAX)
+        return max(usual_ms, min(HOLD_ROUNDS * self.round_ms, BUSY_HOLD_MS_MAX))
+
+    def note_round(self, took_ns: int) -> None:
+        # One quick round says little on a busy machine.
+        self.round_ms = max(took_ns // NS_PER_MS, self.round_ms // 2)
 
 
 class SnapshotCoordinator:
@@ -230,12 +245,16 @@ class SnapshotCoordinator:
         keep_ms = (max(waiter.deadline_ns for waiter in sharing) - self._now_ns()) // NS_PER_MS
         name = self._name(primary)
         try:
-            hold_ms = doubled(HOLD_MS, line.failed_count, bound=HOLD_MS_MAX)
             groups = primary, *record.parts
             if line.failed_count:
                 # Writes do not wait for a shard that has no leader.
-                await self._hold(request, database, groups, name, 0, hold_ms)
-            pinned = await self._pin_all(request, database, groups, name, len(sharing), keep_ms, hold_ms)
+                begun_ns = self._now_ns()
+                await self._hold(request, database, groups, name, 0, BUSY_HOLD_MS_MAX)
+                line.note_round(self._now_ns() - begun_ns)
+            pinned = await self._pin_all(request, database, groups, name, len(sharing), keep_ms, line)
+            if self._layout(primary) != record.layout:
+                # Safety: this node has not heard of the new shards yet, and they have the documents.
+                raise Resharded
         except (Unavailable, DeadlineExceeded) as error:
             log.debug("no consistent snapshot database=%s reason=%s", database, error)
             line.failed_count += 1
@@ -252,6 +271,10 @@ class SnapshotCoordinator:
         finally:
             pause_s = doubled(PAUSE_S, line.failed_count, bound=PAUSE_S_MAX)
             line.free_ns = self._now_ns() + int(pause_s * NS_PER_S)
+
+    def _layout(self, primary: GroupId) -> int | None:
+        replica = self._node.replicas.get(primary)
+        return None if replica is None else database_machine(replica).participation.layout
 
     def _name(self, primary: GroupId) -> str:
         """Return a name that no other snapshot has.
@@ -273,16 +296,18 @@ class SnapshotCoordinator:
         name: str,
         ticket_count: int,
         keep_ms: int,
-        hold_ms: int,
+        line: _Line,
     ) -> tuple[Pinned, ...]:
         """Go through the steps of a snapshot. See the package for their order."""
         ask, primary = self._dispatcher.do_at_leader, groups[0]
         terms = name, ticket_count, keep_ms
         is_taken = False
         try:
-            subrequest = await self._hold(request, database, groups, name, hold_ms, hold_ms)
+            subrequest = await self._hold(request, database, groups, name, line.hold_ms, line.hold_ms)
             on_primary = await ask(primary, rpcs.PIN, subrequest, database, *terms)
+            begun_ns = self._now_ns()
             in_shards = await fan_out(ask(group, rpcs.PIN, subrequest, database, *terms) for group in groups[1:])
+            line.note_round(self._now_ns() - begun_ns)
             is_taken = True
             return on_primary, *in_shards
         finally:

@@ -22,8 +22,8 @@ from typing import Any, Final, NamedTuple, TypeGuard
 import orjson
 from xxhash import xxh3_64_hexdigest, xxh3_128_hexdigest
 
-from raftdoc.database.descriptions import FILE_COLLECTIONS
 from raftdoc.document import DocumentId, encode_json, id_key
+from raftdoc.document.names import FILE_COLLECTIONS
 from raftdoc.document.tagged import binary_of, date_ms_of
 from raftdoc.document.value import stored_as_id
 from raftdoc.errors import InvalidDocument, InvalidName, shown

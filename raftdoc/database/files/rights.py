@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import filter_of
-from raftdoc.database.descriptions import FILE_COLLECTIONS
 from raftdoc.database.files.layout import CHUNKS, FILES, UPKEEP
+from raftdoc.document.names import FILE_COLLECTIONS
 from raftdoc.routing.requests import Request
 
 

@@ -14,7 +14,7 @@ from raftdoc.auth.permissions import row_filter_of
 from raftdoc.cluster.diagnostics.index_uses import IndexUses
 from raftdoc.database.rpcs import GET
 from raftdoc.document import DocumentId, JsonValue, id_key
-from raftdoc.errors import NOT_NOW, Compacted, IsView, Moved, NotFound, NotHosted, StalenessNotMet
+from raftdoc.errors import NOT_NOW, Compacted, IsView, Moved, NoLeader, NotFound, NotHosted, Resharded, StalenessNotMet
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import KIB, LIST_BYTES_MAX, NS_PER_US
 from raftdoc.node.node import Node
@@ -36,6 +36,7 @@ from raftdoc.statemachine.outcome import (
     RequestRecord,
     StoredDocument,
 )
+from raftdoc.statemachine.resharding.state import UNINVOLVED, Stage
 from raftdoc.statemachine.transactions.open_transactions import OpenTransactions
 
 SeeCommitted: TypeAlias = Callable[[Request, Replica, Sequence[bytes]], Awaitable[bool]]
@@ -57,6 +58,22 @@ class Page(NamedTuple):
     documents: list[StoredDocument]
     next_after: bytes | None
     """The id key to continue after; None at the end."""
+
+
+def check_layout(request: Request, replica: Replica) -> None:
+    """Make sure that a replica has what the node that chose it expects there.
+
+    Raises:
+        Resharded: its group has given its documents to new shards.
+        NoLeader: it is a new shard, and this replica has not caught up with its opening.
+    """
+    own = database_machine(replica).participation
+    if own is UNINVOLVED:
+        return
+    if own.stage == Stage.RETIRED or (own.was_undivided and (request.shard is None or request.is_undivided)):
+        raise Resharded
+    if own.stage == Stage.FILLING:
+        raise NoLeader(f"this node does not have all documents of group {replica.group} yet", retry_after_ms=100)
 
 
 class Reads:
@@ -105,7 +122,7 @@ class Reads:
             return self.get_later(request, database, collection, id)
         try:
             document = machine.get(collection, id_key(id))
-        except (NotFound, Moved, IsView):
+        except (NotFound, Moved, IsView, Resharded):
             # The absence of a document must be confirmed like any other answer.
             return self.get_later(request, database, collection, id)
         # Safety: the lease is checked after the read, with a fresh clock; a check before the read would prove nothing.
@@ -151,7 +168,7 @@ class Reads:
                 document = machine.get(collection, key)
                 self._note(request, replica)
                 return document
-        except (NotFound, NotHosted, Moved):
+        except (NotFound, NotHosted, Moved, Resharded):
             # The replica, the document or the collection may be elsewhere.
             pass
         return await self.get_later(request, database, collection, id)
@@ -200,7 +217,7 @@ class Reads:
             return None
         try:
             return database_machine(replica).get(collection, id_key)
-        except (NotFound, Moved, IsView):
+        except (NotFound, Moved, IsView, Resharded):
             return None
 
     def version_here(self, request: Request, database: str) -> tuple[Replica, Index] | None:
@@ -279,6 +296,7 @@ class Reads:
         if replica.group not in at or replica.machine.applied_index < at[replica.group]:
             replica = await self._router.read_barrier(replica.group, request.deadline_ns)
         self.check_here(replica)
+        check_layout(request, replica)
         index = at.get(replica.group)
         if index is None or index > replica.machine.applied_index:
             raise Compacted(0, 0, f"the snapshot is of another database than the one that is called {database} now")
@@ -318,7 +336,7 @@ class Reads:
         if replica is None:
             replica = await self.find(request, database)
         if request.bound_to is not None:
-            request.check_bound(database, replica.group)
+            self._directory.check_target(request, database, replica.group)
         for group, index in request.min_index:
             other = self._node.replicas.get(group)
             # Other shards and databases do not concern this read, and may have lost their leaders.
@@ -331,7 +349,8 @@ class Reads:
             record = await self._named(request, database, replica.group)
             # Safety: a token names only the groups that have answered. A replica of another shard may lack a drop, or
             # look for a document where an earlier collection of the name had it. Only its leader knows.
-            if record.parts:
+            # During a split, the token may be of a new shard already.
+            if record.parts or record.resharding.split is not None:
                 is_stale, request.staleness_ms = False, 0
         if is_stale:
             if replica.woke_ns is not None or replica.core.is_quiescent:
@@ -344,6 +363,7 @@ class Reads:
             if request.barriers is not None:
                 request.barriers[replica.group] = replica
             self._directory.check_name(replica.group, database)
+        check_layout(request, replica)
         self._note(request, replica)
         return replica
 

@@ -7,6 +7,7 @@
     turns        which shard of a bulk goes first, if two of its documents have one unique key
     capping      makes a capped collection of one that spans shards
     feeds        merges the change feeds of all shards
+    earlier_feeds   reads the feeds of the groups that a split has retired
     sizes        estimates the size of documents
 
 What the primary shard decides is in `database.writes.primary_shard`, because every write may need it.

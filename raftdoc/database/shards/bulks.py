@@ -22,7 +22,7 @@ from typing import TypeVar
 from raftdoc.database.shards.turns import turns_of
 from raftdoc.database.transactions.bulks import JoinedBulks
 from raftdoc.database.writes.bulk import Bulk, Items, error_of_all, failed_outcome
-from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, BulkWrites, failed_results, permitted_items
+from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, BulkWrites, failed_results
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId
 from raftdoc.errors import Moved, RaftdocError
@@ -107,8 +107,7 @@ class ShardedBulks:
         mode: Mode,
         bytes_max: int,
     ) -> BulkResult:
-        """Do the operations, and return the result of each: see `BulkWrites.write`."""
-        items = permitted_items(request, database, collection, items)
+        """Do the operations, and return the result of each: see `BulkWrites.write`. They are `permitted_items`."""
         if not await self._placements.has_shards(database, request.deadline_ns):
             return await self._bulk_writes.write(request, database, collection, items, mode=mode, bytes_max=bytes_max)
 

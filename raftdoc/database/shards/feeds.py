@@ -23,14 +23,18 @@ from raftdoc.database.changes.token import (
     Joint,
     Reached,
     decode_joint,
+    epoch_in,
     epoch_of,
     is_in_epoch,
     joint_epoch_of,
+    layout_of,
+    shards_of,
 )
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
+from raftdoc.database.shards.earlier_feeds import EarlierFeeds, start_of
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document.shard_hash import spans
-from raftdoc.errors import DatabaseReplaced, InvalidRequest, OverBudget, RaftdocError
+from raftdoc.errors import DatabaseReplaced, InvalidRequest, OverBudget, RaftdocError, Resharded
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.routing.dispatcher import RpcDispatcher
@@ -38,6 +42,7 @@ from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.attempts import ELSEWHERE
+from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.changes.retention import end_of
 
 PAUSE_S: Final = 0.02
@@ -63,6 +68,7 @@ class ShardedFeeds:
         self._primary = primary
         self._snapshots = snapshots
         self._now_ns = now_ns
+        self._earlier = EarlierFeeds(dispatcher)
         self._turns: dict[int, asyncio.Semaphore] = {}
         """By the number of groups that a feed asks."""
 
@@ -74,6 +80,18 @@ class ShardedFeeds:
         """
         until_ns = min(self._now_ns() + wait_ms * NS_PER_MS, request.deadline_ns)
         record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+        if record.layout:
+            earlier = await self._through_earlier(request, record, scope, since)
+            if isinstance(earlier, FeedBatch):
+                return earlier
+            since = since if earlier is None else Joint(earlier[0].position, None, None, earlier)
+        return await self._follow(request, record, scope, since, until_ns)
+
+    async def _follow(
+        self, request: Request, record: DatabaseRecord, scope: Scope, since: Since, until_ns: int
+    ) -> FeedBatch:
+        """Return what comes next in the present shards."""
+        database = record.name
         _check_end(scope, (record.group, *record.parts))
         groups, shard_scope = (
             (record.group, *record.parts),
@@ -82,12 +100,10 @@ class ShardedFeeds:
         first: Sequence[FeedBatch] | None = None
         epoch: bytes | None = None
         if isinstance(since, bytes):
-            epoch, reached = decode_joint(
-                since, epoch_of(record.group, record.created_ms), scope.name, len(record.parts)
-            )
+            epoch, reached = _decoded(record, record.layout, scope, since)
         elif since == "start":
             first = await self._ask(request, database, shard_scope, groups, [since] * len(groups))
-            reached = tuple(map(_start_of, first))
+            reached = tuple(map(start_of, first))
         else:
             reached = await self._begin(request, database, shard_scope, groups, since)
         first_hashes = None, *[span.lo for span in spans(len(record.parts))]
@@ -98,7 +114,9 @@ class ShardedFeeds:
             )
             missing = tuple([group for each in feed_batches for group in each.missing])
             if epoch is None:
-                epoch = joint_epoch_of(record.group, record.created_ms, [each.epoch for each in feed_batches])
+                epoch = joint_epoch_of(
+                    record.group, record.created_ms, [each.epoch for each in feed_batches], record.layout
+                )
             elif others := [
                 number for number, each in enumerate(feed_batches) if not is_in_epoch(epoch, number, each.epoch)
             ]:
@@ -129,6 +147,30 @@ class ShardedFeeds:
 
     # Where it begins --------------------------------------------------------------------------------
 
+    async def _through_earlier(
+        self, request: Request, record: DatabaseRecord, scope: Scope, since: Since
+    ) -> FeedBatch | tuple[Reached, ...] | None:
+        """Return what a feed has to report from before the last split, or else where it is in the present shards.
+
+        None: it begins in these.
+        """
+        epoch, number, reached = None, record.layout, None
+        if isinstance(since, bytes):
+            number = layout_of(record, epoch_in(since))
+            epoch, reached = _decoded(record, number, scope, since) if number < record.layout else (None, None)
+        elif isinstance(since, Reached | Joint):
+            reached = since.groups if isinstance(since, Joint) else (since,)
+            # A split has come since the caller found this position. Each one changes the number of shards.
+            number -= len(reached) != 1 + len(record.parts)
+        elif since == "start":
+            number, reached = await self._earlier.oldest(request, record, scope) or (number, None)
+        while reached is not None and number < record.layout:
+            found = await self._earlier.follow(request, record, number, scope, epoch, reached)
+            if isinstance(found, FeedBatch):
+                return found
+            epoch, number, reached = None, number + 1, found
+        return reached
+
     async def _begin(
         self, request: Request, database: str, scope: Scope, groups: Sequence[GroupId], since: Since
     ) -> tuple[Reached, ...]:
@@ -141,6 +183,8 @@ class ShardedFeeds:
 
         async def settled(as_of: Request) -> tuple[Reached, ...] | None:
             assert as_of.snapshot is not None
+            if [each.group for each in as_of.snapshot.pinned] != [*groups]:
+                raise Resharded
             primary = as_of.snapshot.pinned[0]
             if not await self._dispatcher.do_at(primary.node, primary.group, rpcs.IS_SETTLED, as_of, database):
                 return None
@@ -251,6 +295,12 @@ class ShardedFeeds:
             await asyncio.gather(*waiting, return_exceptions=True)
 
 
+def _decoded(record: DatabaseRecord, layout: int, scope: Scope, token: bytes) -> tuple[bytes, tuple[Reached, ...]]:
+    return decode_joint(
+        token, epoch_of(record.group, record.created_ms, 0, layout), scope.name, len(shards_of(record, layout))
+    )
+
+
 def _check_end(scope: Scope, groups: Sequence[GroupId]) -> None:
     """Check that the state with which a feed ends is one of all groups.
 
@@ -279,12 +329,5 @@ def _passed_over(reached: Sequence[Reached], heard: Mapping[int, FeedBatch], epo
             assert isinstance(feed_batch.batch.reached, Reached)
             further[number] = feed_batch.batch.reached
         elif reached[number].watermark is None:
-            further[number] = _start_of(feed_batch)
+            further[number] = start_of(feed_batch)
     return tuple(further)
-
-
-def _start_of(feed_batches: FeedBatch) -> Reached:
-    """Return where a group's feed has begun, from what it has reported first."""
-    batch: Batch = feed_batches.batch
-    start = batch.events[0].reached.position - 1 if batch.events else batch.reached.position
-    return Reached(start)

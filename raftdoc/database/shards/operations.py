@@ -23,15 +23,16 @@ from raftdoc.database.descriptions import (
 )
 from raftdoc.database.indexes.indexes import created_index, progress_of
 from raftdoc.database.reads.documents import Reads
-from raftdoc.database.request_status import progress_of_change, status_of_shards
+from raftdoc.database.request_status import progress_of_change, status_of_shards, status_with_rest
 from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.progress import operation_id
+from raftdoc.database.updates.progress import Resume, decode_progress, encode_progress, operation_id
 from raftdoc.database.updates.results import ERRORS_SHOWN_MAX, Changed, add_changed_count, refusal_of_all
 from raftdoc.database.updates.rpcs import CHANGE
 from raftdoc.database.writes.bulk import error_of_all
+from raftdoc.database.writes.predecessors import key_of_rest
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, id_key, is_same_json
-from raftdoc.errors import NOT_NOW, KeyExpired, Moved, NotFound, OnePartOnly, RaftdocError
+from raftdoc.errors import NOT_NOW, KeyExpired, Moved, NotFound, OnePartOnly, RaftdocError, Resharded
 from raftdoc.ids import GroupId
 from raftdoc.query.derived.view import DerivedInfo
 from raftdoc.routing.dispatcher import RpcDispatcher
@@ -40,7 +41,9 @@ from raftdoc.routing.outcomes import applied
 from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.encoding import Kind
+from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.collection import documents_digest
+from raftdoc.statemachine.documents.update_steps import reason_of
 from raftdoc.statemachine.outcome import ChangesInfo, CollectionInfo, Idempotency, Outcome, StoredDocument, Whole
 from raftdoc.statemachine.shards.service import is_claim
 
@@ -130,7 +133,9 @@ class ShardedOperations:
             return await act()
 
         changed = together_changed(
-            await asyncio.gather(*map(change, groups), return_exceptions=True), request.idempotency
+            await asyncio.gather(*map(change, groups), return_exceptions=True),
+            request.idempotency,
+            is_rest=bool(spec.covered),
         )
         if request.idempotency is not None:
             changed.operation = operation_id(record.group, request.idempotency.key)
@@ -292,16 +297,32 @@ class ShardedOperations:
             KeyExpired: a shard remembers what may be its share, and the primary shard may have forgotten the whole.
             RaftdocError: a group does not answer, and the others do not show that the whole write was done.
         """
-        primary, shards = await self._groups(request, database)
+        record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+        found = await self._request(request, record, key)
+        for number in range(0 if found.is_finished else record.layout):
+            try:
+                return status_with_rest(found, await self.request(request, database, key_of_rest(key, number)))
+            except NotFound as error:
+                if error.what != "request":
+                    raise
+        return found
+
+    async def _request(self, request: Request, record: DatabaseRecord, key: str) -> RequestStatus:
+        database, primary, shards = record.name, record.group, record.parts
         missing: RaftdocError = NotFound("request", key)
         silence: RaftdocError | None = None
         lookups = [self._dispatcher.do_in(group, rpcs.REQUEST, request, database, key) for group in (primary, *shards)]
+        for number, layout in enumerate(record.resharding.layouts, 1):
+            retired = () if layout.is_forgotten else layout.parts
+            lookups += [
+                self._dispatcher.do_in(each, rpcs.EARLIER_REQUEST, request, database, key, number) for each in retired
+            ]
         answers = await asyncio.gather(*lookups, return_exceptions=True)
         statuses = []
         for answer in answers:
             if isinstance(answer, RequestStatus):
                 statuses.append(answer)
-            elif not isinstance(answer, RaftdocError):
+            elif not isinstance(answer, RaftdocError) or isinstance(answer, Resharded):
                 raise answer
             elif isinstance(answer, KeyExpired):
                 missing = answer
@@ -451,8 +472,21 @@ def _as_reported(built: list[IndexStatus], on_primary: Sequence[IndexStatus]) ->
     ]
 
 
-def together_changed(answers: Sequence[Changed | BaseException], key: Idempotency | None) -> Changed:
-    """Return the results of all shards as one. `key` is that of the request.
+def _progress_of(answer: Changed | BaseException) -> Resume:
+    """Return how far a shard has come that is done with its share, or has retired before."""
+    if isinstance(answer, Resharded):
+        return decode_progress(answer.progress)[0] if answer.progress else Resume()
+    assert isinstance(answer, Changed), answer
+    refusal = next(((id_key(each.id), each.error.code, reason_of(each.error)) for each in answer.errors), None)
+    return Resume(
+        is_last=True, modified=answer.modified, matched=answer.matched, refused=answer.refused, refusal=refusal
+    )
+
+
+def together_changed(
+    answers: Sequence[Changed | BaseException], key: Idempotency | None, *, is_rest: bool = False
+) -> Changed:
+    """Return the results of all shards as one. `key` is that of the request. `is_rest`: earlier shards did more of it.
 
     Raises:
         RaftdocError: no document took the change, or a shard did not do its share. If another shard has changed
@@ -469,7 +503,9 @@ def together_changed(answers: Sequence[Changed | BaseException], key: Idempotenc
             raise answer
     modified = sum(changed.modified for changed in done)
     if errors:
-        error = error_of_all(errors)
+        # Unless the split has ended all shares that are not done, that is not what the request has to deal with.
+        others = [each for each in errors if not isinstance(each, Resharded)]
+        error = error_of_all(others) if others else Resharded(encode_progress(map(_progress_of, answers)))
         error.changed_before = modified + sum(each.changed_before for each in errors)
         add_changed_count(error, key)
         raise error
@@ -484,6 +520,6 @@ def together_changed(answers: Sequence[Changed | BaseException], key: Idempotenc
         replayed=all(changed.replayed for changed in done),
         time_ms=min(changed.time_ms for changed in done),
     )
-    if refused and not modified:
+    if refused and not modified and not is_rest:
         raise refusal_of_all(whole, key)
     return whole

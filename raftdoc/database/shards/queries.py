@@ -264,7 +264,7 @@ class ShardedQueries:
     def _has_its_name(self, reading: _Reading) -> bool:
         """Return whether the database in which a query began still has the name. Another one may have taken it."""
         record = self._directory.database(reading.database)
-        return record is not None and reading.placements[0].group in (record.group, *record.parts)
+        return record is not None and reading.placements[0].group in record.groups
 
     def _note_unasked(self, request: Request, reading: _Reading, collections: Iterable[str]) -> None:
         """Have the request know a state of each group that may have documents of these collections.
@@ -505,7 +505,7 @@ class ShardedQueries:
                 return None
             own = Request(request.deadline_ns, request.consistency, request.max_staleness_ms, request.min_index)
             own.shard, own.snapshot, own.barriers = group, request.snapshot, request.barriers
-            request.check_bound(database, group)
+            self._directory.check_target(request, database, group)
             if own.snapshot is not None:
                 async with self._in_pinned(request, own, database, pending) as pinned:
                     states.append(own)

@@ -32,7 +32,7 @@ from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionChe
 from raftdoc.database.writes.bulk_writes import encode_items
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId
-from raftdoc.errors import KeyExpired, Moved, PreconditionFailed, RaftdocError
+from raftdoc.errors import KeyExpired, Moved, PreconditionFailed, RaftdocError, Resharded
 from raftdoc.ids import GroupId
 from raftdoc.node.node import Node
 from raftdoc.query.filters.filter import parse_filter
@@ -48,7 +48,7 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import ParticipantShare
 from raftdoc.statemachine.documents.update_steps import StepResult, creates_document, encode_results, reason_of
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.shards.service import Distribution, is_claim
+from raftdoc.statemachine.shards.service import RESHARDED, Distribution, is_claim
 from raftdoc.statemachine.transactions.checks import Check, CheckKind, placed
 
 KEPT: Final = "kept"
@@ -127,6 +127,8 @@ class CrossShardTransactions:
                     decider = next(iter(answers))
                     await self._check_refusal(request, database, record.group, collections, decider, outcome)
                 return outcome
+            if outcome.data == RESHARDED:
+                raise Resharded
             await self._learn(request, database, record.group, collections, writes)
             if undecided:
                 # What was found may have to be looked for elsewhere.

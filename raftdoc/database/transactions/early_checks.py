@@ -18,7 +18,7 @@ from raftdoc.database.rpcs import HOLDERS, OUTDATED
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead
 from raftdoc.database.transactions.transactions import permitted_check
 from raftdoc.document import DocumentId, encode_json
-from raftdoc.errors import Moved, NotFound, NotHosted
+from raftdoc.errors import Moved, NotFound, NotHosted, Resharded
 from raftdoc.ids import GroupId, Index
 from raftdoc.levels import CLAIMS_SINCE
 from raftdoc.routing.directory import Directory, database_machine
@@ -80,7 +80,7 @@ class EarlyChecks:
         command, subrequest = permitted(request, database, pending), request.in_shard(replica.group)
         try:
             draft = await self._reads.pinned(subrequest, database, DatabaseMachine.draft)
-        except (NotFound, NotHosted):
+        except (NotFound, NotHosted, Resharded):
             return False
         with closing(draft):
             outcome = await self._queries.do_in_draft(draft, command)
@@ -126,7 +126,10 @@ class EarlyChecks:
         """
         for group, index in reached.items():
             since = [(read.check, max(own, passed.get(group, 0))) for read in reads if (own := _index(read, group))]
-            if since and await self._are_outdated_in(request, database, group, index, since):
+            try:
+                if since and await self._are_outdated_in(request, database, group, index, since):
+                    return True
+            except Resharded:
                 return True
         return False
 

@@ -23,11 +23,12 @@ from raftdoc.database.reads.queries import Queries
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkResult, encode_items, permitted_items
-from raftdoc.database.writes.writes import Writes
+from raftdoc.database.writes.predecessors import Earlier, Predecessors
+from raftdoc.database.writes.writes import Refusal, Writes
 from raftdoc.document import encode_json, id_text, with_id
 from raftdoc.document.value import NULL_ID
 from raftdoc.errors import InvalidRequest, NotFound, RaftdocError, TransactionConflict
-from raftdoc.ids import CATALOG_GROUP
+from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import error_of, refusal_at
@@ -54,6 +55,7 @@ class Transactions:
         writes: Writes,
         placements: Placements,
         over_groups: CrossShardTransactions,
+        predecessors: Predecessors,
     ) -> None:
         self._own_step = dispatcher.own_step
         self._reads = reads
@@ -61,6 +63,7 @@ class Transactions:
         self._writes = writes
         self._placements = placements
         self._over_groups = over_groups
+        self._predecessors = predecessors
 
     async def commit(
         self,
@@ -90,16 +93,35 @@ class Transactions:
         if request.caller is not None and request.caller.rights.has_filters:
             writes = await beside(_sparing_hidden, request, database, checks, writes)
             checks = await self._all_as_seen(request, database, checks)
-        if await self._placements.has_shards(database, request.deadline_ns):
+
+        async def send(earlier: Earlier | None) -> Outcome:
+            if earlier is not None:
+                return await self._recall(request, database, earlier.group, refusal)
+            if not await self._placements.has_shards(database, request.deadline_ns):
+                encode = partial(
+                    encode_transaction, bytes_max=bytes_max, answer=answer, idempotency=request.idempotency
+                )
+                return await self._writes.write(
+                    request, database, await beside(encode, checks, writes), refusal=refusal
+                )
             outcome = await self._over_groups.commit(
                 request, database, checks, writes, bytes_max=bytes_max, answer=answer
             )
             if not outcome.is_ok:
                 raise refusal(outcome)
-        else:
-            encode = partial(encode_transaction, bytes_max=bytes_max, answer=answer, idempotency=request.idempotency)
-            outcome = await self._writes.write(request, database, await beside(encode, checks, writes), refusal=refusal)
+            return outcome
+
+        outcome = await self._predecessors.run(request, database, send)
         return BulkResult(await beside(decode_results, outcome.data["results"]), outcome.replayed, outcome.time_ms)
+
+    async def _recall(self, request: Request, database: str, group: GroupId, refusal: Refusal) -> Outcome:
+        """Return the outcome that a group has given an earlier attempt, before a split."""
+        assert request.idempotency is not None
+        step = request.in_shard(group)
+        try:
+            return await self._writes.write(step, database, commands.recall(request.idempotency), refusal=refusal)
+        finally:
+            request.take_in(step)
 
     def _permitted(
         self,

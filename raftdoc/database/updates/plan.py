@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
+from raftdoc.database.updates.progress import Covered
 from raftdoc.document import DocumentId, JsonValue, can_be_id, check_id, document_of, id_key, id_value
 from raftdoc.document.document import json_bytes_max
 from raftdoc.document.json_writer import encode_json
@@ -100,6 +101,8 @@ class UpdateSpec:
     """Each of `following` has to take effect after the statements before it."""
     collation: JsonValue = None
     """None: that of the collection."""
+    covered: tuple[Covered, ...] = ()
+    """With several documents: those that it passes over, because it has met them before a split."""
 
     @property
     def is_collated(self) -> bool:

@@ -7,11 +7,13 @@ that was doing it (`database.request_status`).
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
 from raftdoc.database.writes.bulk import chunk_key
+from raftdoc.document.shard_hash import hash_of
 from raftdoc.ids import GroupId
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.documents.update_steps import MISSED, StepResult
@@ -57,6 +59,32 @@ class Resume(NamedTuple):
         count = LEVEL_1_FIELDS if level < 2 else LEVEL_2_FIELDS if self.statements is None else len(self)
         encoded: bytes = msgpack.packb(self[:count])
         return encoded
+
+
+class Covered(NamedTuple):
+    """The documents of an old group that a change was done with when a split came."""
+
+    first_hash: int
+    last_hash: int
+    near: str | None
+    after: bytes | None
+    is_last: bool
+    left: Sequence[bytes]
+    """The id keys that had to be looked at again."""
+
+    def has(self, key: bytes) -> bool:
+        is_passed = self.is_last or (self.after is not None and key <= self.after)
+        return is_passed and key not in self.left and self.first_hash <= hash_of(key, self.near) <= self.last_hash
+
+
+def encode_progress(shares: Iterable[Resume]) -> bytes:
+    """Return how far a change is in each old group, for `Resharded.progress`."""
+    encoded: bytes = msgpack.packb([*shares])
+    return encoded
+
+
+def decode_progress(encoded: bytes) -> list[Resume]:
+    return [Resume(*share) for share in msgpack.unpackb(encoded, use_list=False)]
 
 
 def resume_of(outcome: Outcome) -> Resume:

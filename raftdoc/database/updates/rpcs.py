@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from raftdoc.database.updates.holds import Ticket
 from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.updates.progress import Covered
 from raftdoc.database.updates.results import Changed, RefusedUpdate
 from raftdoc.document.value import NULL_ID, id_value, stored_as_id
 from raftdoc.routing.rpc.encoding import (
@@ -46,6 +47,8 @@ def _members_of(spec: UpdateSpec) -> Plain:
     members = {field.name: getattr(spec, field.name) for field in fields(spec)}
     # Nodes below cluster version 3 do not know these members.
     following, is_ordered = members.pop("following"), members.pop("is_ordered")
+    if not spec.covered:
+        del members["covered"]
     if spec.collation is None:
         del members["collation"]
     if spec.named is NULL_ID:
@@ -62,6 +65,7 @@ def _decode_spec(arguments: Sequence[Any]) -> Sequence[Any]:
 
 def _spec_of(members: Plain) -> UpdateSpec:
     following = tuple([_spec_of(each) for each in members.get("following", ())])
+    members["covered"] = tuple([Covered(*each) for each in members.get("covered", ())])
     if members.pop("names_null", False):
         members["named"] = NULL_ID
     return UpdateSpec(**(members | {"answer": ReturnDocument(members["answer"]), "following": following}))

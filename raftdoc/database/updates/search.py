@@ -397,6 +397,8 @@ class Search:
                 found.append(Found(id_key(document["_id"]), each.revision, document, size, effort))
             self._plan.rest()
             self._check_time()
+        if covered := self._plan.spec.covered:
+            return [each for each in found if not any(earlier.has(each.key) for earlier in covered)]
         return found
 
     def _steps(self, found: Sequence[Found], bytes_max: int) -> list[Step | RaftdocError]:

@@ -18,7 +18,7 @@ from raftdoc.database.reads.queries import Queries
 from raftdoc.database.updates.contention import ContentionQueues
 from raftdoc.database.updates.long_changes import LongChanges, Modification
 from raftdoc.database.updates.plan import Found, Plan
-from raftdoc.database.updates.progress import Resume, missed, operation_id, resume_of
+from raftdoc.database.updates.progress import Resume, encode_progress, missed, operation_id, resume_of
 from raftdoc.database.updates.reservation import Reservation
 from raftdoc.database.updates.results import (
     ERRORS_SHOWN_MAX,
@@ -40,9 +40,12 @@ from raftdoc.errors import (
     DeadlineExceeded,
     DuplicateKey,
     InvalidRequest,
+    Moved,
     NotFound,
+    OnePartOnly,
     PreconditionFailed,
     RaftdocError,
+    Resharded,
     TooLarge,
 )
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, COMMAND_BYTES_MAX, MIB, NS_PER_S
@@ -112,6 +115,8 @@ class UpdateTask:
         self._number = 0
         """The number of the next command: its idempotency key is derived with it."""
         self._changed = Changed()
+        self._reached = Resume(), list[bytes]()
+        """How far a change in chunks is, and which documents have to be looked at again."""
         self._found: dict[bytes, Found] = {}
         """The documents of the present chunk, by their id keys."""
         self.is_overtaken = False
@@ -303,21 +308,34 @@ class UpdateTask:
         changed = self._changed
         try:
             await self._go_through()
-        except RaftdocError as error:
+        except RaftdocError as failure:
+            error = Resharded(encode_progress([self._progress()])) if self._is_cut(failure) else failure
             error.changed_before = changed.modified
             if not self._plan.spec.is_share:
                 add_changed_count(error, self._request.idempotency)
             elif changed.modified and self._request.idempotency is None:
                 # Safety: without a key, another node that continued with this share would change documents twice.
                 error.outcome = "unknown"
-            raise
-        if self._plan.spec.is_share:
+            if error is failure:
+                raise
+            raise error from failure
+        if self._plan.spec.is_share or self._plan.spec.covered:
             return changed
         if changed.refused and not changed.modified:
             raise refusal_of_all(changed, self._request.idempotency)
         if self._request.idempotency is not None and self._request.group is not None:
             changed.operation = operation_id(self._request.group, self._request.idempotency.key)
         return changed
+
+    def _is_cut(self, error: RaftdocError) -> bool:
+        """Return whether an error says that a split has taken the documents from this group."""
+        is_undivided = self._request.shard is None or self._request.is_undivided
+        is_refusal = isinstance(error, Resharded) or (is_undivided and isinstance(error, Moved | OnePartOnly))
+        return is_refusal and error.outcome == "not_applied"
+
+    def _progress(self) -> Resume:
+        resume, left = self._reached
+        return self._resume(resume.after, left, (), is_last=resume.is_last)
 
     async def _go_through(self) -> None:
         """Change all documents that match, in chunks. If none matches, and an upsert is wanted, create one."""
@@ -327,13 +345,13 @@ class UpdateTask:
             while left or not resume.is_last:
                 tried_count = len(left)
                 async with AsyncExitStack() as turn:
-                    resume, left = await self._change_chunk(resume, left, turn)
+                    resume, left = self._reached = await self._change_chunk(resume, left, turn)
                 self._reservation.release()
                 # Large documents are left for the next chunk too, but they become fewer.
                 self.is_overtaken = 0 < tried_count <= len(left)
             if not self._plan.spec.upsert or changed.matched or changed.upserted_id is not None:
                 return
-            resume, left = await self._upsert()
+            resume, left = self._reached = await self._upsert()
 
     async def _change_chunk(
         self, before: Resume, left: list[bytes], turn: AsyncExitStack
@@ -659,7 +677,7 @@ class UpdateTask:
             await self._write(commands.refuse(error.code, about=about, idempotency=key))
             return
         is_gone = isinstance(error, NotFound) and error.what == "database"
-        if key is None or is_gone or not await self._search.is_decided(key.key):
+        if key is None or is_gone or self._is_cut(error) or not await self._search.is_decided(key.key):
             raise error
         if isinstance(error, DeadlineExceeded | Cancelled):
             error.outcome = "unknown"

@@ -3,6 +3,7 @@
     writes           sends one command to its group, and turns the outcome into a result or an error
     collections      commands about a whole collection
     primary_shard    what the primary shard decides: collections, and which request owns an idempotency key
+    predecessors     looks for an idempotency key in the groups from before a split
     bulk             creates many documents, in chunks
     bulk_writes      bulks of mixed operations
     earlier_chunks   finds the chunks that an earlier attempt has done

@@ -26,6 +26,7 @@ from raftdoc.errors import (
     Moved,
     NotFound,
     RaftdocError,
+    Resharded,
 )
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
@@ -477,15 +478,24 @@ class PrimaryShard:
         except TimeoutError:
             raise DeadlineExceeded(f"the deadline passed before all shards of {record.name} could follow") from None
         try:
-            while await self._settle_some(record, deadline_ns):
-                pass
+            while True:
+                try:
+                    if not await self._settle_some(record, deadline_ns):
+                        return
+                except Resharded:
+                    newer = await self._placements.after_split(record.name, record, deadline_ns)
+                    if newer.group != record.group:
+                        raise NotFound("database", record.name) from None
+                    record = newer
         finally:
             turn.release()
 
     async def _settle_some(self, record: DatabaseRecord, deadline_ns: int) -> bool:
         """Make some collections alike; return whether there may be more."""
         own = self._dispatcher.own_request(deadline_ns)
-        as_of, collections, epoch = await self._dispatcher.do_in(record.group, UNSETTLED, own, record.name)
+        # Nodes below cluster version 3 take no layout, and no database has another one than 0 there.
+        layout = [record.layout] if record.layout else []
+        as_of, collections, epoch = await self._dispatcher.do_in(record.group, UNSETTLED, own, record.name, *layout)
         if not collections:
             return False
         command = commands.align(as_of, collections, epoch)
@@ -501,10 +511,13 @@ class PrimaryShard:
             await self._router.write(record.group, settled, deadline_ns, has_key=True)
         return True
 
-    async def unsettled_here(self, request: Request, database: str) -> Unsettled:
+    async def unsettled_here(self, request: Request, database: str, layout: int = 0) -> Unsettled:
         assert request.shard is not None, database
         replica = await self._router.read_barrier(request.shard, request.deadline_ns)
         machine = database_machine(replica)
+        if machine.participation.layout > layout:
+            # Safety: the caller would report as settled what the present shards do not have.
+            raise Resharded
         return machine.applied_index, machine.unsettled(), machine.revisions_above
 
 

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from raftdoc.database.writes.bulk import CHUNK_BYTES, CHUNK_DOCUMENTS
+from raftdoc.database.writes.predecessors import Predecessors
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import RaftdocError
@@ -49,11 +50,14 @@ class Share(NamedTuple):
 
 
 class SharedPuts:
-    def __init__(self, directory: Directory, router: Router, placements: Placements, writes: Writes) -> None:
+    def __init__(
+        self, directory: Directory, router: Router, placements: Placements, writes: Writes, predecessors: Predecessors
+    ) -> None:
         self._directory = directory
         self._router = router
         self._placements = placements
         self._writes = writes
+        self._predecessors = predecessors
 
     def divide(self, request: Request, database: str, puts: Sequence[KeyedPut]) -> list[Share]:
         """Return the commands that puts can share. A put that is in none has to be sent alone."""
@@ -64,6 +68,8 @@ class SharedPuts:
         candidates: dict[tuple[str, str, GroupId | None], dict[str, KeyedPut]] = {}
         for put in puts:
             key = shared_key(put.key)
+            if not is_one_group and self._predecessors.may_know(database, Idempotency(put.key, put.fingerprint)):
+                continue
             replica = None if is_one_group else self._placements.replica(request, database, put.collection, put.id)
             if key is not None and (is_one_group or replica is not None):
                 shard = None if replica is None else replica.group

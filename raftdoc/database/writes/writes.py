@@ -8,6 +8,7 @@ from functools import partial
 from typing import TypeAlias
 
 from raftdoc.auth.permissions import guarded, redacted_outcome
+from raftdoc.database.writes.predecessors import Earlier, Predecessors
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, id_text
 from raftdoc.errors import Moved, NotFound, RaftdocError
@@ -28,11 +29,19 @@ documents of an atomic bulk. Where names do not say enough: what makes the error
 
 
 class Writes:
-    def __init__(self, directory: Directory, router: Router, placements: Placements, primary: PrimaryShard) -> None:
+    def __init__(
+        self,
+        directory: Directory,
+        router: Router,
+        placements: Placements,
+        primary: PrimaryShard,
+        predecessors: Predecessors,
+    ) -> None:
         self._directory = directory
         self._router = router
         self._placements = placements
         self._primary = primary
+        self._predecessors = predecessors
 
     @property
     def level(self) -> int:
@@ -90,15 +99,23 @@ class Writes:
         if request.caller is not None or not request.validates:
             command = guarded(request, database, command)
         names = (database, collection, document, items, refusal, is_sent_whole)
+        is_resharded = database in self._directory.resharded
         if request.shard is not None:
+            if is_resharded and request.is_undivided and commands.is_about_collections(command):
+                command = commands.undivided(command)
             return self._send(request, request.shard, command, names)
         # A whole document depends on nothing that was read before, so it also fits a database that was created again.
         # `in_newest` would cost each of these writes a task.
         gone = partial(self._write_anew, request, command, names) if is_sent_whole else None
         replica = self._directory.replica(database)
         if replica is not None:
+            if is_resharded and commands.is_about_collections(command):
+                command = commands.undivided(command)
             return self._send(request, replica.group, command, names, gone=gone)
-        if document is not None and (request.idempotency is None or request.is_key_fresh):
+        key = request.idempotency
+        if document is not None and (
+            key is None or (request.is_key_fresh and not (is_resharded and self._predecessors.may_know(database, key)))
+        ):
             replica = self._placements.replica(request, database, collection, document)
             if replica is not None:
                 again = partial(self._write_in_shards, request, command, names)
@@ -108,12 +125,19 @@ class Writes:
         return self._write_later(request, command, names)
 
     async def _write_anew(
-        self, request: Request, command: bytes, names: Names, group: GroupId, error: NotFound
+        self, request: Request, command: bytes, names: Names, group: GroupId, error: RaftdocError
     ) -> Outcome:
-        """Send a command to the database that has got the name of the one that is gone; see `Placements.in_newest`."""
-        if not await self._placements.is_anew(request, names[0], group, error):
+        """Send a command to the new shards of its database, or to the database that has got the name of the one that is
+        gone; see `Placements.in_newest`."""
+        database, placements = names[0], self._placements
+        if isinstance(error, NotFound):
+            if not await placements.is_anew(request, database, group, error):
+                raise error
+        elif error.outcome != "not_applied":
             raise error
-        return await self._write_later(request, command, names)
+        elif (known := self._directory.database(database)) is not None and group in (known.parts or (known.group,)):
+            await placements.after_split(database, known, request.deadline_ns)
+        return await placements.in_newest(request, database, partial(self._write_later, request, command, names))
 
     async def _write_later(self, request: Request, command: bytes, names: Names) -> Outcome:
         """Send a command to a group that has no replica here."""
@@ -121,8 +145,9 @@ class Writes:
         request.check_bound(names[0], record.group)
         if record.parts:
             return await self._write_in_shards(request, command, names)
-        placement = await self._placements.find(*names[:3], deadline_ns=request.deadline_ns)
-        return await self._send(request, placement.group, command, names)
+        if record.resharding.split is not None and commands.is_about_collections(command):
+            command = commands.undivided(command)
+        return await self._send(request, record.group, command, names)
 
     async def _write_in_shards(
         self, request: Request, command: bytes, names: Names, moved: Moved | NotFound | None = None
@@ -153,8 +178,14 @@ class Writes:
             placement = await self._placements.find(*names[:3], deadline_ns=request.deadline_ns)
             return await self._send(request, placement.group, command, names)
 
-        ids = () if document is None else (document,)
-        return await self._primary.write(request, database, collection, ids, send, moved)
+        def write(earlier: Earlier | None) -> Awaitable[Outcome]:
+            if earlier is not None:
+                return self._send(request, earlier.group, command, names)
+            return self._primary.write(
+                request, database, collection, () if document is None else (document,), send, moved
+            )
+
+        return await self._predecessors.run(request, database, write)
 
     def _send(
         self,

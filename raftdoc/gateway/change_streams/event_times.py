@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftdoc.database.changes.batches import Event
-from raftdoc.database.changes.token import Joint
+from raftdoc.database.changes.token import Joint, layout_of, shards_of
 from raftdoc.document.shard_hash import spans
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId
 from raftdoc.statemachine.catalog.records import DatabaseRecord
@@ -12,10 +12,12 @@ from raftdoc.statemachine.operation_time import operation_time
 
 
 class EventTimes:
-    def __init__(self, record: DatabaseRecord) -> None:
-        first_hashes = [span.lo for span in spans(len(record.parts))] if record.parts else []
+    def __init__(self, record: DatabaseRecord, epoch: bytes) -> None:
+        """Take the events of the batches of an epoch. Each split begins another one."""
+        self.epoch, shards = epoch, shards_of(record, layout_of(record, epoch))
+        first_hashes = [span.lo for span in spans(len(shards))] if shards else []
         self._groups: dict[int | None, GroupId] = {None: record.group}
-        self._groups.update(zip(first_hashes, record.parts, strict=True))
+        self._groups.update(zip(first_hashes, shards, strict=True))
 
     def of(self, event: Event) -> int:
         """Return the time of an event: that of its entry, or of the commit of its cross-shard transaction."""

@@ -262,11 +262,11 @@ class ChangeStream:
 
     async def _follow(self, command: Command, wait_ms: int) -> FeedBatch:
         changes = await self._ask(command, wait_ms)
-        if self._times is None:
+        if self._times is None or self._times.epoch != changes.epoch:
             record = self._database.record_of(self._name)
             if record is None:
                 raise NotFound("database", self._name)
-            self._times = EventTimes(record)
+            self._times = EventTimes(record, changes.epoch)
         # Safety: the stream moves only after the last wait. After an error, the driver may ask for the same batch.
         events = self._reportable(changes)
         self._left += await self._converted(changes, events)

@@ -73,9 +73,13 @@ class Call(NamedTuple):
     """The encoded size."""
     sender: tuple[Identity, int] | None = None
     """The caller, and the newest change of access that its node knows; None: see `Request.caller`."""
+    is_divided: bool = False
+    """The database had one group once, and the sender knows its shards."""
 
 
-def encode_call(kind: Kind[Any], database: str, arguments: Sequence[Any], request: Request) -> bytes:
+def encode_call(
+    kind: Kind[Any], database: str, arguments: Sequence[Any], request: Request, *, is_divided: bool = False
+) -> bytes:
     """Return the operation with what the caller demands of it: consistency, tokens, idempotency key."""
     caller = request.caller
     sender = None if caller is None else (caller.identity, caller.number)
@@ -83,7 +87,7 @@ def encode_call(kind: Kind[Any], database: str, arguments: Sequence[Any], reques
     terms = request.consistency, request.max_staleness_ms, request.min_index, request.idempotency, sender, pin
     # Nodes of cluster version 2 take no further terms, and no request has any at that version.
     asks = request.joined_reads is not None, not request.validates, request.written is not None, request.at
-    later = asks if any(asks) else ()
+    later = (*asks, True) if is_divided else asks if any(asks) else ()
     arguments = kind.encode_arguments(arguments)
     return _pack((kind.name, database, arguments, (*terms, request.attempt, request.now_ms, *later)))
 
@@ -103,7 +107,7 @@ def decode_call(data: bytes, kinds: Mapping[str, Kind[Any]], deadline_ns: int) -
 def _decode_call(data: bytes, kinds: Mapping[str, Kind[Any]], deadline_ns: int) -> Call:
     name, database, arguments, terms = msgpack.unpackb(data, strict_map_key=False)
     consistency, max_staleness_ms, min_index, idempotency, sender, pin, attempt, now_ms, *later = terms
-    notes_joins, is_unvalidated, notes_time, at = later or (False, False, False, ())
+    notes_joins, is_unvalidated, notes_time, at, *is_divided = later or (False, False, False, ())
     kind = kinds[name]
     request = Request(
         deadline_ns,
@@ -122,7 +126,7 @@ def _decode_call(data: bytes, kinds: Mapping[str, Kind[Any]], deadline_ns: int) 
         cancellation=Cancellation() if kind.is_write else None,
     )
     sender = None if sender is None else (Identity(*sender[0]), sender[1])
-    return Call(kind, database, arguments, request, len(data), sender)
+    return Call(kind, database, arguments, request, len(data), sender, bool(is_divided))
 
 
 def encode_answer(kind: Kind[Any], request: Request, result: object) -> bytes:

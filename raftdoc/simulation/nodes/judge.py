@@ -23,7 +23,7 @@ from raftdoc.simulation.nodes.lists import LISTS
 from raftdoc.simulation.nodes.outputs import REPORT, OutClient
 from raftdoc.simulation.nodes.searches import SearchClient
 from raftdoc.simulation.nodes.shards import OWN
-from raftdoc.simulation.nodes.swaps import LIVE, SwapClient, Swapper
+from raftdoc.simulation.nodes.swaps import LIVE, Keeper, SwapClient
 from raftdoc.simulation.nodes.unique import UNIQUE, UniqueClient
 from raftdoc.simulation.nodes.world import World
 from raftdoc.statemachine.idempotency.records import PART_MARK
@@ -77,7 +77,7 @@ def _effects_to_resolve(world: World) -> dict[str, list[RaftPosition]]:
     senders = [
         client
         for client in world.clients
-        if isinstance(client, OutClient | SwapClient | Swapper | SearchClient | UniqueClient)
+        if isinstance(client, OutClient | SwapClient | Keeper | SearchClient | UniqueClient)
     ]
     sent = {key for client in senders for key in client.idempotency_keys}
     # No other client sends a write without a key.
@@ -86,7 +86,7 @@ def _effects_to_resolve(world: World) -> dict[str, list[RaftPosition]]:
     for key, positions in world.watch.effects.items():
         if key in made or key.partition(PART_MARK)[0] in sent:
             # The shards of a database do their shares of a bulk under one key. `check_swaps` counts what they wrote.
-            is_once = len(positions) == 1 or bool(world.plan.swapped_shard_counts)
+            is_once = len(positions) == 1 or bool(world.plan.swapped_shard_counts or world.plan.split_counts)
             require(is_once, "I13: a step of a pipeline took effect twice", key, positions)
         else:
             effects[key] = positions

@@ -109,6 +109,8 @@ class Plan:
     """Whether these clients add to the documents by `$merge` instead."""
     swapped_shard_counts: tuple[int, ...] = ()
     """The shard counts of each of the databases that take turns with one name. Additional clients use that name."""
+    split_counts: tuple[int, ...] = ()
+    """The first shard count of a database that is split, then the counts that it gets in turns."""
     search_client_count: int = 0
     """The number of additional clients of a collection with a derived index."""
     unique_client_count: int = 0
@@ -182,6 +184,7 @@ OUTS_EVERY: Final = 24
 OUTS_FIRST: Final = 19
 MERGES_FIRST: Final = 21
 SWAPS_FIRST: Final = 18
+SPLITS_FIRST: Final = 13
 REPLACEMENTS_FIRST: Final = 14
 SEARCHES_FIRST: Final = 15
 QUIESCENT_FIRST: Final = 10
@@ -198,6 +201,8 @@ def plan_of(seed: int, random: Random) -> Plan:
         return draw_merges(random)
     if seed % OUTS_EVERY == SWAPS_FIRST:
         return draw_swaps(random)
+    if seed % OUTS_EVERY == SPLITS_FIRST:
+        return draw_splits(random)
     if seed % OUTS_EVERY == REPLACEMENTS_FIRST:
         return draw_replacements(random)
     if seed % OUTS_EVERY == SEARCHES_FIRST:
@@ -319,6 +324,24 @@ def draw_unique(random: Random) -> Plan:
         think_ns=20 * MS,
         fault_interval_ns=random.choice((600, 1_200)) * MS,
         faults=("isolate_leader", "crash", *random.sample(FAULTS, 3)),
+        has_index=False,
+        has_collections=False,
+    )
+
+
+def draw_splits(random: Random) -> Plan:
+    """Return a plan with a database that is split again and again."""
+    return Plan(
+        node_count=random.choice((3, 3, 5)),
+        heartbeat_interval_ms=100,
+        delay_tail_ns=random.choice((0, 0, 100)) * MS,
+        client_count=1,
+        split_counts=random.choice(((1, 2, 3), (1, 3, 2), (2, 4, 2), (2, 3, 2))),
+        think_ns=100 * MS,
+        timeout_ns=3_500 * MS,
+        deadline_ms=3_000,
+        fault_interval_ns=random.choice((400, 1_000)) * MS,
+        faults=("miss_catalog", "isolate_leader", "crash", *random.sample(FAULTS, 3)),
         has_index=False,
         has_collections=False,
     )

@@ -57,7 +57,35 @@ Codes: TypeAlias = list[str] | None
 """What a request answers for each of its documents. None: it has done all of them."""
 
 
-class Swapper(Client):
+class Keeper(Client):
+    """Creates the databases, and reads them in the end."""
+
+    async def create_databases(self) -> None:
+        raise NotImplementedError
+
+    async def take_census(self) -> None:
+        raise NotImplementedError
+
+    async def _create_database(self, name: str, shard_count: int) -> None:
+        await self._insist(lambda on, request: on.create_database(request, name, {"parts": shard_count}), None)
+        items = [(id, orjson.dumps({"_id": id, "origin": name, "marks": []})) for id in IDS]
+        await self._insist(
+            lambda on, request: on.create_documents(request, name, COLLECTION, items, atomic=True),
+            self._idempotency(name),
+        )
+
+    async def _count(self, name: str) -> list[Any]:
+        return _rows(await self._insist(partial(_aggregate, name, []), None))
+
+    async def _insist(self, act: Act, key: Idempotency | None) -> Any:
+        while True:
+            answer = await self._attempt(lambda process: act(process.database, self._request(process, key)))
+            if answer.is_decided:
+                return _value_of(answer)
+            await asyncio.sleep(PAUSE_S)
+
+
+class Swapper(Keeper):
     """Lends the name to one database after the other."""
 
     def __init__(self, world: Service, number: int, random: Random) -> None:
@@ -73,15 +101,7 @@ class Swapper(Client):
     async def take_census(self) -> None:
         for name in self._names:
             invoked = self._invoke(CENSUS, LIVE, name)
-            self._complete(invoked, "ok", _rows(await self._insist(partial(_aggregate, name, []), None)))
-
-    async def _create_database(self, name: str, shard_count: int) -> None:
-        await self._insist(lambda on, request: on.create_database(request, name, {"parts": shard_count}), None)
-        items = [(id, orjson.dumps({"_id": id, "origin": name, "marks": []})) for id in IDS]
-        await self._insist(
-            lambda on, request: on.create_documents(request, name, COLLECTION, items, atomic=True),
-            self._idempotency(name),
-        )
+            self._complete(invoked, "ok", await self._count(name))
 
     async def _act(self) -> None:
         name = self._random.choice(self._names)
@@ -93,13 +113,6 @@ class Swapper(Client):
         invoked = self._invoke(f, LIVE, own_name)
         await self._insist(lambda on, request: on.rename_database(request, name, to), self._idempotency(f))
         self._complete(invoked, "ok", None)
-
-    async def _insist(self, act: Act, key: Idempotency | None) -> Any:
-        while True:
-            answer = await self._attempt(lambda process: act(process.database, self._request(process, key)))
-            if answer.is_decided:
-                return _value_of(answer)
-            await asyncio.sleep(PAUSE_S)
 
 
 class SwapClient(Client):
@@ -123,14 +136,20 @@ class SwapClient(Client):
         mark = self._made * PROCESS_STEP + self._number
         kind, (write, count, creates) = random.choice(list(WRITES.items()))
         ids = [id + mark * len(IDS) if creates else id for id in random.sample(IDS, count)]
-        key = random.choice((None, self._idempotency(str(mark))))
+        key = self._key_of(mark)
         invoked = self._invoke(STAMP, LIVE, [kind, mark, ids])
-        answer = await self._attempt(lambda process: write(process.database, self._request(process, key), mark, ids))
+        answer = await self._write_once(lambda process: write(process.database, self._request(process, key), mark, ids))
         if answer.is_decided:
             statuses = {OK: "ok", OutcomeUnknown.code: "info"}
             self._complete(invoked, "ok", [statuses.get(code, "fail") for code in _value_of(answer) or [OK] * count])
         else:
             self._complete(invoked, "info" if answer.may_have_happened else "fail", None, error=code_of(answer))
+
+    def _key_of(self, mark: int) -> Idempotency | None:
+        return self._random.choice((None, self._idempotency(str(mark))))
+
+    async def _write_once(self, write: Callable[[Process], Any]) -> ClientResult:
+        return await self._attempt(write)
 
     async def _glance(self) -> None:
         kind, (read, ids) = self._random.choice(list(READS.items()))

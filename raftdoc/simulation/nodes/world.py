@@ -48,7 +48,8 @@ from raftdoc.simulation.nodes.readers import FeedReader, RetentionOperator
 from raftdoc.simulation.nodes.searches import SearchClient
 from raftdoc.simulation.nodes.shard_readers import LASTING, ShardedFeedReader
 from raftdoc.simulation.nodes.shards import WIDE, ShardClient, ShardedListClient
-from raftdoc.simulation.nodes.swaps import SwapClient, Swapper
+from raftdoc.simulation.nodes.splits import SplitClient, Splitter
+from raftdoc.simulation.nodes.swaps import Keeper, SwapClient, Swapper
 from raftdoc.simulation.nodes.unique import UniqueClient
 from raftdoc.simulation.nodes.watch import Watch
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
@@ -65,6 +66,7 @@ SERVED_WITHIN_NS: Final = 20_000 * MS
 REQUEST_MS: Final = 5_000
 DUTY_CLIENTS: Final = 3
 SWAP_CLIENTS: Final = 9
+SPLIT_CLIENTS: Final = 6
 BURIED_WITHIN_S: Final = 20.0
 CRASH_WITHIN_NS: Final = {"write": 1, "flush": 80 * MS, "install": 5 * MS}
 AnyClient = TypeVar("AnyClient", bound=Client)
@@ -129,9 +131,11 @@ class World:
         self._shard_clients = self._add_clients(ShardClient, plan.shard_client_count, random)
         self._add_clients(ShardedListClient, plan.shard_list_client_count, random)
         self._add_clients(MergeClient if plan.has_merges else OutClient, plan.out_client_count, random)
-        self._swappers = self._add_clients(Swapper, 1 if plan.swapped_shard_counts else 0, random)
+        self._keepers: list[Keeper] = [*self._add_clients(Swapper, 1 if plan.swapped_shard_counts else 0, random)]
         self._add_clients(SwapClient, SWAP_CLIENTS if plan.swapped_shard_counts else 0, random)
         self._add_clients(SearchClient, plan.search_client_count, random)
+        self._keepers += self._add_clients(Splitter, 1 if plan.split_counts else 0, random)
+        self._add_clients(SplitClient, SPLIT_CLIENTS if plan.split_counts else 0, random)
         self._unique_clients = self._add_clients(UniqueClient, plan.unique_client_count, random)
 
     def _add_clients(self, kind: type[AnyClient], count: int, random: Random) -> list[AnyClient]:
@@ -192,8 +196,8 @@ class World:
             index: dict[str, object] = {"name": INDEX, "fields": {"v": 1}}
             await self._insist(lambda p: p.database.create_index(_request(p), DATABASE, COLLECTION, index))
             await self._until("the index is not built", self._is_index_ready, FOUNDED_WITHIN_NS)
-        for swapper in self._swappers:
-            await self._complete("databases are not created", swapper.create_databases())
+        for keeper in self._keepers:
+            await self._complete("databases are not created", keeper.create_databases())
         self.network.is_calm = False
 
     def _heal(self) -> None:
@@ -271,8 +275,8 @@ class World:
         await self._until("I16: transactions stay open", self.watch.are_transactions_over, SETTLED_WITHIN_NS)
         for reader in self._all_readers:
             await reader.drain()
-        for swapper in self._swappers:
-            await self._complete("I16: reads after renames are not answered", swapper.take_census())
+        for keeper in self._keepers:
+            await self._complete("I16: reads after renames or splits are not answered", keeper.take_census())
         for competitor in self._unique_clients[:1]:
             await self._complete("I16: the values of a unique index are not answered", competitor.take_census())
         if self.plan.has_index:

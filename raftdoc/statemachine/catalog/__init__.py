@@ -5,6 +5,8 @@
     records            the stored records of the cluster, nodes, databases and shards
     handlers           the commands about the cluster, databases and rebalancing
     membership         the commands about nodes and the placement of groups
+    layouts            what is stored of the splits of a database
+    splits             the commands about them
     access_records     the stored users, roles and tokens
     access_handlers    the commands about them
     backup_schedules   the stored schedules of backups

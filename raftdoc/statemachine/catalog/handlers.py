@@ -47,16 +47,16 @@ def create_database(target: CatalogSlice, command: Command) -> Outcome:
     time_ms = target.staged.time_ms
     known = target.databases.get(name)
     if known is not None:
-        is_same = known.state != "closing" and known.options_json == options
+        is_same = known.state != "closing" and options in _options_of(known)
         return Outcome(OK if is_same else "conflict", data=known.group, time_ms=time_ms)
     replica_count = more[0] if more else REPLICAS
     shards = more[1] if len(more) > 1 else ()
     databases_max, groups_max = DATABASES_MAX, GROUPS_MAX
     if command[1] < QUIESCENT_SINCE:
         databases_max, groups_max = EARLIER_DATABASES_MAX, EARLIER_GROUPS_MAX
-    if len(target.databases) >= databases_max or _group_count(target) + 1 + len(shards) > groups_max:
+    if len(target.databases) >= databases_max or group_count(target) + 1 + len(shards) > groups_max:
         return Outcome("limit_reached", time_ms=time_ms)
-    if shards and (crowd := _crowd(target, [replicas, *(nodes for nodes, _ in shards)], more[2])):
+    if shards and (crowd := crowd_of(target, [replicas, *(nodes for nodes, _ in shards)], more[2])):
         return Outcome("limit_reached", data={"detail": crowd}, time_ms=time_ms)
     group = target.take_group()
     record = DatabaseRecord(
@@ -65,21 +65,27 @@ def create_database(target: CatalogSlice, command: Command) -> Outcome:
         time_ms,
         options,
         "opening" if shards else "open",
-        *_still_there(target, replicas, preferred_leader),
+        *still_there(target, replicas, preferred_leader),
         replica_count,
         parts=tuple([target.take_group() for _ in shards]),
     )
     target.set_database(record)
     for shard, (nodes, leader) in zip(record.parts, shards, strict=True):
-        target.set_group(ShardRecord(shard, group, *_still_there(target, nodes, leader), replica_count))
+        target.set_group(ShardRecord(shard, group, *still_there(target, nodes, leader), replica_count))
     return Outcome(OK, created=True, data=group, time_ms=time_ms)
 
 
-def _group_count(target: CatalogSlice) -> int:
+def _options_of(known: DatabaseRecord) -> list[bytes]:
+    """Return the options that a database has, and those that it had before each split: programs still send these."""
+    counts = [len(layout.parts) for layout in known.resharding.layouts]
+    return [known.options_json, *[encode_options({"parts": count} if count else {}) for count in counts]]
+
+
+def group_count(target: CatalogSlice) -> int:
     return len(target.databases) + len(target.shards)
 
 
-def _crowd(target: CatalogSlice, placements: Sequence[Sequence[NodeId]], groups_max: int) -> str | None:
+def crowd_of(target: CatalogSlice, placements: Sequence[Sequence[NodeId]], groups_max: int) -> str | None:
     """Return the reason for a refusal, if these placements would give a node too many groups."""
     groups: Iterable[GroupRecord] = chain(target.databases.values(), target.shards.values())
     present = [record.placement for record in groups]
@@ -94,7 +100,7 @@ def _crowd(target: CatalogSlice, placements: Sequence[Sequence[NodeId]], groups_
     )
 
 
-def _still_there(
+def still_there(
     target: CatalogSlice, replicas: tuple[NodeId, ...], preferred_leader: NodeId
 ) -> tuple[tuple[NodeId, ...], NodeId]:
     """Return a placement that was chosen from an older view: a node that has left since then gets no replica."""
@@ -158,6 +164,9 @@ def note_restore(target: CatalogSlice, command: Command) -> Outcome:
         attempts.append(attempt_of(note))
     if known is None or known.state != "open" or _is_of_another(known, attempts):
         return Outcome("database_not_found", time_ms=time_ms)
+    if known.resharding.split is not None:
+        detail = f"{name} is being split: wait for the end, or cancel that"
+        return Outcome("conflict", data={"detail": detail}, time_ms=time_ms)
     options = known.options | {RESTORING: note}
     target.set_database(known._replace(options_json=encode_options(options)))
     return Outcome(OK, data=target.staged.command, time_ms=time_ms)
@@ -172,7 +181,7 @@ def forget_database(target: CatalogSlice, command: Command) -> Outcome:
     if known.state != "closing":
         return Outcome("conflict", time_ms=time_ms)
     target.remove_database(name)
-    for shard in known.parts:
+    for shard in known.groups[1:]:
         target.remove_shard(shard)
     return Outcome(OK, time_ms=time_ms)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgpack
@@ -23,6 +24,7 @@ from raftdoc.statemachine.catalog.access_records import (
     UserRecord,
 )
 from raftdoc.statemachine.catalog.backup_schedules import BACKUP_PREFIX, BackupSchedule
+from raftdoc.statemachine.catalog.layouts import NEVER_SPLIT, Resharding
 from raftdoc.statemachine.staging import load_number
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.keyspace import GroupKeys, prefix_stop
@@ -93,6 +95,25 @@ class DatabaseRecord(NamedTuple):
     release does not know them."""
     renamed_at: Index = NEVER_RENAMED
     """Where in the catalog's log it was last renamed, also at the end of a restore. Only stored if it was."""
+    resharding: Resharding = NEVER_SPLIT
+    """Only stored if it differs from the default: releases below cluster version 3 do not know it."""
+
+    @property
+    def layout(self) -> int:
+        """The number of its present layout: how often it was split."""
+        return len(self.resharding.layouts)
+
+    @property
+    def was_undivided(self) -> bool:
+        """Whether it has shards now, and began with one group."""
+        return bool(self.resharding.layouts) and not self.resharding.layouts[0].parts
+
+    @property
+    def groups(self) -> tuple[GroupId, ...]:
+        """All its groups, the primary shard first: also those that are being filled, and retired ones."""
+        split = self.resharding.split
+        retired = [group for each in self.resharding.layouts if not each.is_forgotten for group in each.parts]
+        return self.group, *self.parts, *(() if split is None else split.parts), *retired
 
     @property
     def placement(self) -> tuple[NodeId, ...]:
@@ -166,8 +187,12 @@ def load_nodes(engine: Engine, keys: GroupKeys) -> dict[NodeId, NodeRecord]:
 
 
 def load_databases(engine: Engine, keys: GroupKeys) -> dict[str, DatabaseRecord]:
-    records = [DatabaseRecord(*fields) for fields in _load(engine, keys, DATABASE_PREFIX)]
-    return {record.name: record for record in records}
+    return {record.name: record for record in map(decode_database, _load(engine, keys, DATABASE_PREFIX))}
+
+
+def decode_database(fields: Sequence[Any]) -> DatabaseRecord:
+    record = DatabaseRecord(*fields)
+    return record._replace(resharding=Resharding.decode(record.resharding))
 
 
 def load_shards(engine: Engine, keys: GroupKeys) -> dict[GroupId, ShardRecord]:

@@ -17,6 +17,7 @@ from raftdoc.statemachine.catalog.access_records import (
     UserRecord,
 )
 from raftdoc.statemachine.catalog.backup_schedules import BACKUP_PREFIX, BackupSchedule
+from raftdoc.statemachine.catalog.layouts import NEVER_SPLIT
 from raftdoc.statemachine.catalog.records import (
     CLUSTER_NAME,
     DATABASE_PREFIX,
@@ -87,7 +88,9 @@ class CatalogSlice:
     def set_database(self, record: DatabaseRecord) -> None:
         self.databases[record.name] = record
         self.changed_groups.add(record.group)
-        stored = record if record.renamed_at else record[:-1] if record.parts else record[:-2]
+        stored: tuple[object, ...] = record
+        if record.resharding == NEVER_SPLIT:
+            stored = record[:-1] if record.renamed_at else record[:-2] if record.parts else record[:-3]
         self._put(f"{DATABASE_PREFIX}{record.name}", encode_record(stored))
 
     def remove_database(self, name: str) -> None:

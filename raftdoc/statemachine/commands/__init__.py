@@ -24,6 +24,7 @@ stops at an unknown one. So a node proposes nothing that needs a higher version 
     databases      a group's change log, restores, epochs and closing
     shards         what keeps the groups of a sharded database in step
     claims         unique indexes over shards
+    resharding     what gives a database other shards
     fencing        fences of restores, and leases of `$out`
     pieces          a large command that enters the log in several entries
     catalog        the cluster, its nodes, databases and backups
@@ -103,7 +104,15 @@ from raftdoc.statemachine.commands.documents import (
     write_many,
 )
 from raftdoc.statemachine.commands.envelope import at_least, batch, encode_options
-from raftdoc.statemachine.commands.fencing import fenced, leased, raise_epoch, renew_lease, set_fence, take_lease
+from raftdoc.statemachine.commands.fencing import (
+    fenced,
+    leased,
+    raise_epoch,
+    renew_lease,
+    set_fence,
+    take_lease,
+    undivided,
+)
 from raftdoc.statemachine.commands.inspection import (
     bulk_size,
     change_count,
@@ -119,6 +128,21 @@ from raftdoc.statemachine.commands.inspection import (
 )
 from raftdoc.statemachine.commands.ops import Op
 from raftdoc.statemachine.commands.pieces import assemble, piece
+from raftdoc.statemachine.commands.resharding import (
+    begin_split,
+    copy_in,
+    end_split,
+    fill,
+    forget_layout,
+    freeze,
+    open_shard,
+    recall,
+    retire,
+    set_auto_split,
+    shape,
+    step_split,
+    thaw,
+)
 from raftdoc.statemachine.commands.shards import Described, align, claim, serve, settle
 from raftdoc.statemachine.commands.transactions import (
     ParticipantShare,
@@ -150,6 +174,7 @@ __all__ = [
     "begin_epoch",
     "begin_rebalancing",
     "begin_restore",
+    "begin_split",
     "build_index",
     "bulk_size",
     "change_count",
@@ -158,6 +183,7 @@ __all__ = [
     "close_database",
     "closed_by",
     "copy_capped",
+    "copy_in",
     "create",
     "create_collection",
     "create_database",
@@ -175,12 +201,16 @@ __all__ = [
     "encode_collection_options",
     "encode_options",
     "end_rebalancing",
+    "end_split",
     "expected_revision",
     "expire",
     "fail_index",
     "fenced",
+    "fill",
     "finish",
     "forget_database",
+    "forget_layout",
+    "freeze",
     "guarded",
     "initialise",
     "is_about_collections",
@@ -193,6 +223,7 @@ __all__ = [
     "note_restore",
     "op_of",
     "open_database",
+    "open_shard",
     "permitted",
     "piece",
     "place_group",
@@ -202,6 +233,7 @@ __all__ = [
     "raise_epoch",
     "raise_level",
     "rebuild_index",
+    "recall",
     "refuse",
     "refuse_early",
     "register_node",
@@ -210,8 +242,10 @@ __all__ = [
     "rename_database",
     "renew_lease",
     "resolve",
+    "retire",
     "revoke",
     "serve",
+    "set_auto_split",
     "set_backup",
     "set_changes",
     "set_collection",
@@ -223,11 +257,15 @@ __all__ = [
     "set_user",
     "settle",
     "settle_group",
+    "shape",
+    "step_split",
     "sweep",
     "take_claims",
     "take_lease",
+    "thaw",
     "transaction",
     "transaction_id",
+    "undivided",
     "unfenced",
     "unguarded",
     "unordered_bulk_of",

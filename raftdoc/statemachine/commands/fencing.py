@@ -31,7 +31,15 @@ def leased(command: bytes, collection: str, epoch: int) -> bytes:
     return _with_token(command, (collection, epoch)) if writes_documents(command) else command
 
 
-def _with_token(command: bytes, token: str | tuple[str, int]) -> bytes:
+def undivided(command: bytes) -> bytes:
+    """Return a command that a group does only while it is the only one of its database.
+
+    The outcome is that of the command, or moved.
+    """
+    return _with_token(command, True)
+
+
+def _with_token(command: bytes, token: str | tuple[str, int] | bool) -> bytes:
     _, level, request, *_ = msgpack.unpackb(command, use_list=False)
     encoded: bytes = msgpack.packb((Op.FENCED.number, max(level, Op.FENCED.level), request, token, command))
     return encoded

@@ -211,6 +211,23 @@ class Op(IntEnum):
     SET_INDEX = Row(61, level=3, traits=Trait.DEFINES)
     """collection, name, changes of its options (JSON)"""
 
+    FILL = Row(96, level=3)
+    """first and last hash of the shard's range, [position in the change log of each old group]"""
+    SHAPE = Row(97, level=3, traits=Trait.OWN_ENTRY)
+    """ticket, index in the primary shard's log, its next collection id, collections as in ALIGN, [[collection id,
+    index, failure]]"""
+    OPEN_SHARD = Row(98, level=3)
+    """[retirement of each old group], the primary shard's epoch, [[name, epoch] of each lease]"""
+    FREEZE = Row(99, level=3)
+    """ticket"""
+    THAW = Row(100, level=3)
+    """ticket"""
+    RETIRE = Row(101, level=3, traits=Trait.OWN_ENTRY)
+    """ticket, number of the next layout"""
+    RECALL = Row(102, level=3)
+    """nil. It changes nothing, and is not remembered: only the record of its idempotency key answers it"""
+    COPY_IN = Row(103, level=3, traits=Trait.OWN_ENTRY)
+    """number of the old group, cursor, next cursor, the documents between them: see `statemachine.resharding`"""
     TAKE_CLAIMS = Row(106, level=3, traits=Trait.CLAIMS)
     """collection, its id, table id, ticket, [[claim key, id key or nil, cleared entries, entries beside]], is shared"""
     REVOKE = Row(107, level=3, traits=Trait.CLAIMS)
@@ -266,6 +283,17 @@ class Op(IntEnum):
     """group, node or nil"""
     CHANGE_ROLES = Row(86, level=3, traits=Trait.CATALOG)
     """name of a user, [granted roles], [revoked roles]"""
+    BEGIN_SPLIT = Row(87, level=3, traits=Trait.CATALOG)
+    """primary shard, number of its layout, [[replicas, preferred leader] of each new shard], the most groups that a
+    node may have, reason"""
+    STEP_SPLIT = Row(88, level=3, traits=Trait.CATALOG)
+    """primary shard, ticket, state, note"""
+    END_SPLIT = Row(89, level=3, traits=Trait.CATALOG)
+    """primary shard, ticket, [last entry of each old group], [first of each new one], log time and retention in ms"""
+    SET_AUTO_SPLIT = Row(90, level=3, traits=Trait.CATALOG)
+    """primary shard, is on"""
+    FORGET_LAYOUT = Row(91, level=3, traits=Trait.CATALOG)
+    """primary shard, number of the layout"""
 
     PIECE = Row(112, level=3)
     """number, bytes of a large command, its size: see `statemachine.pieces`"""

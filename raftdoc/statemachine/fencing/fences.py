@@ -4,7 +4,8 @@ The note in the catalog names the attempt that has the database. Each group lear
 attempt gets its answer. Every write names its attempt, and apply compares the two: so it does not matter how long the
 write was in flight, or what its node knew. For any other attempt, the database is gone.
 
-The writes of `$out` are FENCED too, by another token: see `output_leases`.
+The writes of `$out` are FENCED too, by another token: see `output_leases`. So are changes of collections
+during the first split of a database: their sender would not make the new shards follow.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.fencing.output_leases import check_epoch
 from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.refusal import Undecided
+from raftdoc.statemachine.shards.service import MOVED, RESHARDED
 
 FENCE_NAME: Final = "fence"
 """The META record with the fields of the newest SET_FENCE."""
@@ -36,10 +39,13 @@ def do_fenced(target: DatabaseSlice, command: Command) -> Outcome:
     _, level, _, token, inner = command
     if isinstance(token, tuple):
         check_epoch(target, *token)
+    elif token is True:
+        if target.service is not None:
+            raise Undecided(Outcome(MOVED, data=RESHARDED, time_ms=target.staged.time_ms))
     elif token != _fence(target)[0]:
         return Outcome("database_not_found", time_ms=target.staged.time_ms)
     op, _, *rest = msgpack.unpackb(inner, use_list=False)
-    target.is_restoring = not isinstance(token, tuple)
+    target.is_restoring = isinstance(token, str)
     try:
         return target.handlers[op](target, (op, level, *rest))
     finally:

@@ -7,6 +7,7 @@ reads. So times decide only how long a request waits, and never which documents 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 import msgpack
@@ -16,9 +17,11 @@ from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Undecided
+from raftdoc.storage.keyspace import prefix_stop
 
 SLOTS: Final = 1024
 """The number of META records for leases. Collections share them by a hash of their names, so they need no cleanup."""
+_PREFIX: Final = "lease-"
 PASSED: Final = "passed"
 """The code for a write whose request has lost its lease. It decides nothing."""
 
@@ -80,8 +83,21 @@ def check_epoch(target: DatabaseSlice, collection: str, epoch: int) -> None:
         raise Undecided(Outcome(PASSED, time_ms=target.staged.time_ms))
 
 
+def epochs_of(target: DatabaseSlice) -> tuple[tuple[str, int], ...]:
+    """Return the name and the epoch of each record."""
+    start, head = target.staged.keys.meta(_PREFIX), len(target.staged.keys.meta(""))
+    pairs = target.staged.pairs(start, prefix_stop(start))
+    return tuple([(key[head:].decode(), _Lease(*msgpack.unpackb(stored)).epoch) for key, stored in pairs])
+
+
+def take_over_epochs(target: DatabaseSlice, epochs: Iterable[tuple[str, int]]) -> None:
+    """Give a new shard what `epochs_of` has returned of the primary shard, so that the owners of leases can go on."""
+    for name, epoch in epochs:
+        target.staged.put_meta(target.staged.keys.meta(name), msgpack.packb(_Lease(epoch=epoch)))
+
+
 def _stored(target: DatabaseSlice, collection: str) -> tuple[bytes, _Lease]:
-    key = target.staged.keys.meta(f"lease-{xxh3_64_intdigest(collection.encode()) % SLOTS}")
+    key = target.staged.keys.meta(f"{_PREFIX}{xxh3_64_intdigest(collection.encode()) % SLOTS}")
     stored = target.staged.get(key)
     return key, _Lease() if stored is None else _Lease(*msgpack.unpackb(stored))
 

@@ -417,7 +417,7 @@ def align(target: DatabaseSlice, command: Command) -> Outcome:
     closed = set(service.closed)
     _follow_renames(target, collections)
     for name, described in collections:
-        _align(target, name, described)
+        align_collection(target, name, described)
         closed.discard(name)
         if described is not None and described[4]:
             closed.add(name)
@@ -455,7 +455,8 @@ def _follow_renames(target: DatabaseSlice, collections: Iterable[tuple[str, Desc
             target.rename_collection(collection, name)
 
 
-def _align(target: DatabaseSlice, name: str, described: Described | None) -> None:
+def align_collection(target: DatabaseSlice, name: str, described: Described | None) -> None:
+    """Have a collection as the primary shard describes it."""
     collection = target.collection(name)
     if collection is not None and (described is None or described[0] != collection.id):
         target.drop_collection(collection)

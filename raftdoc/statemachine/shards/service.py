@@ -68,6 +68,8 @@ MOVED: Final = "moved"
 """The code of a refusal: this group does not have the document. It decides nothing, and is not remembered."""
 
 
+RESHARDED: Final = "resharded"
+"""The data of such a refusal: the sender goes by shards that the database does not have any more."""
 NONE: Final[Mapping[str, Index]] = MappingProxyType({})
 
 

@@ -168,6 +168,11 @@ def _has_gone_back(end: End, backup: Manifest) -> bool:
     return any(position < backup.positions.get(part, 0) for part, position in end.positions.items())
 
 
+def _is_split_since(earlier: str, origin: str) -> bool:
+    """Return whether two origins are of one database, and of different layouts: their positions do not compare."""
+    return earlier != origin and earlier.split(":")[:2] == origin.split(":")[:2]
+
+
 class BackupReader:
     """Reads the documents and the changes of a database from its feed."""
 
@@ -240,6 +245,8 @@ class BackupReader:
     ) -> Manifest | None:
         """`is_lazy`: nothing is written if no document has changed."""
         # Safety: all disks may have been put back from images. The feed cannot detect that from every token.
+        if follows is not None and follows.origin and _is_split_since(follows.origin, self._origin):
+            raise InvalidRequest(f"{self._database} has other shards than its last backup", code="database_replaced")
         if follows is not None and end is not None and _has_gone_back(end, follows):
             detail = f"{self._database} was replaced, or has lost changes that its last backup has"
             raise InvalidRequest(detail, code="database_replaced")
@@ -271,6 +278,8 @@ class BackupReader:
         `earlier`: the backups that a full backup is newer than.
         """
         self.token = "" if follows is None else follows.token
+        # Before the documents are read: a split meanwhile has to be noticed at the end.
+        await self._learn_shards()
         last_ms = 0 if follows is None else follows.until_ms
         # The end of the one before is by the clock of the node that was asked. The leader's may have been behind that.
         first_ms = last_ms
@@ -525,20 +534,25 @@ class BackupReader:
         Raises:
             InvalidRequest: `database_replaced`: the response is of another database than the earlier ones.
         """
-        if not self._shards:
-            info = await self._whole_info()
-            self._created_ms = info["created_ms"]
-            self._origin = f"{info['group']}:{self._created_ms}"
-            changes = info.get("changes")
-            # Without `always`, readers have switched it on, and will again.
-            self._changes = {name: changes[name] for name in ("keep", "old")} if changes and changes["always"] else None
-            parts = [part["group"] for part in info.get("parts", ())]
-            shards = [PRIMARY, *[str(span.lo) for span in spans(len(parts))]] if parts else [WHOLE]
-            self._shards = dict(zip(map(str, [info["group"], *parts]), shards, strict=True))
+        await self._learn_shards()
         indexes = indexes_of_documents(response.fields["Raftdoc-Index"]).items()
         if any(group not in self._shards for group, _ in indexes):
-            raise InvalidRequest(f"another database has got the name {self._database}", code="database_replaced")
+            detail = f"another database has got the name {self._database}, or it has got other shards: begin again"
+            raise InvalidRequest(detail, code="database_replaced")
         return {self._shards[group]: ((int(index) + 1) << REVISION_ORDINAL_BITS) - 1 for group, index in indexes}
+
+    async def _learn_shards(self) -> None:
+        if self._shards:
+            return
+        info = await self._whole_info()
+        parts = [part["group"] for part in info.get("parts", ())]
+        self._created_ms = info["created_ms"]
+        self._origin = f"{info['group']}:{self._created_ms}" + (f":{info['layout']}" if "layout" in info else "")
+        changes = info.get("changes")
+        # Without `always`, readers have switched it on, and will again.
+        self._changes = {name: changes[name] for name in ("keep", "old")} if changes and changes["always"] else None
+        shards = [PRIMARY, *[str(span.lo) for span in spans(len(parts))]] if parts else [WHOLE]
+        self._shards = dict(zip(map(str, [info["group"], *parts]), shards, strict=True))
 
     async def _whole_info(self) -> dict[str, Any]:
         """Return what the database is. A node leaves `changes` out after a second: a restore would lose them."""

@@ -57,7 +57,7 @@ def agree(reports: Sequence[Report]) -> Agreement:
     left: dict[GroupId, GroupRecord] = {}
     places: dict[GroupId, tuple[NodeId, ...]] = {}
     for database in sorted(catalog.databases.values()):
-        records = [catalog.groups[group] for group in (database.group, *database.parts)]
+        records = [catalog.groups[group] for group in database.groups]
         logs |= {record.group: _logs_of(record, by_node) for record in records}
         found = {record.group: _agree_on(record.group, logs[record.group], record.replicas) for record in records}
         going_on = [group for group, plan in found.items() if plan.survivors]

@@ -14,7 +14,7 @@ import msgpack
 from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Index, NodeId, Term
 from raftdoc.raft import Configuration
 from raftdoc.raft.membership import decode_configuration
-from raftdoc.statemachine.catalog.records import DatabaseRecord, GroupRecord, NodeRecord, ShardRecord
+from raftdoc.statemachine.catalog.records import DatabaseRecord, GroupRecord, NodeRecord, ShardRecord, decode_database
 from raftdoc.storage.folders import naming
 from raftdoc.tools.recovery.stopped_node import StoppedNode
 
@@ -138,5 +138,5 @@ def read_report(path: Path) -> Report | None:
     logs = {group: LogReport(Configuration(*log[0]), *log[1:]) for group, log in logs.items()}
     nodes = {id_: NodeRecord(*fields) for id_, fields in nodes.items()}
     # The record of a database begins with its name.
-    groups = {id_: DatabaseRecord(*of) if isinstance(of[0], str) else ShardRecord(*of) for id_, of in groups.items()}
+    groups = {id_: decode_database(of) if isinstance(of[0], str) else ShardRecord(*of) for id_, of in groups.items()}
     return Report(cluster, node, term, logs, CatalogReport(level, nodes, groups, backups))

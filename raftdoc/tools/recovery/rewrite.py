@@ -36,6 +36,7 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.machine import CatalogMachine
 from raftdoc.statemachine.catalog.membership import HOSTS
 from raftdoc.statemachine.catalog.records import DatabaseRecord, GroupRecord
+from raftdoc.statemachine.commands.resharding import step_split
 from raftdoc.storage.data_directory import DataDirectory
 from raftdoc.storage.log.group_log import GroupLog
 from raftdoc.storage.log.log import LogRecord, SharedLog, log_record
@@ -169,7 +170,15 @@ def correction(
         if database.name in catalog.backups:
             # Safety: else the newest backup is soon one without the lost shards, and a restore takes that one.
             steps.append(commands.set_backup(database.name, None))
-        for group in sorted(lost.intersection((database.group, *database.parts))):
+    gone = {database.name for database in lost_databases(catalog, survivors)}
+    for name, database in sorted(catalog.databases.items()):
+        if name in gone:
+            continue
+        split = database.resharding.split
+        if split is not None and split.state in ("copying", "frozen"):
+            # Its old and its new groups may have lost different writes.
+            steps.append(step_split(database.group, 0, "cancelled", "the cluster was recovered"))
+        for group in sorted(lost.intersection(database.groups)):
             places.setdefault(group, founders_of(catalog, catalog.groups[group], survivors))
     for group, nodes in places.items():
         generation = catalog.groups[group].generation
@@ -198,7 +207,10 @@ def continuation() -> bytes:
 def beginning(owner: DatabaseRecord, group: GroupId) -> bytes:
     """Return the payload of the entry with which a group starts again: if its database has shards, which it serves."""
     steps = [commands.begin_epoch(commands.ANEW_MAX)]
-    if owner.parts:
+    split = owner.resharding.split
+    if split is not None and split.state == "switching" and group in split.parts:
+        steps.insert(0, commands.serve(spans(len(split.parts))[split.parts.index(group)]))
+    elif owner.parts and group in (owner.group, *owner.parts):
         span = None if group == owner.group else spans(len(owner.parts))[owner.parts.index(group)]
         steps.insert(0, commands.serve(span))
     return commands.batch(steps, EPOCH_LEVEL)

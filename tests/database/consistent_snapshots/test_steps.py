@@ -367,3 +367,19 @@ async def test_the_leaders_on_other_nodes_hear_at_once_that_a_snapshot_was_given
         taking.cancel()
         await let_pass(HOLD_MS / 4000)
         assert not any(each.is_held(group) for group, each in leaders.items())
+
+
+async def test_nodes_that_answer_slowly_get_longer_holds_and_keep_them(
+    bank: Bank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ask, round_s = RpcDispatcher.do_at_leader, 0.45
+
+    async def slowly(*arguments: Any) -> Any:
+        await asyncio.sleep(round_s)
+        return await ask(*arguments)
+
+    monkeypatch.setattr(RpcDispatcher, "do_at_leader", slowly)
+    await bank.take(5_000)
+    begun_s = now_s()
+    await bank.take(5_000)
+    assert now_s() - begun_s < 5 * round_s

@@ -112,7 +112,8 @@ KEYED_BY_A_NODE = [
 def test_every_command_that_takes_a_key_is_in_the_table() -> None:
     of_the_catalog = {commands.create_database, commands.rename_database, commands.drop_database}
     of_the_catalog |= {encode.func for encode, _ in KEYED_BY_A_NODE}
-    of_primary = {commands.claim, commands.decide}
+    of_the_catalog |= {commands.begin_split, commands.set_auto_split}
+    of_primary = {commands.claim, commands.decide, commands.recall}
     takes_key = {
         function
         for name, function in inspect.getmembers(commands, inspect.isfunction)

@@ -6,6 +6,7 @@ import { freshId, h, show } from "../../core/dom.js";
 import { bytes, count, date, documentBytes, things } from "../../core/format.js";
 import { go, link } from "../../core/router.js";
 import { confirm, note, noteProblem, openForm } from "../../widgets/dialog.js";
+import { askForShards, followSplit } from "./splits.js";
 import { followRename } from "./undo.js";
 
 /** The server checks the rest. A browser would take a name such as `..` out of the path. */
@@ -75,7 +76,7 @@ function askForDatabase() {
     action: "Create",
     content: [
       h("label", { class: "field", for: name.id }, "Name", name),
-      h("label", { class: "field", for: parts.id }, "Shards", parts, h("small", null, "1 suits most databases. More shards spread the documents over more nodes and cores; this cannot be changed later.")),
+      h("label", { class: "field", for: parts.id }, "Shards", parts, h("small", null, "1 suits most databases. More shards spread the documents over more nodes and cores. You can add more later.")),
     ],
     submit: async () => {
       const options = parts.value === "1" ? {} : { parts: Number(parts.value) };
@@ -93,6 +94,8 @@ function askForDatabase() {
 export async function openDatabase(view, signal, name) {
   const { collections } = await api.get(api.path("dbs", name, "collections"), { signal });
   const create = h("button", { class: "main", type: "button", onclick: () => askForCollection(name) }, "New collection");
+  const split = h("div", { role: "status" });
+  followSplit(name, split, signal);
   view.replaceChildren(
     h("p", { class: "crumbs" }, h("a", { href: link("data") }, "Data")),
     h(
@@ -103,10 +106,12 @@ export async function openDatabase(view, signal, name) {
         "div",
         { class: "buttons" },
         h("button", { type: "button", onclick: () => askForNewName(api.path("dbs", name), name, (to) => link("data", [to]), (to) => followRename(name, null, to)) }, "Rename"),
+        h("button", { type: "button", onclick: () => askForShards(name, split, signal).catch(noteProblem) }, "Split"),
         h("button", { type: "button", class: "danger", onclick: () => dropDatabase(name, signal).catch(noteProblem) }, "Delete"),
         create,
       ),
     ),
+    split,
     collections.length
       ? h("div", { class: "scroll" }, collectionTable(name, collections))
       : h("div", { class: "empty" }, h("p", null, `This database has no collection${store.thatYouMaySee()}. Create a collection, then write documents into it or drop a file on it.`)),

@@ -1,0 +1,18 @@
+"""The RPCs by which the coordinator of a split reads the groups that take part."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftdoc.routing.rpc.encoding import Kind, Plain, unchanged
+from raftdoc.statemachine.resharding.export import Step
+from raftdoc.statemachine.resharding.state import Cursor
+from raftdoc.statemachine.resharding.survey import Survey
+
+
+def _decode_step(value: Plain) -> Step | None:
+    return None if value is None else Step(Cursor(*value[0]), *value[1:])
+
+
+SURVEY: Final[Kind[Survey]] = Kind("survey", Survey.encode, Survey.decode)
+EXPORT: Final[Kind[Step | None]] = Kind("export", unchanged, _decode_step)

@@ -1,0 +1,136 @@
+"""Begins and cancels the split of a database, and reports its progress. `coordinator` does the work."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from raftdoc.cluster.view import ClusterView
+from raftdoc.database.catalog.databases import checked_options
+from raftdoc.database.descriptions import DESCRIPTION_WAIT_NS, SplitInfo
+from raftdoc.database.resharding.rpcs import SURVEY
+from raftdoc.errors import NOT_NOW, Conflict, InvalidRequest, LimitReached, NotFound, Unavailable, UpgradeUnfinished
+from raftdoc.ids import CATALOG_GROUP
+from raftdoc.node.node import Node
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.outcomes import result_of
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import Request
+from raftdoc.routing.router import Router
+from raftdoc.sharding.placement import choose_all
+from raftdoc.sharding.splitting import lack_of_room, need_of_shards
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog.records import DatabaseRecord
+from raftdoc.statemachine.outcome import Outcome
+
+SPLITS_SINCE: Final = 3
+AUTO: Final = "auto"
+SETTLING_MS: Final = 10 * 60 * 1000
+"""After a split, or one that was cancelled, the next does not begin by itself for so long: loads have to settle."""
+
+
+class Splits:
+    def __init__(
+        self,
+        node: Node,
+        directory: Directory,
+        router: Router,
+        placements: Placements,
+        dispatcher: RpcDispatcher,
+        views: ClusterView,
+        node_groups_max: int,
+    ) -> None:
+        self._node = node
+        self._directory = directory
+        self._router = router
+        self._placements = placements
+        self._dispatcher = dispatcher
+        self._views = views
+        self._node_groups_max = node_groups_max
+
+    async def set_parts(self, request: Request, database: str, parts: object) -> Outcome:
+        """Begin to give a database so many shards, or with "auto" let it get more by itself. A number ends "auto".
+
+        Raises:
+            InvalidRequest: the number is not possible.
+            Conflict: the database is being restored, or split into another number of shards.
+            LimitReached: a node has no room, or would have too many groups.
+            Unavailable: too few nodes are up.
+            UpgradeUnfinished: the cluster version is below 3.
+        """
+        count = 0 if parts == AUTO else checked_options({"parts": parts}, others=f' or "{AUTO}"').get("parts", 1)
+        record = await self._record(request, database)
+        if not count or (count == max(1, len(record.parts)) and record.resharding.split is None):
+            command = commands.set_auto_split(record.group, is_auto=not count, idempotency=request.idempotency)
+        elif count > 1:
+            command = self._beginning(request, record, count)
+        elif record.parts:
+            detail = f"{database} has shards, and cannot become one group again: copy it with `raftdoc copy --parts 1`"
+            raise InvalidRequest(detail, pointer="/parts")
+        else:
+            raise Conflict(f"{database} is being split: cancel that to keep one group")
+        return await self._write(request, database, command)
+
+    async def cancel(self, request: Request, database: str) -> Outcome:
+        """Give up the split of a database. It keeps the shards that it has.
+
+        Raises:
+            Conflict: there is no split, or it has reached its switch.
+        """
+        record = await self._record(request, database)
+        command = commands.step_split(record.group, 0, "cancelled", "a user has cancelled it", key=request.idempotency)
+        return await self._write(request, database, command)
+
+    async def grow(self, record: DatabaseRecord, deadline_ns: int) -> None:
+        """Begin a split if the database needs more shards, and the nodes have room for them."""
+        if self._node.passed_time_ms() < record.resharding.ended_ms + SETTLING_MS:
+            return
+        need = need_of_shards(self._views.view(), record.parts or (record.group,))
+        if need is not None:
+            request = self._dispatcher.own_request(deadline_ns)
+            # The next look tries again: a node may have been added by then, or a restore may have ended.
+            with suppress(LimitReached, Conflict):
+                await self._write(request, record.name, self._beginning(request, record, *need))
+
+    async def progress(self, request: Request, database: str, split: SplitInfo | None) -> SplitInfo | None:
+        """Return the description of a split with the number of copied documents, if all groups tell it soon."""
+        record = self._directory.database(database)
+        if split is None or split.state != "copying" or record is None or record.resharding.split is None:
+            return split
+        old, new = record.parts or (record.group,), record.resharding.split.parts
+        own = self._dispatcher.own_request(min(request.deadline_ns, self._node.clock.now_ns() + DESCRIPTION_WAIT_NS))
+        try:
+            surveys = await self._dispatcher.do_in_each((*old, *new), SURVEY, own, database, False)
+        except (*NOT_NOW, NotFound):
+            return split
+        counts = [survey.document_count for survey in surveys]
+        total = sum(counts[: len(old)])
+        return split._replace(done=min(total, sum(counts[len(old) :])), total=total)
+
+    def _beginning(self, request: Request, record: DatabaseRecord, count: int, reason: str = "") -> bytes:
+        view = self._views.view()
+        placements = choose_all(view, record.replica_count, count)
+        # With a split under way, the catalog places nothing: it only says whether this is the same one.
+        if record.resharding.split is None:
+            if not placements or 2 * len(placements[0][0]) <= len(record.placement):
+                raise Unavailable("too few nodes can take new shards: the others are down or drained")
+            if lack := lack_of_room(view, record.parts or (record.group,), [nodes for nodes, _ in placements]):
+                raise LimitReached(f"there is no room for a split: {lack}. Add nodes, or make room")
+        return commands.begin_split(
+            record.group, record.layout, placements, self._node_groups_max, reason, idempotency=request.idempotency
+        )
+
+    async def _record(self, request: Request, database: str) -> DatabaseRecord:
+        record = await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
+        request.check_bound(database, record.group)
+        if self._directory.level < SPLITS_SINCE:
+            raise UpgradeUnfinished(SPLITS_SINCE, self._directory.level)
+        return record
+
+    async def _write(self, request: Request, database: str, command: bytes) -> Outcome:
+        sender = Request(request.deadline_ns, caller=request.caller)
+        has_key = request.idempotency is not None
+        outcome = await self._router.write(CATALOG_GROUP, command, request.deadline_ns, has_key=has_key, request=sender)
+        request.take_in_entry(CATALOG_GROUP, outcome)
+        return result_of(outcome, {"database": database})

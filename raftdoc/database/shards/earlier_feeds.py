@@ -1,0 +1,132 @@
+"""Feeds across a split: a token of an earlier layout reads the old groups to their end, then the next ones.
+
+The change logs of the new shards begin where those of the old groups end. The copy is in neither. So no change is
+missing, and none comes twice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from raftdoc.database.changes.batches import EVERYTHING, Batch, Event, FeedBatch
+from raftdoc.database.changes.joining import join
+from raftdoc.database.changes.rpcs import DRAIN
+from raftdoc.database.changes.scope import Scope
+from raftdoc.database.changes.token import REPLACED, Reached, is_in_epoch, joint_epoch_of
+from raftdoc.document.shard_hash import spans
+from raftdoc.errors import Compacted, DatabaseReplaced
+from raftdoc.ids import GroupId
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.catalog.records import DatabaseRecord
+from raftdoc.statemachine.changes.retention import end_of
+
+
+class EarlierFeeds:
+    def __init__(self, dispatcher: RpcDispatcher) -> None:
+        self._dispatcher = dispatcher
+
+    async def oldest(
+        self, request: Request, record: DatabaseRecord, scope: Scope
+    ) -> tuple[int, tuple[Reached, ...]] | None:
+        """Return the earliest layout from which all changes are kept, and where its feed begins. None: the present."""
+        layouts, number = record.resharding.layouts, record.layout
+        while number and not layouts[number - 1].is_forgotten:
+            shards = (record.parts if number == record.layout else layouts[number].parts), layouts[number - 1].starts
+            try:
+                await self._ask(request, record, scope, shards[0], [Reached(end_of(index)) for index in shards[1]])
+            except Compacted:
+                break
+            number -= 1
+        if number == record.layout:
+            return None
+        groups = record.group, *layouts[number].parts
+        return number, tuple(map(start_of, await self._ask(request, record, scope, groups, ["start"] * len(groups))))
+
+    async def follow(
+        self,
+        request: Request,
+        record: DatabaseRecord,
+        number: int,
+        scope: Scope,
+        epoch: bytes | None,
+        reached: Sequence[Reached],
+    ) -> FeedBatch | tuple[Reached, ...]:
+        """Return what comes next in an earlier layout; at its end, where the feed is in the next one.
+
+        Raises:
+            Compacted: it is no longer kept.
+            DatabaseReplaced: a group has lost the end of its log.
+        """
+        layout = record.resharding.layouts[number]
+        if layout.is_forgotten:
+            raise Compacted(0, 0, "the changes that follow are no longer kept: begin again, without a token")
+        groups, ends = (record.group, *layout.parts), [*map(end_of, layout.ends)]
+        until = _until(scope, groups, ends, reached)
+        in_group = Scope(scope.subject._replace(shard_count=len(layout.parts)))
+        answers = await self._ask(request, record, in_group, groups, reached)
+        epoch = _checked_epoch(record, number, epoch, answers)
+        batches = [*map(_up_to, answers, reached, until or ends)]
+        batch, now = batches[0].batch, [each.batch.reached for each in batches]
+        if layout.parts:
+            batch, now, _ = join((None, *[span.lo for span in spans(len(layout.parts))]), reached, batches)  # type: ignore[assignment]
+        is_over = all(each.position >= end for each, end in zip(now, until or ends, strict=True))
+        if is_over and until:
+            return FeedBatch(epoch, Batch((*batch.events, Event("end", batch.reached)), batch.reached))
+        if batch.events or not is_over:
+            # Beyond the ends: the next layout follows them.
+            return FeedBatch(epoch, batch, ends=tuple([end + 1 for end in ends]))
+        watermarks = [each.watermark for each in (now[1:] or now)]
+        starts = zip(layout.starts, _watermarks(watermarks, len(layout.starts)), strict=True)
+        return Reached(now[0].position, now[0].watermark), *[Reached(end_of(index), mark) for index, mark in starts]
+
+    async def _ask(
+        self, request: Request, record: DatabaseRecord, scope: Scope, groups: Sequence[GroupId], since: Sequence[object]
+    ) -> list[FeedBatch]:
+        # The documents that a snapshot has yet to report are in the present shards.
+        scope = Scope(scope.subject._replace(until=(), is_put_off=True))
+        ask = self._dispatcher.do_in
+        return await fan_out(
+            ask(group, DRAIN, request, record.name, scope, each, 0) for group, each in zip(groups, since, strict=True)
+        )
+
+
+def _until(scope: Scope, groups: Sequence[GroupId], ends: Sequence[int], reached: Sequence[Reached]) -> list[int]:
+    """Return where a feed is to end in each group, if that is a state of their layout."""
+    until = [end for group in groups if (end := scope.end(group)) is not None]
+    is_within = len(until) == len(groups) and until[0] < ends[0]
+    return until if is_within and all(each.watermark is None for each in reached) else []
+
+
+def _checked_epoch(record: DatabaseRecord, number: int, epoch: bytes | None, answers: Sequence[FeedBatch]) -> bytes:
+    epochs = [each.epoch for each in answers]
+    now = epochs[0] if len(epochs) == 1 else joint_epoch_of(record.group, record.created_ms, epochs, number)
+    if epoch is not None and not all(is_in_epoch(epoch, group, each) for group, each in enumerate(epochs)):
+        raise DatabaseReplaced(REPLACED)
+    return now
+
+
+def _up_to(answer: FeedBatch, start: Reached, end: int) -> FeedBatch:
+    """Return what a group reports up to a position. The primary shard goes on behind it, in the next layout."""
+    batch = answer.batch
+    if batch.reached.position < end:
+        return answer
+    events = tuple([event for event in batch.events if event.reached.position <= end])
+    last = batch.reached if len(events) == len(batch.events) else events[-1].reached if events else start
+    return FeedBatch(answer.epoch, Batch(events, Reached(max(end, start.position), last.watermark)), EVERYTHING)
+
+
+def _watermarks(old: Sequence[tuple[str, bytes] | None], shard_count: int) -> list[tuple[str, bytes] | None]:
+    """Return up to where a snapshot has reported all documents of each new shard. None: it has reported all."""
+    unfinished = [(span, mark) for span, mark in zip(spans(len(old)), old, strict=True) if mark is not None]
+    return [
+        min([mark for span, mark in unfinished if span.lo < new.hi and new.lo < span.hi], default=None)
+        for new in spans(shard_count)
+    ]
+
+
+def start_of(answer: FeedBatch) -> Reached:
+    """Return where a group's feed has begun, from what it has reported first."""
+    batch = answer.batch
+    return Reached(batch.events[0].reached.position - 1 if batch.events else batch.reached.position)

@@ -1,0 +1,136 @@
+"""Looks for an idempotency key in the groups that had a database's documents before a split.
+
+New shards begin without idempotency records. The old groups keep theirs, and write no document any more. So what they
+say of a key is final: either they have done the request, or a share of it, or they never will.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple, TypeVar
+
+from raftdoc.database.descriptions import RequestStatus
+from raftdoc.database.rpcs import EARLIER_REQUEST
+from raftdoc.errors import KeyExpired, KeyReused, NotFound
+from raftdoc.ids import GroupId
+from raftdoc.limits import IDEMPOTENCY_KEY_AHEAD_MS_MAX
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.outcomes import error_of
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.catalog.records import DatabaseRecord
+from raftdoc.statemachine.idempotency.records import PART_MARK, uuid7_time_ms
+from raftdoc.statemachine.outcome import Idempotency
+from raftdoc.statemachine.shards.service import is_claim
+
+T = TypeVar("T")
+
+
+class Earlier(NamedTuple):
+    """Where an earlier attempt at a request has left records."""
+
+    layout: int
+    groups: tuple[GroupId, ...]
+    """The shards of that layout; or only the primary shard, if that has done the request or decided about it."""
+    statuses: dict[GroupId, RequestStatus]
+    """Of those that know the key. There is at least one."""
+    is_on_primary: bool = False
+
+    @property
+    def group(self) -> GroupId:
+        """The group that has done a request of one command."""
+        return next(iter(self.statuses))
+
+    @property
+    def status(self) -> RequestStatus:
+        return self.statuses[self.group]
+
+
+def key_of_rest(key: str, layout: int) -> str:
+    """Return the key under which later shards do what the groups of a layout have left of a request."""
+    return f"{key}{PART_MARK}s{layout}"
+
+
+class Predecessors:
+    def __init__(
+        self, directory: Directory, placements: Placements, dispatcher: RpcDispatcher, time_ms: Callable[[], int]
+    ) -> None:
+        self._directory = directory
+        self._placements = placements
+        self._dispatcher = dispatcher
+        self._time_ms = time_ms
+
+    def may_know(self, database: str, key: Idempotency) -> bool:
+        """Return whether a key may have been used before the last split."""
+        record = self._directory.database(database) if database in self._directory.resharded else None
+        return record is not None and bool(self._layouts_of(record, key))
+
+    async def run(self, request: Request, database: str, act: Callable[[Earlier | None], Awaitable[T]]) -> T:
+        """Return the result of a write. `act` gets where an earlier attempt was; None: the present shards do it.
+
+        Raises:
+            Resharded: a split came between the look and the write. `Placements.in_newest` begins again.
+            KeyReused, KeyExpired: the old groups refuse the key.
+        """
+        key = request.idempotency
+        if key is None or request.layout is not None:
+            return await act(None)
+        record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+        earlier = await self._find(request, record, key) if record.resharding.layouts else None
+        request.layout = record.layout
+        try:
+            return await act(earlier)
+        finally:
+            request.layout = None
+
+    def _layouts_of(self, record: DatabaseRecord, key: Idempotency) -> list[int]:
+        """Return the earlier layouts that may have taken a key, and in which it has not expired."""
+        first_ms = uuid7_time_ms(key.key)
+        first_ms = self._time_ms() - key.retention_ms if first_ms is None else first_ms
+        layouts = enumerate(record.resharding.layouts)
+        return [number for number, each in layouts if first_ms <= each.ended_ms + IDEMPOTENCY_KEY_AHEAD_MS_MAX]
+
+    async def _find(self, request: Request, record: DatabaseRecord, key: Idempotency) -> Earlier | None:
+        numbers, layouts = self._layouts_of(record, key), record.resharding.layouts
+        if not numbers:
+            return None
+        asked = {
+            group: number + 1
+            for number in numbers
+            if not layouts[number].is_forgotten
+            for group in layouts[number].parts
+        }
+        asked[record.group] = record.layout
+        answers = await fan_out(self._ask(request, record.name, key, *each) for each in asked.items())
+        known = {group: each for group, each in zip(asked, answers, strict=True) if isinstance(each, RequestStatus)}
+        if any(status.fingerprint != key.fingerprint for status in known.values()):
+            raise error_of(KeyReused.code, {})
+        for number in numbers:
+            if statuses := {group: known[group] for group in layouts[number].parts if group in known}:
+                return Earlier(number, layouts[number].parts, statuses)
+        if known:
+            return Earlier(0, (record.group,), known, is_on_primary=True)
+        is_forgotten = uuid7_time_ms(key.key) is not None and any(layouts[number].is_forgotten for number in numbers)
+        if is_forgotten or any(isinstance(each, KeyExpired) for each in answers):
+            raise error_of(KeyExpired.code, {})
+        return None
+
+    async def _ask(
+        self, request: Request, database: str, key: Idempotency, group: GroupId, next_layout: int
+    ) -> RequestStatus | KeyExpired | None:
+        own = self._dispatcher.own_step(request)
+        try:
+            status = await self._dispatcher.do_in(group, EARLIER_REQUEST, own, database, key.key, next_layout)
+        except KeyExpired as error:
+            return error
+        except NotFound as error:
+            if error.what != "request":
+                raise
+            return None
+        if is_claim(status.outcome.data):
+            return None
+        # The answer to the retry depends on this state.
+        request.take_in(own)
+        return status

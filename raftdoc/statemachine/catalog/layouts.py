@@ -1,0 +1,63 @@
+"""What the catalog keeps of the splits of a database. A *layout* is the list of its shards; the first has number 0."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, Literal, NamedTuple
+
+from raftdoc.ids import GroupId, Index
+
+SplitState = Literal["copying", "frozen", "switching", "cancelled"]
+
+
+class Split(NamedTuple):
+    """A split that is under way."""
+
+    parts: tuple[GroupId, ...]
+    """The new shards, in the order of their hash ranges."""
+    state: SplitState
+    begun_ms: int
+    reason: str
+    """Why it began by itself. Empty: a user has asked for it."""
+
+
+class Layout(NamedTuple):
+    """The shards that a database had until a split."""
+
+    parts: tuple[GroupId, ...]
+    """Empty: it had one group."""
+    ends: tuple[Index, ...]
+    """The last entry of this layout in the primary shard, then in each shard."""
+    starts: tuple[Index, ...]
+    """The entry with which each shard of the next layout was opened."""
+    ended_ms: int
+    """The latest log time at which one of its groups retired."""
+    keep_ms: int
+    """For how long its groups kept their changes."""
+    is_forgotten: bool = False
+    """Its shards were removed."""
+
+
+class Resharding(NamedTuple):
+    is_auto: bool = False
+    """The database gets more shards by itself."""
+    ticket: int = 0
+    """Rises with each split, and with each attempt at its switch."""
+    split: Split | None = None
+    layouts: tuple[Layout, ...] = ()
+    """The earlier layouts, by their numbers."""
+    note: str = ""
+    """What the split waits for. After its end: why it was given up, or why it began by itself."""
+    ended_ms: int = 0
+    """When the last split ended, in either way."""
+    has_failed: bool = False
+    """Whether it was cancelled."""
+
+    @classmethod
+    def decode(cls, fields: Sequence[Any]) -> Resharding:
+        found = cls(*fields)
+        layouts = tuple([Layout(*each) for each in found.layouts])
+        return found._replace(split=found.split and Split(*found.split), layouts=layouts)
+
+
+NEVER_SPLIT: Final = Resharding()

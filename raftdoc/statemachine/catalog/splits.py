@@ -1,0 +1,127 @@
+"""Applies the catalog's commands about splits: see `database.resharding`.
+
+    BEGIN_SPLIT -> copying <-> frozen -> switching -> END_SPLIT: the new shards serve
+                      `----------+-----> cancelled -> END_SPLIT: they are removed
+
+Each way into `frozen` gives the split a new ticket. A coordinator that was deposed has an old one, and changes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from raftdoc.limits import GROUPS_MAX
+from raftdoc.statemachine.catalog.handlers import crowd_of, group_count, still_there
+from raftdoc.statemachine.catalog.layouts import Layout, Split
+from raftdoc.statemachine.catalog.records import RESTORING, DatabaseRecord, ShardRecord
+from raftdoc.statemachine.catalog.slice import CatalogSlice
+from raftdoc.statemachine.commands import encode_options
+from raftdoc.statemachine.commands.ops import Command
+from raftdoc.statemachine.dispatch import Handler
+from raftdoc.statemachine.outcome import OK, Outcome
+
+WAYS: Final = frozenset(
+    {
+        ("copying", "frozen"),
+        ("frozen", "copying"),
+        ("frozen", "switching"),
+        ("copying", "cancelled"),
+        ("frozen", "cancelled"),
+    }
+)
+
+
+def _of_database(handler: Callable[[CatalogSlice, DatabaseRecord, Command], Outcome]) -> Handler[CatalogSlice]:
+    """Return a handler that looks up the open database whose primary shard is in the first field."""
+
+    def handle(target: CatalogSlice, command: Command) -> Outcome:
+        known = target.group(command[3])
+        if not isinstance(known, DatabaseRecord) or known.state != "open":
+            return Outcome("database_not_found", time_ms=target.staged.time_ms)
+        return handler(target, known, command)._replace(time_ms=target.staged.time_ms)
+
+    return handle
+
+
+def _conflict(detail: str) -> Outcome:
+    return Outcome("conflict", data={"detail": detail})
+
+
+@_of_database
+def begin_split(target: CatalogSlice, known: DatabaseRecord, command: Command) -> Outcome:
+    _, _, _, _, layout, placements, groups_max, reason = command
+    history, running = known.resharding, known.resharding.split
+    if RESTORING in known.options:
+        return _conflict(f"{known.name} is being restored: wait for the end, or restore it with --parts")
+    if running is not None:
+        if running.state != "cancelled" and len(running.parts) == len(placements):
+            return Outcome(OK)
+        return _conflict(f"{known.name} is being split into {len(running.parts)} shards: wait, or cancel that first")
+    if layout != known.layout:
+        return _conflict(f"{known.name} has just got other shards: look at it, and ask again if they are too few")
+    if group_count(target) + len(placements) > GROUPS_MAX:
+        return Outcome("limit_reached")
+    if crowd := crowd_of(target, [nodes for nodes, _ in placements], groups_max):
+        return Outcome("limit_reached", data={"detail": crowd})
+    parts = tuple([target.take_group() for _ in placements])
+    for shard, (nodes, leader) in zip(parts, placements, strict=True):
+        target.set_group(ShardRecord(shard, known.group, *still_there(target, nodes, leader), known.replica_count))
+    split = Split(parts, "copying", target.staged.time_ms, reason)
+    history = history._replace(
+        split=split, ticket=history.ticket + 1, is_auto=history.is_auto and bool(reason), note=""
+    )
+    target.set_database(known._replace(resharding=history))
+    return Outcome(OK, created=True)
+
+
+@_of_database
+def step_split(target: CatalogSlice, known: DatabaseRecord, command: Command) -> Outcome:
+    _, _, _, _, ticket, state, note = command
+    history, split = known.resharding, known.resharding.split
+    # A user cancels whatever attempt is under way.
+    is_meant = ticket == history.ticket or (state == "cancelled" and not ticket)
+    if split is None or not is_meant:
+        return _conflict(f"{known.name} is not being split")
+    if split.state != state and (split.state, state) not in WAYS:
+        return _conflict(f"the split of {known.name} cannot be {state} any more: it is {split.state}")
+    ticket = history.ticket + (state == "frozen")
+    history = history._replace(split=split._replace(state=state), ticket=ticket, note=note)
+    target.set_database(known._replace(resharding=history))
+    return Outcome(OK, data=ticket)
+
+
+@_of_database
+def end_split(target: CatalogSlice, known: DatabaseRecord, command: Command) -> Outcome:
+    _, _, _, _, ticket, ends, starts, retired_ms, keep_ms = command
+    history, split, time_ms = known.resharding, known.resharding.split, target.staged.time_ms
+    if split is None or ticket != history.ticket or split.state != ("switching" if ends else "cancelled"):
+        return _conflict(f"the split of {known.name} is not at its end")
+    history = history._replace(split=None, ended_ms=time_ms, has_failed=not ends)
+    if ends:
+        retired = Layout(known.parts, ends, starts, retired_ms, keep_ms)
+        history = history._replace(layouts=(*history.layouts, retired), note=split.reason)
+        options = encode_options(known.options | {"parts": len(split.parts)})
+        known = known._replace(parts=split.parts, options_json=options)
+    else:
+        for shard in split.parts:
+            target.remove_shard(shard)
+    target.set_database(known._replace(resharding=history))
+    return Outcome(OK)
+
+
+@_of_database
+def set_auto_split(target: CatalogSlice, known: DatabaseRecord, command: Command) -> Outcome:
+    target.set_database(known._replace(resharding=known.resharding._replace(is_auto=command[4])))
+    return Outcome(OK)
+
+
+@_of_database
+def forget_layout(target: CatalogSlice, known: DatabaseRecord, command: Command) -> Outcome:
+    number, layouts = command[4], list(known.resharding.layouts)
+    if not layouts[number].is_forgotten:
+        for shard in layouts[number].parts:
+            target.remove_shard(shard)
+        layouts[number] = layouts[number]._replace(is_forgotten=True)
+        target.set_database(known._replace(resharding=known.resharding._replace(layouts=tuple(layouts))))
+    return Outcome(OK)

@@ -1,0 +1,117 @@
+"""Encodes the commands that give a database other shards: see `database.resharding`. All may be applied twice."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from raftdoc.document.shard_hash import HashRange
+from raftdoc.ids import GroupId, Index, NodeId
+from raftdoc.statemachine.commands.envelope import encode
+from raftdoc.statemachine.commands.ops import Op
+from raftdoc.statemachine.commands.shards import Described
+from raftdoc.statemachine.outcome import Idempotency
+
+# A new shard --------------------------------------------------------------------------------------
+
+
+def fill(span: HashRange, positions: Sequence[int]) -> bytes:
+    """Have a new group take copies for a range of hashes, from these positions of the old groups' change logs on."""
+    return encode(Op.FILL, None, span.lo, span.hi - 1, tuple(positions))
+
+
+def shape(
+    ticket: int,
+    as_of: Index,
+    next_collection_id: int,
+    collections: Sequence[tuple[str, Described]],
+    failures: Sequence[tuple[int, str, str]],
+) -> bytes:
+    """Give a new shard exactly the collections of the primary shard. Outcome: ok; outdated."""
+    return encode(Op.SHAPE, None, ticket, as_of, next_collection_id, tuple(collections), tuple(failures))
+
+
+def copy_in(source: int, since: Sequence[Any], until: Sequence[Any], share: bytes) -> bytes:
+    """Store a new shard's share of a step between two cursors. Outcome: ok; outdated; unshaped."""
+    return encode(Op.COPY_IN, None, source, tuple(since), tuple(until), share)
+
+
+def open_shard(retirements: Sequence[Sequence[Any]], epoch: int, leases: Sequence[tuple[str, int]]) -> bytes:
+    """Have a new shard serve. The primary shard's retirement comes first. Outcome: ok, data = its first index."""
+    return encode(Op.OPEN_SHARD, None, tuple(retirements), epoch, tuple(leases))
+
+
+# An old group -------------------------------------------------------------------------------------
+
+
+def freeze(ticket: int) -> bytes:
+    """Have writes wait. Outcome: ok; outdated (the ticket was given up)."""
+    return encode(Op.FREEZE, None, ticket)
+
+
+def thaw(ticket: int) -> bytes:
+    """Give up a ticket, and all before it."""
+    return encode(Op.THAW, None, ticket)
+
+
+def retire(ticket: int, layout: int) -> bytes:
+    """Give the documents up to the shards of a layout.
+
+    Outcome: ok, data = [retirement, epoch, the epochs of its leases]; outdated (a later layout has begun).
+    """
+    return encode(Op.RETIRE, None, ticket, layout)
+
+
+def recall(idempotency: Idempotency) -> bytes:
+    """Ask for the outcome that a group remembers under a key. Outcome: that one, or moved, which is not remembered."""
+    return encode(Op.RECALL, idempotency, None)
+
+
+# The catalog --------------------------------------------------------------------------------------
+
+
+def begin_split(
+    group: GroupId,
+    layout: int,
+    placements: Sequence[tuple[Sequence[NodeId], NodeId]],
+    node_groups_max: int,
+    reason: str = "",
+    *,
+    idempotency: Idempotency | None = None,
+) -> bytes:
+    """Create the next shards of the database with this primary shard. `reason` is empty if a user asks for them.
+
+    Outcome: ok, created or not; database_not_found; conflict; limit_reached.
+    """
+    return encode(Op.BEGIN_SPLIT, idempotency, group, layout, tuple(placements), node_groups_max, reason)
+
+
+def step_split(group: GroupId, ticket: int, state: str, note: str = "", *, key: Idempotency | None = None) -> bytes:
+    """Bring a split to another state, if it still has this ticket.
+
+    Outcome: ok, data = its ticket now; database_not_found; conflict.
+    """
+    return encode(Op.STEP_SPLIT, key, group, ticket, state, note)
+
+
+def end_split(
+    group: GroupId,
+    ticket: int,
+    ends: Sequence[Index] = (),
+    starts: Sequence[Index] = (),
+    *,
+    ended_ms: int = 0,
+    keep_ms: int = 0,
+) -> bytes:
+    """Route requests to the new shards; or remove them, if the split was cancelled. Outcome: as of `step_split`."""
+    return encode(Op.END_SPLIT, None, group, ticket, tuple(ends), tuple(starts), ended_ms, keep_ms)
+
+
+def set_auto_split(group: GroupId, *, is_auto: bool, idempotency: Idempotency | None = None) -> bytes:
+    """Say whether a database gets more shards by itself. Outcome: ok; database_not_found."""
+    return encode(Op.SET_AUTO_SPLIT, idempotency, group, is_auto)
+
+
+def forget_layout(group: GroupId, layout: int) -> bytes:
+    """Remove the retired groups of a layout. Outcome: ok; database_not_found."""
+    return encode(Op.FORGET_LAYOUT, None, group, layout)

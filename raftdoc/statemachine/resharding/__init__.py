@@ -1,0 +1,12 @@
+"""What the groups of a database do while it gets other shards. `database.resharding` has the protocol.
+
+    state      the stored record of a group's part in a split
+    export     reads the next step of the copy from an old group
+    filling    FILL, SHAPE, COPY_IN and OPEN_SHARD, in a new shard
+    retiring   FREEZE, THAW and RETIRE, in an old group
+    survey     what the coordinator of a split learns of a group
+
+Where it is decided:
+- which collections stay in the primary shard: `state.stays_whole`
+- which step of the copy a new shard takes: `filling.copy_in`
+"""

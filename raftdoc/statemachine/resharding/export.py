@@ -1,0 +1,130 @@
+"""Reads the next step of a split's copy from one state of an old group.
+
+A step has documents as they are stored now: those that the change log names behind a cursor, then the next ones above
+its watermark. The log gives only ids. So a step may be applied twice, or after a later one was lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from raftdoc.document.shard_hash import hash_of, shard_of
+from raftdoc.ids import Index
+from raftdoc.limits import KIB, MIB
+from raftdoc.statemachine.changes.log import decode_change
+from raftdoc.statemachine.changes.retention import end_of
+from raftdoc.statemachine.claims.keys import claims_of
+from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
+from raftdoc.statemachine.commands.claims import Holding
+from raftdoc.statemachine.resharding.state import ALL_SCANNED, Cursor, stays_whole
+from raftdoc.statemachine.shards.service import distribution_of
+from raftdoc.storage.engine import EngineSnapshot
+from raftdoc.storage.keyspace import COLLECTION_ID_BYTES, HEAD_BYTES, GroupKeys, KeyKind, change_position, prefix_stop
+
+STEP_BYTES: Final = 256 * KIB
+"""The size of the documents that a step scans. It ends with the one that reaches this."""
+CHANGED_BYTES_MAX: Final = MIB
+"""The same of the changes that it follows."""
+RECORD_BYTES: Final = 128
+"""What each document counts besides its bytes."""
+
+
+class Step(NamedTuple):
+    until: Cursor
+    shares: tuple[bytes, ...]
+    """For each new shard, in msgpack: [[collection id, [id key, stored value or nil, ...]]]; [[table, claims]]; and
+    all tables of claims that the old group knows. A table is a collection id and a table id."""
+    change_count: int
+    """How many changes it has followed."""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the new shards have the state that it was read from, once they have applied it."""
+        return self.until.watermark == ALL_SCANNED and self.until.position == end_of(self.until.as_of)
+
+
+class Export:
+    """One state of an old group, for one step. A thread may read it. The code that created it must close it."""
+
+    def __init__(
+        self,
+        snapshot: EngineSnapshot,
+        keys: GroupKeys,
+        collections: Mapping[str, Collection],
+        index: Index,
+        *,
+        is_sharded: bool,
+    ) -> None:
+        self._snapshot = snapshot
+        self._keys = keys
+        self._index = index
+        self._moving = {each.id: each for each in collections.values() if not stays_whole(each, is_sharded=is_sharded)}
+
+    def step(self, since: Cursor, shard_count: int) -> Step:
+        """Return what follows a cursor. The change log must have all changes behind it."""
+        found: dict[int, dict[bytes, bytes | None]] = {}
+        position, change_count = self._follow(since, found)
+        # The scan waits for the log, so that the copy is one state of the documents as often as possible.
+        watermark = self._scan(since.watermark, found) if position == end_of(self._index) else since.watermark
+        return Step(Cursor(position, watermark, self._index), self._divide(found, shard_count), change_count)
+
+    def close(self) -> None:
+        self._snapshot.close()
+
+    def _follow(self, since: Cursor, found: dict[int, dict[bytes, bytes | None]]) -> tuple[int, int]:
+        """Add the changed documents. Return the position that was reached, and the number of changes."""
+        keys, byte_count, count = self._keys, 0, 0
+        for key, record in self._snapshot.scan(keys.change(since.position + 1), keys.kind_range(KeyKind.CHANGE)[1]):
+            if byte_count >= CHANGED_BYTES_MAX:
+                return change_position(key) - 1, count
+            change, _ = decode_change(change_position(key), record)
+            byte_count, count = byte_count + RECORD_BYTES + len(change.id_key), count + 1
+            if not change.id_key or change.collection_id not in self._moving:
+                continue
+            # Safety: also above the watermark. A shard may be further than this cursor.
+            value = self._snapshot.get(keys.document(change.collection_id, change.id_key))
+            found.setdefault(change.collection_id, {})[change.id_key] = value
+            byte_count += len(value or b"")
+        return end_of(self._index), count
+
+    def _scan(self, watermark: bytes, found: dict[int, dict[bytes, bytes | None]]) -> bytes:
+        """Add the next documents above a watermark, and return the new one."""
+        behind, byte_count = self._keys.prefix(KeyKind.DOCUMENT) + watermark + b"\0", 0
+        for id_, collection in sorted(self._moving.items()):
+            start, stop = max(behind, collection.prefix), prefix_stop(collection.prefix)
+            for key, value in self._snapshot.scan(start, stop) if start < stop else ():
+                found.setdefault(id_, {})[key[HEAD_BYTES + COLLECTION_ID_BYTES :]] = value
+                byte_count += RECORD_BYTES + len(value)
+                if byte_count >= STEP_BYTES:
+                    return key[HEAD_BYTES:]
+        return ALL_SCANNED
+
+    def _divide(self, found: Mapping[int, Mapping[bytes, bytes | None]], shard_count: int) -> tuple[bytes, ...]:
+        shares: list[dict[int, list[bytes | None]]] = [{} for _ in range(shard_count)]
+        for id_, documents in found.items():
+            near = distribution_of(self._moving[id_].options).near
+            for id_key, value in documents.items():
+                shares[shard_of(hash_of(id_key, near), shard_count)].setdefault(id_, []).extend((id_key, value))
+        claims, tables = self._claims(found, shard_count), self._tables()
+        return tuple(
+            [msgpack.packb(([*share.items()], its, tables)) for share, its in zip(shares, claims, strict=True)]
+        )
+
+    def _claims(self, found: Mapping[int, Mapping[bytes, bytes | None]], shard_count: int) -> list[list[Any]]:
+        """Return the claims that each new shard has to list for these documents. It may list too many."""
+        claims: list[dict[tuple[int, int], list[Holding]]] = [{} for _ in range(shard_count)]
+        for id_, documents in found.items():
+            if not any(index.definition.rejects_duplicates for index in self._moving[id_].indexes):
+                continue
+            bodies = [(key, value[DOCUMENT_HEADER.size :]) for key, value in documents.items() if value is not None]
+            for table, holdings in claims_of(self._moving[id_], bodies).items():
+                for holding in holdings:
+                    its = claims[shard_of(hash_of(holding[0]), shard_count)]
+                    its.setdefault((id_, table.table_id), []).append(holding)
+        return [[*each.items()] for each in claims]
+
+    def _tables(self) -> list[tuple[int, int]]:
+        return [(id_, table.table_id) for id_, each in self._moving.items() for table in claims_of(each, ())]

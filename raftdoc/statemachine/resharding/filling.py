@@ -1,0 +1,184 @@
+"""Applies the commands that fill a new shard, and open it. Each of them may come twice, and late."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgpack
+
+from raftdoc.document.shard_hash import HashRange
+from raftdoc.statemachine.changes.handlers import set_changes
+from raftdoc.statemachine.claims.handlers import list_claims
+from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
+from raftdoc.statemachine.commands import ChangesAction, Described, Op
+from raftdoc.statemachine.commands.claims import TableRef
+from raftdoc.statemachine.commands.ops import Command
+from raftdoc.statemachine.database_slice import REVISIONS_BEGIN_NAME, DatabaseSlice, documents_name
+from raftdoc.statemachine.effort import DOCUMENT
+from raftdoc.statemachine.fencing.output_leases import take_over_epochs
+from raftdoc.statemachine.indexes.batches import add_together
+from raftdoc.statemachine.indexes.handlers import remove_index
+from raftdoc.statemachine.indexes.maintenance import maintain
+from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.resharding.state import UNINVOLVED, Cursor, Participation, Retirement, Stage
+from raftdoc.statemachine.shards.handlers import align_collection
+from raftdoc.statemachine.shards.service import Service, distribution_of
+
+OUTDATED: Final = "outdated"
+"""The code for a command that does not fit how far the shard is. Its sender has to look again."""
+UNSHAPED: Final = "unshaped"
+"""The code for a step that was read with other collections or unique indexes than the shard knows."""
+
+
+def fill(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, first, last, positions = command
+    if target.service is None and not target.collections():
+        target.set_service(Service(HashRange(first, last + 1)))
+        target.set_participation(Participation(Stage.FILLING, cursors=tuple(map(Cursor, positions))))
+    return Outcome(OK, time_ms=target.staged.time_ms)
+
+
+def shape(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, ticket, as_of, next_id, collections, failures = command
+    own, time_ms = target.participation, target.staged.time_ms
+    if own.stage != Stage.FILLING or (ticket, as_of) < own.shaped:
+        return Outcome(OUTDATED, time_ms=time_ms)
+    _take_names(target, {described[0]: name for name, described in collections})
+    failed = {(id_, name): reason for id_, name, reason in failures}
+    before = _tables(target)
+    for name, described in collections:
+        _shape(target, name, described, failed)
+    if any(before.get(table) != index_id for table, index_id in _tables(target).items()):
+        # Safety: the documents that were copied so far lack their claims in this table. The scan begins again.
+        own = own._replace(cursors=tuple([cursor._replace(watermark=b"") for cursor in own.cursors]))
+    target.set_participation(own._replace(shaped=(ticket, as_of), next_collection_id=next_id))
+    return Outcome(OK, time_ms=time_ms)
+
+
+def _tables(target: DatabaseSlice) -> dict[tuple[int, int], int]:
+    """Return the id of each index whose claims have to be complete, by its collection id and table id."""
+    return {
+        (collection.id, index.claims.id): index.definition.id
+        for collection in target.collections().values()
+        for index in collection.indexes
+        if index.claims is not None and index.definition.state != "failed"
+    }
+
+
+def _take_names(target: DatabaseSlice, names: dict[int, str]) -> None:
+    """Keep only the collections with these ids, under these names."""
+    renamed = []
+    for name in sorted(target.collections()):
+        collection = target.collection(name)
+        assert collection is not None, name
+        if collection.id not in names:
+            target.drop_collection(collection)
+        elif names[collection.id] != name:
+            # Two collections may have swapped their names. No user's name has a NUL.
+            target.rename_collection(collection, f"\0{collection.id}")
+            renamed.append(collection)
+    for collection in renamed:
+        target.rename_collection(collection, names[collection.id])
+
+
+def _shape(target: DatabaseSlice, name: str, described: Described, failed: dict[tuple[int, str], str]) -> None:
+    """Give a collection its options and indexes. An index is failed here only if it is in an old group."""
+    id_, known = described[0], target.collection(name)
+    if known is not None and known.document_count and distribution_of(described[2]).is_whole:
+        target.drop_documents(known)
+        for index in known.indexes:
+            remove_index(target, known, index)
+    for index in () if known is None else known.indexes:
+        # It has met versions of documents that never existed together. It is added again, and built.
+        if known is not None and index.definition.state == "failed" and (id_, index.definition.name) not in failed:
+            remove_index(target, known, index)
+    align_collection(target, name, described)
+    collection = target.collection(name)
+    assert collection is not None, name
+    for index in collection.indexes:
+        if index.definition.state != "failed" and (reason := failed.get((id_, index.definition.name))) is not None:
+            target.fail_index(collection, index, reason)
+
+
+def copy_in(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, source, since, until, share = command
+    own, time_ms = target.participation, target.staged.time_ms
+    since, until = Cursor(*since), Cursor(*until)
+    # Safety: a step of an earlier state would undo what the coordinator has verified.
+    if own.stage != Stage.FILLING or not own.cursors[source].reaches(since) or until.as_of < own.cursors[source].as_of:
+        return Outcome(OUTDATED, time_ms=time_ms)
+    batches, claims, tables = msgpack.unpackb(share, use_list=False)
+    own_tables = _tables(target).keys()
+    if any(id_ >= own.next_collection_id for id_, _ in batches) or not own_tables <= set(tables):
+        return Outcome(UNSHAPED, time_ms=time_ms)
+    names = {collection.id: name for name, collection in target.collections().items()} if batches or claims else {}
+    for id_, items in batches:
+        collection = target.collection(names[id_]) if id_ in names else None
+        # Safety: the sweep would take these documents too. The coordinator finds that they are missing.
+        if (
+            collection
+            and not distribution_of(collection.options).is_whole
+            and documents_name(id_) not in target.dropped
+        ):
+            _store(target, collection, items[::2], items[1::2])
+    for (id_, table_id), holdings in claims:
+        if (id_, table_id) in own_tables:
+            list_claims(target, TableRef(names[id_], id_, table_id), holdings)
+    target.set_participation(own._replace(cursors=(*own.cursors[:source], until, *own.cursors[source + 1 :])))
+    return Outcome(OK, time_ms=time_ms)
+
+
+def _store(
+    target: DatabaseSlice, collection: Collection, id_keys: Sequence[bytes], values: Sequence[bytes | None]
+) -> None:
+    """Store values as they are, with their revisions. Nothing refuses them: an index that cannot take one fails."""
+    staged, keys = target.staged, [collection.prefix + id_key for id_key in id_keys]
+    staged.spend(DOCUMENT * len(keys))
+    new_keys, bodies = [], []
+    # All old entries go first: one document may have taken the unique key of another.
+    for id_key, key, old, value in zip(id_keys, keys, staged.get_many(keys), values, strict=True):
+        if old == value:
+            continue
+        if old is not None:
+            maintain(target, collection, id_key, old, None)
+            collection.remove(key, old)
+        if value is not None:
+            collection.add(key, value)
+            new_keys.append(id_key)
+            bodies.append(value[DOCUMENT_HEADER.size :])
+        staged.changes[key] = value
+    # Such an index refuses only new duplicates, and these documents are not new.
+    preparing = [index for index in collection.indexes if index.definition.prepare_unique]
+    for index in preparing:
+        index.definition = index.definition._replace(prepare_unique=False)
+    if new_keys and not add_together(staged, collection, new_keys, bodies):
+        for id_key, body in zip(new_keys, bodies, strict=True):
+            maintain(target, collection, id_key, None, body, is_decided=True)
+    for index in preparing:
+        index.definition = index.definition._replace(prepare_unique=True)
+
+
+def open_shard(target: DatabaseSlice, command: Command) -> Outcome:
+    _, level, _, retirements, epoch, leases = command
+    staged, service = target.staged, target.service
+    if target.participation.stage == Stage.FILLING:
+        assert service is not None
+        primary, *_ = old = [Retirement(*each) for each in retirements]
+        # Safety: no ETag may come again, and the time of a document must not go back.
+        staged.revisions_begin = max(staged.revisions_begin, *[each.revisions for each in old])
+        staged.put_meta(staged.keys.meta(REVISIONS_BEGIN_NAME), b"%d" % staged.revisions_begin)
+        staged.progress.log_time_ms = staged.time_ms = max(staged.time_ms, *[each.time_ms + 1 for each in old])
+        _continue_log(target, level, [each.log for each in old if each.log is not None])
+        take_over_epochs(target, leases)
+        target.set_service(service._replace(aligned=primary.end, epoch=epoch))
+        target.set_participation(UNINVOLVED._replace(opened=staged.index))
+    return Outcome(OK, data=target.participation.opened, time_ms=staged.time_ms)
+
+
+def _continue_log(target: DatabaseSlice, level: int, logs: Sequence[tuple[bool, bool, int]]) -> None:
+    """Begin a change log with all that the readers of the old ones may need."""
+    if logs:
+        are_kept, have_old, kept_ms = zip(*logs, strict=True)
+        action = ChangesAction.KEEP if any(are_kept) else ChangesAction.FOLLOW
+        set_changes(target, (Op.SET_CHANGES, level, None, action, any(have_old), max(kept_ms)), is_part=True)

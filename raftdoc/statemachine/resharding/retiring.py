@@ -1,0 +1,99 @@
+"""Applies the commands that stop the writes of an old group, and that end its service. Each may come late."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import orjson
+
+from raftdoc.query.collections.options import as_whole
+from raftdoc.statemachine.collection import Collection
+from raftdoc.statemachine.commands import encode_collection_options
+from raftdoc.statemachine.commands.ops import Command
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.fencing.output_leases import epochs_of
+from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.refusal import LOCKED, Undecided
+from raftdoc.statemachine.resharding.state import Retirement, Stage, hide_remains, stays_whole
+from raftdoc.statemachine.shards.service import MOVED, RESHARDED, Service, distribution_of
+
+TOO_LATE: Final = "outdated"
+
+
+def freeze(target: DatabaseSlice, command: Command) -> Outcome:
+    own, ticket = target.participation, command[3]
+    if own.stage != Stage.RETIRED and ticket > own.ticket:
+        target.set_participation(own := own._replace(stage=Stage.FROZEN, ticket=ticket))
+    is_frozen = own.stage == Stage.FROZEN and own.ticket == ticket
+    return Outcome(OK if is_frozen else TOO_LATE, time_ms=target.staged.time_ms)
+
+
+def thaw(target: DatabaseSlice, command: Command) -> Outcome:
+    own, ticket = target.participation, command[3]
+    if own.stage != Stage.RETIRED and ticket >= own.ticket:
+        # Safety: the ticket stays, because its FREEZE may still be on its way.
+        target.set_participation(own._replace(stage=Stage.SERVING, ticket=ticket))
+    return Outcome(OK, time_ms=target.staged.time_ms)
+
+
+def retire(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, ticket, layout = command
+    own, staged = target.participation, target.staged
+    if own.layout < layout:
+        is_shard = target.service is not None and target.service.span is not None
+        log = target.log and (target.log.is_kept, target.log.first_old is not None, target.log.keep_ms)
+        revisions = staged.index + staged.revisions_begin + staged.revisions_above
+        own = own._replace(
+            stage=Stage.RETIRED if is_shard else Stage.SERVING,
+            ticket=max(ticket, own.ticket),
+            layout=layout,
+            retirement=Retirement(staged.index, revisions, staged.time_ms, log),
+            was_undivided=own.was_undivided or target.service is None,
+        )
+        # Readers of feeds learn nothing of this: the documents are only elsewhere.
+        writer, target.writer = target.writer, None
+        if is_shard:
+            _drop_all(target)
+        elif target.service is None:
+            _become_primary(target)
+        target.writer = writer
+        target.set_participation(own)
+    if own.layout != layout:
+        return Outcome(TOO_LATE, time_ms=staged.time_ms)
+    assert own.retirement is not None, own
+    return Outcome(OK, data=(tuple(own.retirement), staged.revisions_above, epochs_of(target)), time_ms=staged.time_ms)
+
+
+def _drop_all(target: DatabaseSlice) -> None:
+    for name in sorted(target.collections()):
+        collection = target.collection(name)
+        assert collection is not None, name
+        target.drop_collection(collection)
+
+
+def _become_primary(target: DatabaseSlice) -> None:
+    """Make the only group of a database its primary shard."""
+    for name in sorted(target.collections()):
+        collection = target.collection(name)
+        assert collection is not None, name
+        if stays_whole(collection, is_sharded=False):
+            collection.set_options(whole_options(collection))
+        else:
+            target.drop_documents(collection)
+            hide_remains(target.staged.keys, collection)
+    target.set_service(Service(None))
+
+
+def whole_options(collection: Collection) -> bytes:
+    """Return the options of a collection that stays in the primary shard."""
+    if distribution_of(collection.options).is_whole:
+        return collection.options
+    return encode_collection_options(as_whole(orjson.loads(collection.options)))
+
+
+def refuse_frozen(target: DatabaseSlice, _: Command) -> Outcome:
+    raise Undecided(Outcome(LOCKED, time_ms=target.staged.time_ms))
+
+
+def refuse_retired(target: DatabaseSlice, _: Command) -> Outcome:
+    raise Undecided(Outcome(MOVED, data=RESHARDED, time_ms=target.staged.time_ms))

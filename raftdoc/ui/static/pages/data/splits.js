@@ -1,0 +1,60 @@
+/** Gives a database more shards, and shows how far that is. */
+
+import * as api from "../../core/api.js";
+import { freshId, h, show } from "../../core/dom.js";
+import { count } from "../../core/format.js";
+import { note, noteProblem, openForm } from "../../widgets/dialog.js";
+
+const EVERY_MS = 500;
+
+/**
+ * @param {string} name
+ * @param {HTMLElement} place
+ * @param {AbortSignal} signal
+ */
+export async function askForShards(name, place, signal) {
+  const database = await api.get(api.path("dbs", name), { signal });
+  const now = database.parts?.length ?? 1;
+  const parts = h("input", { id: freshId("parts"), type: "number", required: true, min: Math.min(now, 2), max: 64, value: Math.min(64, 2 * now), autofocus: true });
+  const auto = h("input", { id: freshId("auto"), type: "checkbox", checked: Boolean(database.auto_parts) });
+  auto.onchange = () => (parts.disabled = auto.checked);
+  parts.disabled = auto.checked;
+  openForm({
+    title: `Split ${name}`,
+    action: "Split",
+    content: [
+      h("label", { class: "field", for: parts.id }, "Shards", parts, h("small", null, `It has ${now}. The documents are copied while the database serves. At the switch, writes wait for a moment.`)),
+      h("label", { for: auto.id }, auto, " Add shards when one is too large or too busy"),
+    ],
+    submit: async () => {
+      await api.change("PATCH", api.path("dbs", name), { parts: auto.checked ? "auto" : Number(parts.value) });
+      followSplit(name, place, signal, !auto.checked);
+    },
+  });
+}
+
+/**
+ * Show the split that is under way, until its end.
+ *
+ * @param {string} name
+ * @param {HTMLElement} place
+ * @param {AbortSignal} signal
+ * @param {boolean} isAwaited
+ */
+export async function followSplit(name, place, signal, isAwaited = false) {
+  // The rest of the page tells of a database that is gone, or of a cluster that does not answer.
+  const database = await api.get(api.path("dbs", name), { signal }).catch(() => null);
+  const split = database?.split;
+  if (signal.aborted || (!split && (database || !isAwaited))) return;
+  if (split?.state === "done" || split?.state === "cancelled") {
+    place.replaceChildren();
+    if (isAwaited) note(split.state === "done" ? `${name} has ${split.parts} shards.` : `The split was cancelled: ${split.detail}.`);
+    return;
+  }
+  if (split) {
+    const cancel = () => api.change("DELETE", api.path("dbs", name, "split")).catch(noteProblem);
+    const progress = split.total ? `, ${count(split.done)} of ${count(split.total)} documents` : "";
+    show(place, h("p", null, `Splitting into ${split.parts} shards: ${split.state}${progress}${split.detail ? `; ${split.detail}` : ""}. `, split.state === "copying" ? h("button", { type: "button", onclick: cancel }, "Cancel the split") : ""));
+  }
+  setTimeout(() => followSplit(name, place, signal, true), EVERY_MS);
+}

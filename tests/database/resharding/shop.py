@@ -1,0 +1,107 @@
+"""A database that the tests split, and short ways to use it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import orjson
+
+from raftdoc.database.database import Database
+from raftdoc.database.resharding.copying import Copy
+from raftdoc.database.store import find, get
+from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.document import id_key
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.catalog.records import DatabaseRecord
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind
+from raftdoc.statemachine.outcome import Outcome, StoredDocument
+from tests.database.world import World
+
+NAME = "shop"
+
+
+def body(id: str, **members: Any) -> bytes:
+    return orjson.dumps({"_id": id, **members})
+
+
+def increment(id: str) -> BulkItem:
+    return BulkItem(id, update_steps.update(id_key(id)), update_steps.change(ChangeKind.UPDATE, {"$inc": {"n": 1}}), 20)
+
+
+class Shop:
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.node = "n1"
+
+    @property
+    def database(self) -> Database:
+        return self.world.database(self.node)
+
+    @property
+    def record(self) -> DatabaseRecord:
+        record = self.database.record_of(NAME)
+        assert record is not None
+        return record
+
+    def request(self, key: str | None = None, *, is_fresh: bool = False) -> Request:
+        request = self.world.request(timeout_ms=30_000, key=key)
+        request.is_key_fresh = is_fresh
+        return request
+
+    async def create(self, parts: int, count: int = 0) -> list[str]:
+        """Create the database with so many orders, and return their ids."""
+        await self.database.create_database(self.request(), NAME, {"parts": parts})
+        ids = [f"o{number:04d}" for number in range(count)]
+        if ids:
+            items = [(id, body(id, n=0)) for id in ids]
+            await self.database.create_documents(self.request(), NAME, "orders", items, atomic=False)
+        return ids
+
+    async def put(self, id: str, collection: str = "orders", request: Request | None = None, **members: Any) -> Outcome:
+        return await self.database.put_document(
+            request or self.request(), NAME, collection, id, body(id, **members), if_match=None, if_none_match=False
+        )
+
+    async def get(self, id: str, collection: str = "orders") -> StoredDocument | None:
+        return await get(self.database, self.request(), NAME, collection, id)
+
+    async def find(self, collection: str = "orders", **query: Any) -> list[dict[str, Any]]:
+        return (await find(self.database, self.request(), NAME, collection, {"limit": 10_000, **query}))[0]
+
+    async def begin(self, parts: object) -> None:
+        await self.database.set_parts(self.request(), NAME, parts)
+
+    async def ended(self) -> None:
+        """Wait until no node knows of a split that is under way."""
+        for _ in range(6000):
+            records = [process.database.record_of(NAME) for process in self.world.processes.values()]
+            if all(record is not None and record.resharding.split is None for record in records):
+                return
+            await asyncio.sleep(0.01)
+        raise AssertionError(self.record.resharding)
+
+    async def split(self, parts: int) -> None:
+        await self.begin(parts)
+        await self.ended()
+        assert len(self.record.parts) == parts, self.record.resharding
+
+
+class Gate:
+    """Stops the coordinator in front of a method of its `Copy`, until the test opens it."""
+
+    def __init__(self, monkeypatch: Any, method: str) -> None:
+        self.reached, self._open = asyncio.Event(), asyncio.Event()
+        original: Callable[..., Awaitable[Any]] = getattr(Copy, method)
+
+        async def wait(*arguments: Any) -> Any:
+            self.reached.set()
+            await self._open.wait()
+            return await original(*arguments)
+
+        monkeypatch.setattr(Copy, method, wait)
+
+    def open(self) -> None:
+        self._open.set()
