@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from raftdoc.ids import ClusterId, GroupId, NodeId, StoreId
 from raftdoc.levels import LEVEL_MIN
-from raftdoc.limits import NODE_GROUPS_MAX, REPLICAS
+from raftdoc.limits import EARLIER_NODE_GROUPS_MAX, REPLICAS
 from raftdoc.sharding.view import NodeState
 from raftdoc.statemachine.commands.envelope import encode, encode_options
 from raftdoc.statemachine.commands.ops import (
@@ -112,14 +112,14 @@ def create_database(
     preferred_leader: NodeId,
     replica_count: int = REPLICAS,
     parts: Sequence[tuple[Sequence[NodeId], NodeId]] = (),
-    node_groups_max: int = NODE_GROUPS_MAX,
+    node_groups_max: int = EARLIER_NODE_GROUPS_MAX,
     idempotency: Idempotency | None = None,
 ) -> bytes:
     """Create a database. Apply numbers its groups, but the proposer has chosen the placement.
 
     `replica_count` is the number of replicas that each group should have when there are enough nodes. `parts` has the
     replicas and the preferred leader of each shard. A sharded database is not open yet: see `open_database`. It is
-    refused where a node would get more than `node_groups_max` groups.
+    refused where a node would get more than `node_groups_max` groups. The default suits every cluster version.
 
     Outcome: ok, created or not, data = group; conflict (other options, or the old database is still being dropped);
     limit_reached.
