@@ -68,16 +68,16 @@ async def test_an_unknown_member_is_400_with_its_pointer(shop: Api) -> None:
 
 
 async def test_livez_answers_while_the_process_serves(api: Api, database: Observed) -> None:
-    database.readiness = lambda: ["group 1 has no leader"]
+    database.node_readiness = lambda: ["group 1 has no leader"]
     assert (await api("GET", "/livez")).json() == {"status": "alive"}
 
 
 async def test_readyz_says_what_is_missing(api: Api, database: Observed) -> None:
     assert (await api("GET", "/readyz")).json() == {"status": "ready"}
-    database.readiness = lambda: ["group 1 has no leader", "group 2 has 9000 entries to apply"]
+    database.node_readiness = lambda: ["group 1 has no leader", "group 2 has 9000 entries to apply"]
     answer = await api("GET", "/readyz")
     assert (answer.status, answer.code) == (503, "not_ready")
-    assert [error["detail"] for error in answer.json()["errors"]] == database.readiness()
+    assert [error["detail"] for error in answer.json()["errors"]] == database.node_readiness()
     assert answer["Retry-After"] == "1"
 
 

@@ -13,7 +13,7 @@ import argparse
 import statistics
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -47,7 +47,7 @@ def waits_ms(database: Any, work: Callable[[], object]) -> str:
             started = time.perf_counter()
             database.customers.find_one({"_id": len(waits) % 100})
             waits.append((time.perf_counter() - started) * 1000)
-            time.sleep(0.002)
+            wait([running], timeout=0.002)
         running.result()
     return f"p99 {statistics.quantiles(waits, n=100, method='inclusive')[-1]:.1f} ms, longest {max(waits):.1f} ms"
 

@@ -91,11 +91,13 @@ def say(line: str) -> None:
 
 async def measure_idle(tenants: Tenants) -> None:
     nodes = tenants.cluster.nodes
-    before = tenants.processor_s(nodes)
-    await asyncio.sleep(IDLE_S)
+    before, peaks_mib = tenants.processor_s(nodes), dict.fromkeys(nodes, 0)
+    for _ in range(IDLE_S):
+        await asyncio.sleep(1)
+        peaks_mib = {node: max(peaks_mib[node], resident_mib(tenants.cluster.pid(node))) for node in nodes}
     shares = [100 * (now - then) / IDLE_S for now, then in zip(tenants.processor_s(nodes), before, strict=True)]
     say(f"CPU of an idle node (must: under 10 % of a core): {', '.join(f'{share:.1f} %' for share in shares)}")
-    sizes = [f"{resident_mib(tenants.cluster.pid(node))} MiB" for node in nodes]
+    sizes = [f"{peak} MiB" for peak in peaks_mib.values()]
     say(f"memory of an idle node (must: under 1024 MiB): {', '.join(sizes)}")
 
 

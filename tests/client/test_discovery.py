@@ -34,7 +34,7 @@ CLASSES = [
 
 
 def public(cls: type) -> set[str]:
-    return {name for name in vars(cls) if not name.startswith("_")}
+    return {name for name in dir(cls) if not name.startswith("_")}
 
 
 @pytest.mark.parametrize("cls", [blocked for blocked, _ in CLASSES])

@@ -209,8 +209,8 @@ STATE = (
     Fault(
         "a build step that is done twice",
         "raftdoc.statemachine.indexes.handlers",
-        "    is_due = index.built_to == start and ",
-        "    is_due = index.built_to is not None and ",
+        "        index.built_to == start and ",
+        "        index.built_to is not None and ",
         "nodes",
         test="statemachine/indexes/test_indexes.py::test_step_that_does_not_begin_where_the_build_stands_does_nothing",
     ),

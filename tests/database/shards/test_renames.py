@@ -16,6 +16,7 @@ from raftdoc.database.changes.token import Joint
 from raftdoc.database.shards.capping import ShardedCapping
 from raftdoc.database.store import find
 from raftdoc.errors import Conflict, NotFound
+from tests.database.virtual_time import let_pass
 from tests.database.world import World
 
 COUNT = 12
@@ -105,7 +106,7 @@ async def test_the_copy_of_a_capping_that_nobody_finishes_is_dropped_and_replace
 
     async def stalled(*arguments: Any) -> Any:
         assert len(await names()) == 3
-        await asyncio.sleep(2)
+        await let_pass(2)
         assert await names() == ["jobs", "tmp-capped-mine"]
         return await newest(*arguments)
 

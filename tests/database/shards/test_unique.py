@@ -29,6 +29,7 @@ from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import ChangeKind, Mode
+from tests.database.virtual_time import let_pass
 from tests.database.world import World
 
 SHARD_COUNT = 4
@@ -330,7 +331,7 @@ async def test_the_claims_of_deleted_documents_are_removed(users: Users, monkeyp
     await users.fill([*range(200)])
     await users.change(filter={"email": {"$gte": 20}}, is_delete=True, multi=True)
     assert claim_count(users.world) == 200
-    await asyncio.sleep(TICKET_MS / 1000 + 35)
+    await let_pass(TICKET_MS / 1000 + 35)
     assert claim_count(users.world) == 20
     with pytest.raises(DuplicateKey):
         await users.put(A, email=19)
