@@ -22,7 +22,7 @@ from typing import Any, Final
 import numpy as np
 import orjson
 
-from raftdoc.columns.steps import Mask, Numbers
+from raftdoc.columns.steps import Declined, Mask, Numbers
 from raftdoc.columns.texts import NO_TEXTS, Texts
 from raftdoc.document.path import MISSING
 from raftdoc.document.tagged import date_value, long_value
@@ -30,6 +30,9 @@ from raftdoc.tags import DATE_TAG, OBJECT_ID_TAG
 
 BATCH_ROWS: Final = 256
 """So many values become Python objects at a time."""
+REPEATED_ELEMENTS_MAX: Final = 1 << 22
+REPEATS_MAX: Final = 8
+"""More elements than that are flattened only if each comes at most so often, on average."""
 LENGTH_BITS: Final = 26
 LENGTH_MASK: Final = (1 << LENGTH_BITS) - 1
 
@@ -219,10 +222,16 @@ class Column:
         return lengths if self.has_only(Kind.ARRAY) else lengths * self.among(Kind.ARRAY)
 
     def flattened(self) -> tuple[Column, Numbers]:
-        """Return the elements of all arrays in order, and the row of each."""
+        """Return the elements of all arrays in order, and the row of each.
+
+        Raises:
+            Declined: many rows share long arrays, as after an `$unwind`.
+        """
         if self.elements is None:
             return Column.filled(Kind.MISSING, 0), np.zeros(0, np.int64)
         lengths = self.lengths()
+        if lengths.sum() > max(REPEATED_ELEMENTS_MAX, REPEATS_MAX * len(self.elements)):
+            raise Declined("the arrays that many documents share need too much memory")
         parents = parents_of(lengths)
         shifts = (self.data >> LENGTH_BITS) - (np.cumsum(lengths) - lengths)
         if len(parents) == len(self.elements) and not shifts[lengths > 0].any():
@@ -265,8 +274,7 @@ class Column:
         if kind == Kind.OBJECT:
             return self._objects()
         if kind == Kind.ARRAY:
-            elements, stops = self.flattened()[0].values(), np.cumsum(self.lengths()).tolist()
-            return [elements[start:stop] for start, stop in zip([0, *stops], stops, strict=False)]
+            return self._arrays()
         if kind in (Kind.DATE_IN_SECONDS, Kind.DATE_IN_MS):
             dates = self.data.astype("datetime64[ms]")
             texts = np.datetime_as_string(dates, "ms" if kind == Kind.DATE_IN_MS else "s", "UTC")
@@ -284,6 +292,14 @@ class Column:
         if kind != Kind.TEXT:
             values = [{OBJECT_ID_TAG: each} if kind == Kind.OBJECT_ID else orjson.loads(each) for each in values]
         return [values[position] for position in positions.tolist()]
+
+    def _arrays(self) -> list[Any]:
+        # Each array only once, like a string.
+        _, firsts, positions = np.unique(self.data, return_index=True, return_inverse=True)
+        different = self.take(firsts)
+        elements, stops = different.flattened()[0].values(), np.cumsum(different.lengths()).tolist()
+        arrays = [elements[start:stop] for start, stop in zip([0, *stops], stops, strict=False)]
+        return [arrays[position] for position in positions.tolist()]
 
     def _objects(self) -> list[Any]:
         objects: list[dict[str, Any]] = [{} for _ in range(len(self))]

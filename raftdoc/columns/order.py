@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from raftdoc.columns.column import STRINGS, Column, Kind
-from raftdoc.columns.encoding import member_of, null_for_missing
+from raftdoc.columns.encoding import concatenated, member_of, null_for_missing
 from raftdoc.columns.numbering import RANKS, each_different
 from raftdoc.columns.steps import Mask, Numbers, Steps
 from raftdoc.columns.texts import as_numpy, ranks_of
@@ -62,6 +62,9 @@ def compared(op: str, left: Column, right: Column) -> tuple[Mask, Mask]:
         if len(right) == 1:
             text = right.texts.at(right.data)[0]
             holds[are_strings] = left.texts.tested(codes, lambda strings: pc.call_function(name, [strings, text]))
+        elif left.texts.is_much_at(codes) or right.texts.is_much_at(right.data[are_strings]):
+            both = concatenated([left.where(are_strings), right.where(are_strings)])
+            holds[are_strings] = holds_for(*np.split(both.texts.ranks(both.data), 2))
         else:
             pair = [left.texts.at(codes), right.texts.at(right.data[are_strings])]
             holds[are_strings] = as_numpy(pc.call_function(name, pair))
@@ -160,6 +163,7 @@ def _rough_key(column: Column, count: int, *, is_descending: bool) -> list[Numbe
         len(column.present) > 1
         or not column.has(*STRINGS)
         or min(len(column.texts), len(column) - count) < _MANY_STRINGS
+        or column.texts.is_much_at(column.data)
     ):
         key = plain_key(column)
     else:

@@ -197,6 +197,8 @@ class Runner:
         if not isinstance(finder := context.reader.finder(join.collection), ByIndex):
             raise Declined("the collection of $lookup is missing, or has shards")
         reader, cost = finder.reader, len(documents) * COST_OF_FETCH
+        if reader.insertion_order is not None:
+            raise Declined("the collection of $lookup is capped")
         if join.fields is not None and finder.cost_of_run(join.fields[1]) is None:
             cost += reader.document_count
         if reader.row_filter is not None:

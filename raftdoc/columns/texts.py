@@ -10,6 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from raftdoc.columns.steps import Mask, Numbers
+from raftdoc.limits import MIB
 
 Strings: TypeAlias = Any
 """An Arrow array of large strings."""
@@ -18,6 +19,7 @@ STRING: Final = pa.large_string()
 FEW: Final = 8192
 """So many strings are made distinct again after each change."""
 TAIL_SHARE: Final = 8
+REPEATED_BYTES_MAX: Final = 16 * MIB
 
 
 def strings_of(values: Sequence[str]) -> Strings:
@@ -83,6 +85,11 @@ class Texts:
         early, late = self._head.take(codes[~is_late]), self._tail.take(codes[is_late] - len(self._head))
         positions = np.where(is_late, len(early) + np.cumsum(is_late), np.cumsum(~is_late)) - 1
         return pa.concat_arrays([early, late]).take(positions)
+
+    def is_much_at(self, codes: Numbers) -> bool:
+        """Return whether `at` would take much more memory than all strings do: many rows can share a long one."""
+        lengths = np.concatenate([as_numpy(pc.binary_length(piece)) for piece in self._pieces()])
+        return bool(lengths[codes].sum() > self.byte_count + REPEATED_BYTES_MAX)
 
     def used_by(self, codes: Numbers) -> tuple[Strings, Numbers]:
         """Return the strings of some codes, each code once, and the position of each code among them."""
