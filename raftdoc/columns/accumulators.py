@@ -13,7 +13,7 @@ import numpy as np
 from raftdoc.columns.column import BATCH_ROWS, NULLISH, NUMBERS, Column, Kind
 from raftdoc.columns.encoding import concatenated, encoded, integers, null_for_missing, with_nulls
 from raftdoc.columns.expressions import Evaluator
-from raftdoc.columns.numbering import Numbering, equal_key, numbered
+from raftdoc.columns.numbering import Numbering, equal_key, fold_at, numbered, totals_by
 from raftdoc.columns.order import not_plain, plain_key, sort_key
 from raftdoc.columns.steps import Declined, Mask, Numbers, Steps
 from raftdoc.columns.sums import sums_of
@@ -47,7 +47,7 @@ def accumulated(field: Field, groups: Groups, values: Evaluator) -> Steps[Accumu
     if field.ranking is not None:
         return (yield from _ranked(field, groups, values))
     if field.operator == "$count":
-        counts = np.bincount(numbers, minlength=count)
+        counts = totals_by(numbers, count)
         return Accumulated(integers(counts), lambda some: counts[some].tolist())
     column = yield from values.of(field.expression, groups.documents)
     match field.operator:
@@ -72,7 +72,7 @@ def _end(column: Column, groups: Groups, *, is_last: bool) -> Accumulated:
     rows = groups.numbering.firsts
     if is_last:
         rows = rows.copy()
-        np.maximum.at(rows, groups.numbering.numbers, np.arange(len(column)))
+        fold_at(np.maximum, rows, groups.numbering.numbers, np.arange(len(column)))
     return _of_rows(null_for_missing(column.take(rows)), rows, groups, lambda value: [value])
 
 
@@ -88,11 +88,11 @@ def _extreme(field: Field, groups: Groups, values: Evaluator, column: Column) ->
     numbers, key = groups.numbering.numbers[rows], plain_key(column.take(rows))
     while key:
         part, least = (~key[0] if is_greatest else key[0]).astype(np.int64, copy=False), np.full(count, INTEGER_MAX)
-        np.minimum.at(least, numbers, part)
+        fold_at(np.minimum, least, numbers, part)
         is_least = part == least[numbers]
         rows, numbers, key = rows[is_least], numbers[is_least], [each[is_least] for each in key[1:]]
     chosen = np.full(count, len(column))
-    np.minimum.at(chosen, numbers, rows)
+    fold_at(np.minimum, chosen, numbers, rows)
     if is_open.any():
         is_open[chosen[chosen < len(column)]] = True
         return (yield from _folded(field, groups, values, column, is_open))
@@ -114,11 +114,11 @@ def _of_rows(results: Column, rows: Numbers, groups: Groups, partial_of: Callabl
 def _deviation(column: Column, groups: Groups, *, is_sample: bool) -> Accumulated:
     is_number, count = column.among(*NUMBERS), groups.numbering.size
     doubles, numbers = column.doubles()[is_number], groups.numbering.numbers[is_number]
-    counts = np.bincount(numbers, minlength=count)
-    means = np.bincount(numbers, doubles, count) / np.maximum(counts, 1)
+    counts = totals_by(numbers, count)
+    means = totals_by(numbers, count, doubles) / np.maximum(counts, 1)
     # The second step makes the mean of equal values exact, so that their deviation is zero.
-    means += np.bincount(numbers, doubles - means[numbers], count) / np.maximum(counts, 1)
-    squares = np.bincount(numbers, (doubles - means[numbers]) ** 2, count).astype(np.float64)
+    means += totals_by(numbers, count, doubles - means[numbers]) / np.maximum(counts, 1)
+    squares = totals_by(numbers, count, (doubles - means[numbers]) ** 2)
     deviations = Column.of_kind(Kind.DOUBLE, np.sqrt(squares / np.maximum(counts - is_sample, 1)))
 
     def partials(some: slice) -> Iterator[list[Any]]:
@@ -158,7 +158,7 @@ def _folded(
     """Return what the ordinary accumulator makes of some rows. `starts` gives the state of each group before them."""
     rows, count = np.flatnonzero(is_added), groups.numbering.size
     numbers = groups.numbering.numbers[rows]
-    counts = np.bincount(numbers, minlength=count)
+    counts = totals_by(numbers, count)
     if field.grows and not field.holds_numbers and counts.max() > KEPT_VALUES_MAX:
         raise Declined(f"{field.operator} keeps more than {KEPT_VALUES_MAX} values of one group")
     in_order = column.take(rows[np.argsort(numbers.astype(np.min_scalar_type(count)), kind="stable")])

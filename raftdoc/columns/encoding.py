@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, compress, repeat
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any, Final, TypeAlias
 
 import numpy as np
@@ -34,7 +34,7 @@ def encoded(values: list[Any], need: Need = WHOLE) -> Column:
     """Return the column of some values, which may be MISSING."""
     if not values:
         return Column.filled(Kind.MISSING, 0)
-    return _by_class(values, list(map(type, values)), lambda part, type_: _OF_TYPE[type_](part, need))
+    return _by_class(values, list(map(type, values)), lambda part, type_: _OF_TYPE.get(type_, _of_structs)(part, need))
 
 
 def _by_class(values: list[Any], classes: list[Any], encode: Callable[[list[Any], Any], Column]) -> Column:
@@ -100,6 +100,22 @@ def _of_objects(values: list[dict[str, Any]], need: Need) -> Column:
         return Column.filled(Kind.OBJECT, len(values)).with_members(members)
     whole = _as_json(values, Kind.OBJECT)
     return Column(whole.kinds, whole.data, whole.texts, members, is_whole=True)
+
+
+def attribute_of(position: int) -> str:
+    """Return where a *struct* has one of the needed members of an object. `extraction` decodes objects into structs."""
+    return f"m{position}"
+
+
+def members_of_structs(structs: list[Any], needs: Mapping[str, Need]) -> dict[str, Column]:
+    return {
+        name: encoded(list(map(attrgetter(attribute_of(position)), structs)), need)
+        for position, (name, need) in enumerate(needs.items())
+    }
+
+
+def _of_structs(values: list[Any], need: Need) -> Column:
+    return Column.filled(Kind.OBJECT, len(values)).with_members(members_of_structs(values, need.members))
 
 
 def _of_tagged(values: list[dict[str, Any]], tag: str) -> Column:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from heapq import merge
 from typing import Any, Final
 
 import numpy as np
 
 from raftdoc.columns.column import BATCH_ROWS, Column, Kind
 from raftdoc.columns.encoding import encoded, member_of
-from raftdoc.columns.extraction import NotKept, Table, extracted_by_id
+from raftdoc.columns.extraction import NotKept, Table, ascending, extracted_by_id
 from raftdoc.columns.filters import matching
 from raftdoc.columns.groups import groups_of_shard
 from raftdoc.columns.needs import CLOSING, Need, add_filter, has_position, need_of, until_closed
@@ -34,8 +33,6 @@ FOUND_MAX: Final = 200_000
 """The documents that an index finds for columns which are not kept."""
 FOUND_SHARE: Final = 8
 """Such columns may take one part in so many of the budget."""
-SORTED_IDS: Final = 8192
-"""So many ids are sorted at once, while the interpreter's lock is held."""
 _NOWHERE: Final = Position("p", 0, b"", b"")
 
 
@@ -144,21 +141,16 @@ class _Attempt:
 
     def _found(self, need: Need) -> Steps[Table]:
         """Return columns of the documents that an index finds, only for this read."""
-        scan, runs = self._scan, [list[bytes]()]
+        scan, id_keys = self._scan, list[bytes]()
         yield from scan.context.budget.leave_loop()
         plan = scan.plan if scan.plan.branches else replace(scan.plan, order=None)
         for chunk in entries_of(plan, scan.reader, scan.counters):
-            runs[-1] += [entry.id_key for entry in chunk]
-            if len(runs[-1]) >= SORTED_IDS:
-                runs[-1].sort()
-                runs.append([])
-                if len(runs) * SORTED_IDS > 2 * FOUND_MAX:
-                    raise Declined("the index finds many more documents than its estimate")
+            id_keys += [entry.id_key for entry in chunk]
+            if len(id_keys) > 2 * FOUND_MAX:
+                raise Declined("the index finds many more documents than its estimate")
             yield
-        runs[-1].sort()
-        return (
-            yield from extracted_by_id(scan.reader, need.members, merge(*runs), self._store.bytes_max // FOUND_SHARE)
-        )
+        bytes_max = self._store.bytes_max // FOUND_SHARE
+        return (yield from extracted_by_id(scan.reader, need.members, ascending(id_keys), bytes_max))
 
     def run(self, stages: Sequence[Stage], joined: Mapping[int, Need]) -> Steps[int]:
         """Do as many stages as can run, and return their number."""

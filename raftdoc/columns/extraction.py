@@ -7,14 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from heapq import merge
+from types import GenericAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 import numpy as np
 
 from raftdoc.columns.column import Column
-from raftdoc.columns.encoding import concatenated, encoded
+from raftdoc.columns.encoding import attribute_of, concatenated, members_of_structs
 from raftdoc.columns.needs import Need
 from raftdoc.columns.steps import Declined, Numbers, Steps
 from raftdoc.document.json_writer import encode_json
@@ -22,6 +23,10 @@ from raftdoc.document.member_search import decode_named
 from raftdoc.document.path import MISSING
 from raftdoc.limits import KIB, MIB
 from raftdoc.query.reader import DocumentReader
+from raftdoc.tags import TAGS
+
+_Shape: TypeAlias = tuple[tuple[str, "_Shape"], ...]
+"""The names of the members that are decoded, each with its own. Without any, a value is decoded whole."""
 
 BATCH_BYTES: Final = 96 * KIB
 """The documents of one call of the decoder, which holds the interpreter's lock: half a millisecond."""
@@ -31,6 +36,8 @@ CHUNK_BYTES: Final = 2 * MIB
 MEMBERS_BYTES_MAX: Final = 512 * KIB
 """The needed members of one document. Larger ones would hold the interpreter's lock for too long."""
 COMPARED_ROWS_MAX: Final = 256
+IDS_AT_ONCE: Final = 4096
+"""So many ids are sorted or copied while the interpreter's lock is held."""
 ID_END: Final = b"\1"
 """numpy drops the zeros at the end of a string. No id key begins another one, so this byte keeps their order."""
 
@@ -58,11 +65,29 @@ class Table(NamedTuple):
         return int(np.searchsorted(self.ids, id_key + ID_END, "right"))
 
 
+def _shape_of(needs: Mapping[str, Need]) -> _Shape:
+    return tuple([(name, () if need.is_whole else _shape_of(need.members)) for name, need in needs.items()])
+
+
+def _struct(shape: _Shape, refused: Iterable[str] = ()) -> Any:
+    """Return the type of an object of which only some members are decoded. A `refused` one may only be null."""
+    types = [(name, _value_type(below)) for name, below in shape] + [(name, None) for name in refused]
+    names = {attribute_of(position): name for position, (name, _) in enumerate(types)}
+    fields = [(attribute_of(position), type_, MISSING) for position, (_, type_) in enumerate(types)]
+    return msgspec.defstruct("Members", fields, rename=names, gc=False)
+
+
+def _value_type(shape: _Shape) -> Any:
+    if not shape:
+        return Any
+    # A tagged value would look like an object without the members. No tag has null as its content.
+    single = _struct(shape, sorted(TAGS)) | str | int | float | bool | None
+    return single | GenericAlias(list, single | list)
+
+
 @lru_cache(maxsize=64)
-def _decoder(names: tuple[str, ...]) -> msgspec.json.Decoder[list[Any]]:
-    fields = {f"m{position}": name for position, name in enumerate(names)}
-    struct = msgspec.defstruct("Members", [(each, Any, MISSING) for each in fields], rename=fields, gc=False)
-    return msgspec.json.Decoder(list[struct])  # type: ignore[valid-type]
+def _decoder(shape: _Shape) -> msgspec.json.Decoder[Any]:
+    return msgspec.json.Decoder(_struct(shape))
 
 
 class _Extractor:
@@ -70,7 +95,7 @@ class _Extractor:
 
     def __init__(self, needs: Mapping[str, Need]) -> None:
         self._needs = needs
-        self._decoder = _decoder(tuple(needs))
+        self._decoder = _decoder(_shape_of(needs))
         self._structs: list[Any] = []
         self._waiting_bytes = 0
         self._chunks: dict[str, list[Column]] = {name: [] for name in needs}
@@ -88,15 +113,20 @@ class _Extractor:
             bodies[-1] = encode_json({name: members[name] for name in self._needs if name in members})
             if len(bodies[-1]) > MEMBERS_BYTES_MAX:
                 raise TooLarge(f"a document has more than {MEMBERS_BYTES_MAX} bytes at the paths of the query")
-        text = b"[%b]" % b",".join(bodies)
-        self._structs += self._decoder.decode(text)
+        text = b"\n".join(bodies)
+        try:
+            self._structs += self._decoder.decode_lines(text)
+        except msgspec.ValidationError:
+            # A path leads into a tagged value. From now on, each member is decoded whole.
+            self._decoder = _decoder(tuple([(name, ()) for name in self._needs]))
+            self._structs += self._decoder.decode_lines(text)
         self._waiting_bytes += len(text)
         if len(self._structs) >= CHUNK_ROWS or self._waiting_bytes >= CHUNK_BYTES:
             self._end_chunk()
 
     def _end_chunk(self) -> None:
-        for position, (name, need) in enumerate(self._needs.items()):
-            self._chunks[name].append(chunk := encoded(list(map(attrgetter(f"m{position}"), self._structs)), need))
+        for name, chunk in members_of_structs(self._structs, self._needs).items():
+            self._chunks[name].append(chunk)
             self.byte_count += chunk.byte_count
         self.row_count += len(self._structs)
         self._structs, self._waiting_bytes = [], 0
@@ -110,7 +140,18 @@ class _Extractor:
         return columns
 
 
+def _runs(id_keys: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
+    return (id_keys[start : start + IDS_AT_ONCE] for start in range(0, len(id_keys), IDS_AT_ONCE))
+
+
+def ascending(id_keys: Sequence[bytes]) -> Iterator[bytes]:
+    """Return ids in their order. One sort of all would hold the interpreter's lock."""
+    return merge(*[sorted(run) for run in _runs(id_keys)])
+
+
 def _as_ids(id_keys: Sequence[bytes]) -> Numbers:
+    if len(id_keys) > IDS_AT_ONCE:
+        return _joined([_as_ids(run) for run in _runs(id_keys)])
     lengths = set(map(len, id_keys))
     if len(lengths) == 1:
         return np.frombuffer(ID_END.join(id_keys) + ID_END, f"S{lengths.pop() + 1}")
@@ -137,12 +178,11 @@ def extracted(reader: DocumentReader, needs: Mapping[str, Need], bytes_max: int)
     Raises:
         TooLarge: they need more bytes. The first documents mostly show that.
     """
-    extractor, ids, id_bytes, start = _Extractor(needs), [_as_ids([])], 0, b""
-    while (batch := reader.batch(start, BATCH_BYTES))[0]:
-        id_keys, bodies = batch
+    extractor, ids, id_bytes = _Extractor(needs), [_as_ids([])], 0
+    for id_keys, bodies in reader.batches(BATCH_BYTES):
         extractor.add(bodies)
         ids.append(_as_ids(id_keys))
-        id_bytes, start = max(id_bytes, ids[-1].itemsize), id_keys[-1] + b"\0"
+        id_bytes = max(id_bytes, ids[-1].itemsize)
         if (id_bytes + extractor.byte_count / max(extractor.row_count, 1)) * reader.document_count > bytes_max:
             raise too_large(bytes_max)
         yield
@@ -152,8 +192,8 @@ def extracted(reader: DocumentReader, needs: Mapping[str, Need], bytes_max: int)
 def _batches(reader: DocumentReader, id_keys: Iterable[bytes], found: list[bytes]) -> Iterator[list[bytes]]:
     """Yield the documents of some ids, and add the ids of those that exist to `found`."""
     bodies, byte_count = [], 0
-    for id_key in id_keys:
-        if (body := reader.get(id_key)) is not None:
+    for id_key, _, body in reader.versions(id_keys):
+        if body is not None:
             found.append(id_key)
             bodies.append(body)
             if (byte_count := byte_count + len(body)) >= BATCH_BYTES:

@@ -20,6 +20,8 @@ from raftdoc.query.values.order import identity_key
 
 RANKS: Final = np.array([0, 1, 2, 2, 2, 3, 4, 5, 7, 8, 9, 9, 9, -1], np.int8)
 """For each kind, the rank of its type in the order of values. That of OTHER is not known."""
+PIECE_ROWS: Final = 1 << 18
+"""The rows of one call of numpy that holds the interpreter's lock: about a millisecond."""
 _SPAN_MAX: Final = 1 << 31
 _WHOLE_MAX: Final = float(1 << 63)
 _SAMPLE_ROWS: Final = 4096
@@ -52,6 +54,23 @@ def numbered(key: Sequence[Numbers], row_count: int) -> Numbering:
     return Numbering(numbers, np.flatnonzero(np.diff(np.maximum.accumulate(numbers), prepend=-1)))
 
 
+def fold_at(operation: np.ufunc, results: Numbers, numbers: Numbers, values: Numbers) -> None:
+    """Combine the value of each row with the result of its number, as `operation.at` does."""
+    for start in range(0, len(numbers), PIECE_ROWS):
+        operation.at(results, numbers[start : start + PIECE_ROWS], values[start : start + PIECE_ROWS])
+
+
+def totals_by(numbers: Numbers, count: int, doubles: Numbers | None = None) -> Numbers:
+    """Return for each of `count` numbers how many rows have it, or the sum of their doubles."""
+    # Each piece makes all totals, so a shorter one would not pay.
+    totals, size = np.zeros(count, np.int64 if doubles is None else np.float64), max(PIECE_ROWS, count)
+    for start in range(0, len(numbers), size):
+        piece = slice(start, start + size)
+        with np.errstate(over="ignore"):
+            totals += np.bincount(numbers[piece], None if doubles is None else doubles[piece], count)
+    return totals
+
+
 def _by_table(small: Numbers, span: int) -> Numbering:
     """Return the numbering by integers from 0 to below `span`."""
     row_count = len(small)
@@ -59,7 +78,7 @@ def _by_table(small: Numbers, span: int) -> Numbering:
     # With few different values, the first rows have them all.
     np.minimum.at(firsts, small[:_SAMPLE_ROWS], np.arange(min(row_count, _SAMPLE_ROWS)))
     if firsts.max() == row_count:
-        np.minimum.at(firsts, small, np.arange(row_count))
+        fold_at(np.minimum, firsts, small, np.arange(row_count))
     firsts = np.sort(firsts[firsts < row_count])
     numbers = np.empty(span, np.int64)
     numbers[small[firsts]] = np.arange(len(firsts))

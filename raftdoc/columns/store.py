@@ -16,7 +16,7 @@ from weakref import WeakSet
 import numpy as np
 
 from raftdoc.columns.column import Column
-from raftdoc.columns.extraction import NotKept, Table, TooLarge, extracted, too_large, with_delta
+from raftdoc.columns.extraction import NotKept, Table, TooLarge, ascending, extracted, too_large, with_delta
 from raftdoc.columns.needs import PATHS_MAX, Need
 from raftdoc.columns.steps import Declined, Numbers, Steps
 from raftdoc.query.context import Budget
@@ -82,6 +82,8 @@ class ColumnStore:
             refusals = view.kept.refusals if len(view.kept.refusals) < REFUSALS_MAX else {}
             view.kept.refusals = {**refusals, repr(need): REFUSED_QUERIES}
             raise
+        finally:
+            self._drop_outdated(view, reader.document_count)
         ids = next(iter(held.values())).ids
         assert len(ids) == reader.document_count, (len(ids), reader.document_count)
         return Table(ids, {name: _narrowed(held[name].column, below) for name, below in need.members.items()})
@@ -111,6 +113,12 @@ class ColumnStore:
                 return False
             view.kept.missed_cost = 0
         return True
+
+    def _drop_outdated(self, view: ColumnsView, document_count: int) -> None:
+        """Drop the columns that no query has brought up to date for long. Each holds all marks since its own."""
+        with self._lock:
+            oldest = max(view.mark.position - lag_max(document_count), view.kept.noted_from)
+            view.kept.held = {name: each for name, each in view.kept.held.items() if each.mark.position >= oldest}
 
     def _current(self, view: ColumnsView, reader: DocumentReader, need: Need, budget: Budget) -> Steps[dict[str, Held]]:
         while len(usable := _usable(view, need, reader.document_count)) < len(need.members):
@@ -153,7 +161,7 @@ class ColumnStore:
         for each in held.values():
             each.ids, each.used_at = ids, next(self._clock)
         if not view.uncommitted:
-            self._keep(view, held, reader.document_count)
+            self._keep(view, held)
         return held
 
     def _advanced(
@@ -164,22 +172,20 @@ class ColumnStore:
             return {} if delta is None else held
         before = Table(next(iter(held.values())).ids, {name: each.column for name, each in held.items()})
         needs = {name: each.need for name, each in held.items()}
-        table = yield from with_delta(before, needs, reader, delta, self.bytes_max)
+        table = yield from with_delta(before, needs, reader, list(ascending(list(delta))), self.bytes_max)
         lost_counts = {name: len(delta) * (table.columns[name] is not each.column) for name, each in held.items()}
         return {
             name: _held(each.need, table, name, view.mark, each.lost_count + lost_counts[name])
             for name, each in held.items()
         }
 
-    def _keep(self, view: ColumnsView, held: Mapping[str, Held], document_count: int) -> None:
+    def _keep(self, view: ColumnsView, held: Mapping[str, Held]) -> None:
         """Leave columns for later queries, unless newer ones are there."""
         with self._lock:
             before = view.kept.held
             if all(before.get(name) is each for name, each in held.items()):
                 return
-            # A column holds all marks since its own.
-            oldest = max(view.mark.position - lag_max(document_count), view.kept.noted_from)
-            kept = {name: each for name, each in before.items() if each.mark.position >= oldest}
+            kept = dict(before)
             for name, each in held.items():
                 known = kept.get(name)
                 if known is None or known.mark.position <= each.mark.position or not known.need.covers(each.need):

@@ -15,6 +15,7 @@ import numpy as np
 
 from raftdoc.columns.column import INTEGERS, NUMBERS, Column, Kind
 from raftdoc.columns.encoding import integers, numbers, with_nulls
+from raftdoc.columns.numbering import fold_at, totals_by
 from raftdoc.columns.order import EXACT_MAX, beyond_doubles
 from raftdoc.columns.steps import Mask, Numbers
 from raftdoc.tags import LONG_TAG
@@ -49,7 +50,7 @@ class Sums(NamedTuple):
 
 
 def _any_in(groups: Numbers, mask: Mask, count: int) -> Mask:
-    return np.bincount(groups[mask], minlength=count) > 0
+    return totals_by(groups[mask], count) > 0
 
 
 def sums_of(column: Column, groups: Numbers, count: int) -> Sums | None:
@@ -57,22 +58,22 @@ def sums_of(column: Column, groups: Numbers, count: int) -> Sums | None:
     if not column.has_only(*NUMBERS):
         is_number = column.among(*NUMBERS)
         column, groups = column.where(is_number), groups[is_number]
-    counts, whole, zeros = np.bincount(groups, minlength=count), np.zeros(count, np.int64), np.zeros(count)
+    counts, whole, zeros = totals_by(groups, count), np.zeros(count, np.int64), np.zeros(count)
     is_long = _any_in(groups, column.among(Kind.LONG), count)
     if column.has(*INTEGERS):
         terms = column.data * column.among(*INTEGERS) if column.has(Kind.DOUBLE) else column.data
         bound = max(int(terms.max()), -int(terms.min())) * int(counts.max())
-        if bound >= EXACT_MAX and np.bincount(groups, np.abs(terms.astype(np.float64))).max() >= WHOLE_SUM_MAX:
+        if bound >= EXACT_MAX and totals_by(groups, count, np.abs(terms.astype(np.float64))).max() >= WHOLE_SUM_MAX:
             return None
-        np.add.at(whole, groups, terms)
+        fold_at(np.add, whole, groups, terms)
     if not column.has(Kind.DOUBLE):
         return Sums(counts, whole, is_long, np.zeros(count, bool), zeros, zeros)
     doubles = column.doubles()
-    bounds = np.bincount(groups, np.abs(doubles), count)
+    bounds = totals_by(groups, count, np.abs(doubles))
     if bounds.max() > DOUBLE_SUM_MAX or beyond_doubles(column).any():
         return None
     shifts = np.ldexp(1.0, np.frexp(bounds)[1] + 1)[groups]
     highs = (doubles + shifts) - shifts
     is_double = counts > 0 if column.has_only(Kind.DOUBLE) else _any_in(groups, column.among(Kind.DOUBLE), count)
-    high, low = np.bincount(groups, highs, count), np.bincount(groups, doubles - highs, count)
+    high, low = totals_by(groups, count, highs), totals_by(groups, count, doubles - highs)
     return Sums(counts, whole, is_long, is_double, high, low)

@@ -8,7 +8,7 @@ of `query.indexes.keys`. A stop of None means to the end.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple, Protocol
 
 from raftdoc.query.derived.columns import ColumnsView
@@ -100,8 +100,12 @@ class DocumentReader(Estimates, Protocol):
         """Return what the snapshot sees of the columns."""
         ...
 
-    def batch(self, start: bytes, bytes_min: int) -> tuple[list[bytes], list[bytes]]:
-        """Return the id keys and the normal JSON of the documents from an id key on, until they have so many bytes."""
+    def batches(self, bytes_min: int) -> Iterator[tuple[list[bytes], list[bytes]]]:
+        """Yield the id keys and the normal JSON of all documents. A batch ends when it has about so many bytes."""
+        ...
+
+    def versions(self, id_keys: Iterable[bytes]) -> Iterator[tuple[bytes, int, bytes | None]]:
+        """Yield (id key, revision, normal JSON) for ascending ids. The JSON is None if there is no such document."""
         ...
 
     def get(self, id_key: bytes) -> bytes | None:

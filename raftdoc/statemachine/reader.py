@@ -14,6 +14,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from functools import partial
+from operator import itemgetter
 from typing import Final
 
 import orjson
@@ -285,10 +286,10 @@ class CollectionReader:
         for key, value in self._snapshot.scan(first, end, reverse=reverse):
             yield key[length:], value[_BODY:]
 
-    def batch(self, start: bytes, bytes_min: int) -> tuple[list[bytes], list[bytes]]:
-        keys, values = self._snapshot.batch(*self._range(start, None), bytes_min)
-        length = len(self._collection.prefix)
-        return [key[length:] for key in keys], [value[_BODY:] for value in values]
+    def batches(self, bytes_min: int) -> Iterator[tuple[list[bytes], list[bytes]]]:
+        id_of, body_of = itemgetter(slice(len(self._collection.prefix), None)), itemgetter(slice(_BODY, None))
+        for keys, values in self._snapshot.batches(*self._range(b"", None), bytes_min):
+            yield list(map(id_of, keys)), list(map(body_of, values))
 
     def keys(self, index: IndexDefinition | None, start: bytes, stop: bytes | None, count: int) -> list[bytes]:
         first, end = self._range(start, stop, index)

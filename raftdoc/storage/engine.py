@@ -12,7 +12,7 @@ Threads: everything but `flush` and `delete_range` is called by one thread; thes
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import Final, Protocol, Self, TypeAlias
 
@@ -20,6 +20,8 @@ from raftdoc.limits import MIB
 
 Changes: TypeAlias = dict[bytes, bytes | None]
 """What one batch does: key to its new value, None deletes. Also serves as the overlay of what is being applied."""
+Batch: TypeAlias = tuple[list[bytes], list[bytes]]
+"""Some keys in their order, and their values."""
 
 LARGE_VALUE_BYTES: Final = 2 * MIB
 
@@ -47,8 +49,8 @@ class EngineSnapshot(Protocol):
         """Return the first keys of start <= key < stop, at most `count`: for RocksDB half the work of a scan."""
         ...
 
-    def batch(self, start: bytes, stop: bytes, bytes_min: int) -> tuple[list[bytes], list[bytes]]:
-        """Return the first keys of start <= key < stop and their values, until the values have `bytes_min` bytes."""
+    def batches(self, start: bytes, stop: bytes, bytes_min: int) -> Iterator[Batch]:
+        """Yield all of start <= key < stop, for one long pass. A batch ends when its values have `bytes_min` bytes."""
         ...
 
     def close(self) -> None: ...
@@ -60,15 +62,17 @@ class EngineSnapshot(Protocol):
     ) -> None: ...
 
 
-def first_batch(pairs: Iterator[tuple[bytes, bytes]], bytes_min: int) -> tuple[list[bytes], list[bytes]]:
-    """Return the `EngineSnapshot.batch` of a scan."""
-    keys, values = [], []
+def batches_of(pairs: Iterable[tuple[bytes, bytes]], bytes_min: int) -> Iterator[Batch]:
+    """Yield the `EngineSnapshot.batches` of a scan."""
+    keys, values, bytes_left = [], [], bytes_min
     for key, value in pairs:
         keys.append(key)
         values.append(value)
-        if (bytes_min := bytes_min - len(value)) <= 0:
-            break
-    return keys, values
+        if (bytes_left := bytes_left - len(value)) <= 0:
+            yield keys, values
+            keys, values, bytes_left = [], [], bytes_min
+    if keys:
+        yield keys, values
 
 
 class EngineReads(Protocol):

@@ -12,7 +12,7 @@ from random import Random
 from types import TracebackType
 from typing import Self
 
-from raftdoc.storage.engine import Changes, EngineBusy, first_batch
+from raftdoc.storage.engine import Batch, Changes, EngineBusy, batches_of
 
 DELETE_BATCH_KEYS = 1000
 
@@ -67,8 +67,8 @@ class MemorySnapshot:
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         return self._view.scan(start, stop, reverse)
 
-    def batch(self, start: bytes, stop: bytes, bytes_min: int) -> tuple[list[bytes], list[bytes]]:
-        return first_batch(self.scan(start, stop), bytes_min)
+    def batches(self, start: bytes, stop: bytes, bytes_min: int) -> Iterator[Batch]:
+        return batches_of(self.scan(start, stop), bytes_min)
 
     def keys(self, start: bytes, stop: bytes, count: int) -> list[bytes]:
         keys = self._view.keys

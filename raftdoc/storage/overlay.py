@@ -8,7 +8,7 @@ from itertools import islice
 from types import TracebackType
 from typing import Self
 
-from raftdoc.storage.engine import Changes, EngineSnapshot, first_batch
+from raftdoc.storage.engine import Batch, Changes, EngineSnapshot, batches_of
 
 
 class OverlaidSnapshot:
@@ -38,8 +38,8 @@ class OverlaidSnapshot:
         """Return the keys of a range that the changes write or delete, in order."""
         return self._keys[bisect_left(self._keys, start) : bisect_left(self._keys, stop)]
 
-    def batch(self, start: bytes, stop: bytes, bytes_min: int) -> tuple[list[bytes], list[bytes]]:
-        return first_batch(self.scan(start, stop), bytes_min)
+    def batches(self, start: bytes, stop: bytes, bytes_min: int) -> Iterator[Batch]:
+        return batches_of(self.scan(start, stop), bytes_min)
 
     def keys(self, start: bytes, stop: bytes, count: int) -> list[bytes]:
         return [key for key, _ in islice(self.scan(start, stop), count)]

@@ -35,7 +35,7 @@ from pathlib import Path
 from struct import Struct
 from tempfile import TemporaryDirectory
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeAlias
 
 from rocksdict import (
     AccessType,
@@ -54,7 +54,7 @@ from rocksdict import (
 
 from raftdoc.errors import DiskFailed, DiskFull, Fatal, StateCorrupt
 from raftdoc.limits import BLOCK_CACHE_BYTES, KIB, MIB, STATE_OPEN_FILES_MAX
-from raftdoc.storage.engine import Changes, EngineBusy, is_large
+from raftdoc.storage.engine import Batch, Changes, EngineBusy, batches_of, is_large
 from raftdoc.storage.estimate import COUNT_EXACT_MAX, PEEK_KEYS, estimated_count
 
 WRITE_BUFFER_BYTES: Final = 48 * MIB
@@ -62,6 +62,7 @@ WRITE_BUFFER_BYTES: Final = 48 * MIB
 WRITE_BUFFERS_MAX: Final = 2
 DELETE_BATCH_KEYS: Final = 1000
 BLOCK_BYTES: Final = 4 * KIB
+READAHEAD_BYTES: Final = 256 * KIB
 INDEX_BLOCK_BYTES: Final = 8 * KIB
 """A piece of the index or filter of a file. It has to hold several of the longest keys, or the top lists most keys."""
 INDEX_RESTART_KEYS: Final = 16
@@ -79,6 +80,7 @@ GAP_SEEKS: Final = 4
 GAPS_MAX: Final = 1024
 """A snapshot that has met this many gaps forgets them."""
 _BEGINNING: Final = itemgetter(0)
+_PassOver: TypeAlias = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]] | None]
 
 UNFLUSHED_KEYS: Final = ("rocksdb.num-entries-active-mem-table", "rocksdb.num-entries-imm-mem-tables")
 UNFLUSHED_DELETIONS: Final = ("rocksdb.num-deletes-active-mem-table", "rocksdb.num-deletes-imm-mem-tables")
@@ -162,8 +164,9 @@ class RocksSnapshot:
     deleted ids would do that for each of them. So a snapshot remembers the gaps that it meets again and again.
     """
 
-    def __init__(self, iterator: RdictIter, translated: _Translated) -> None:
+    def __init__(self, iterator: RdictIter, translated: _Translated, pass_over: _PassOver | None = None) -> None:
         self._iterator: RdictIter | None = iterator
+        self._pass_over = pass_over
         self._translated = translated
         self._mover: object = None
         """The scan that moved the iterator last. Any other scan seeks its own position again."""
@@ -206,21 +209,14 @@ class RocksSnapshot:
             iterator.status()
             return found
 
-    def batch(self, start: bytes, stop: bytes, bytes_min: int) -> tuple[list[bytes], list[bytes]]:
-        iterator = self._open_iterator()
-        self._mover = None
-        keys: list[bytes] = []
-        values: list[bytes] = []
-        with self._translated:
-            if start >= stop or self._seek(iterator, start, reverse=False) is None:
-                return keys, values
-            while bytes_min > 0 and (key := iterator.key()) is not None and key < stop:
-                keys.append(key)
-                values.append(value := iterator.value())
-                bytes_min -= len(value)
-                iterator.next()
-            iterator.status()
-        return keys, values
+    def batches(self, start: bytes, stop: bytes, bytes_min: int) -> Iterator[Batch]:
+        self._open_iterator()
+        items = None if self._pass_over is None or start >= stop else self._pass_over(start, stop)
+        for keys, values in batches_of(items or (), bytes_min):
+            start = keys[-1] + b"\0"
+            yield keys, values
+        # Safety: `items` ends silently at a damaged block. This scan then meets the damage, and raises.
+        yield from batches_of(self.scan(start, stop), bytes_min)
 
     def _scan_forward(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
         iterator = self._open_iterator()
@@ -295,7 +291,7 @@ class RocksSnapshot:
         return count
 
     def close(self) -> None:
-        self._iterator = None
+        self._iterator = self._pass_over = None
 
     def __enter__(self) -> Self:
         return self
@@ -421,7 +417,21 @@ class RocksEngine:
         return checked(items, witness, start, stop)
 
     def snapshot(self) -> RocksSnapshot:
-        return RocksSnapshot(self._db.iter(), self._translated)
+        pass_over = partial(self._pass_over, self._db.latest_sequence_number())
+        return RocksSnapshot(self._db.iter(), self._translated, pass_over)
+
+    def _pass_over(self, sequence_number: int, start: bytes, stop: bytes) -> Iterator[tuple[Any, Any]] | None:
+        """Return native items for a long pass over a snapshot. None: there was a write since its sequence number.
+
+        They read ahead and leave the cache to other reads. That takes half the time of the snapshot's own iterator.
+        """
+        options = ReadOptions()
+        options.set_iterate_upper_bound(stop)
+        options.set_readahead_size(READAHEAD_BYTES)
+        options.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks the argument
+        items = self._db.items(from_key=start, read_opt=options)
+        # Safety: the number was read before the snapshot's iterator was made, and is read again after this one.
+        return items if self._db.latest_sequence_number() == sequence_number else None
 
     def _scan_forward(
         self, items: Iterator[tuple[Any, Any]], witness: RdictIter, start: bytes, stop: bytes

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from pathlib import Path
 
 import orjson
+import pyarrow as pa
 import pytest
 
 from raftdoc.columns import extraction
 from raftdoc.columns.engine import ColumnEngine
 from raftdoc.document import id_key
+from raftdoc.limits import MIB
 from raftdoc.query.context import Budget, Context
 from raftdoc.query.derived.columns import LAG_MIN
 from raftdoc.query.filters.filter import parse_filter
@@ -20,6 +23,8 @@ from tests.columns.asking import ask, forced, put
 from tests.conformance.database import Database
 
 SUM = {"pipeline": [{"$group": {"_id": None, "n": {"$sum": "$n"}}}]}
+POOLS = []
+"""A pool of Arrow has to outlive its buffers."""
 
 
 class Counting:
@@ -31,14 +36,15 @@ class Counting:
     def __getattr__(self, name):
         return getattr(self._reader, name)
 
-    def get(self, key):
-        self.read_count += 1
-        return self._reader.get(key)
+    def versions(self, keys):
+        for version in self._reader.versions(keys):
+            self.read_count += 1
+            yield version
 
-    def batch(self, start, bytes_min):
-        keys, bodies = self._reader.batch(start, bytes_min)
-        self.read_count += len(keys)
-        return keys, bodies
+    def batches(self, bytes_min):
+        for keys, bodies in self._reader.batches(bytes_min):
+            self.read_count += len(keys)
+            yield keys, bodies
 
 
 def filled(count, document=lambda number: {"n": 1}):
@@ -155,6 +161,66 @@ def test_a_join_sees_only_what_the_row_filter_of_its_collection_leaves():
     steps = work(parse({"pipeline": [join, {"$unwind": "$o"}, {"$count": "n"}]}).query)(now(database), context)
     assert next(filter(None, steps)).documents == [b'{"n":3}']
     assert context.budget.column_use.stages == ("$lookup", "$count")
+
+
+def test_a_join_has_the_documents_of_a_capped_collection_in_the_order_of_their_inserts():
+    database = filled(1)
+    assert database.apply(commands.create_collection("other", {"cap_bytes": 4096})).is_ok
+    for id_ in (2, 1):
+        put(database, {"_id": id_, "n": 1}, "other")
+    join = {"$lookup": {"from": "other", "localField": "n", "foreignField": "n", "as": "o"}}
+    body = {"pipeline": [join, {"$group": {"_id": "$o._id"}}]}
+    assert ask(database, "aggregate", body, forced())[0].documents == [b'{"_id":[2,1]}']
+
+
+def test_reports_that_keep_no_columns_do_not_hold_the_notes_of_old_ones():
+    database, columns = filled(10), forced()
+    total(now(database), columns)
+    for start in (0, LAG_MIN):
+        write_many(database, [{"_id": 10 + start + number} for number in range(LAG_MIN * 3 // 4)])
+        draft = database.machine.draft()
+        assert draft.do(commands.transaction([], [("c", update_steps.delete(id_key(0)))])).is_ok
+        assert total(draft.reader().collection("c"), columns)[0] == 9
+    assert not columns.byte_count
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "stages",
+    [
+        [{"$match": {"$or": [{"others": 1}, {"list": 5}]}}],
+        [{"$match": {"$expr": {"$lt": ["$text", "$other_text"]}}}],
+        [{"$sort": {"text": 1}}, {"$limit": 1}],
+    ],
+)
+def test_the_rows_of_an_unwind_do_not_each_get_a_copy_of_a_large_value(stages):
+    database, columns = filled(5000, lambda number: {"text": str(number)}), forced()
+    large = {"text": "x" * 30_000, "other_text": "y", "others": [1] * 2000}
+    put(database, {"_id": -1, "list": [0] * 5000, **large})
+    unwind = {"$unwind": {"path": "$list", "preserveNullAndEmptyArrays": True}}
+    body = {"pipeline": [unwind, *stages, {"$count": "n"}]}
+    pool, usual = pa.proxy_memory_pool(pa.default_memory_pool()), pa.default_memory_pool()
+    POOLS.append(pool)
+    pa.set_memory_pool(pool)
+    tracemalloc.start()
+    try:
+        answer = ask(database, "aggregate", body, columns)[0]
+        assert tracemalloc.get_traced_memory()[1] + pool.max_memory() < 32 * MIB
+    finally:
+        tracemalloc.stop()
+        pa.set_memory_pool(usual)
+    assert answer.documents == ask(database, "aggregate", body, None)[0].documents
+
+
+@pytest.mark.parametrize(
+    "odd", [{"$oid": "0" * 24}, [{"$numberLong": "1"}], [[{"n": 1}]], {"$date": "2025-01-01T00:00:00Z"}]
+)
+def test_a_path_that_leads_into_other_values_in_later_documents_keeps_their_types(odd, monkeypatch):
+    monkeypatch.setattr(extraction, "BATCH_BYTES", 1)
+    database = filled(4, lambda number: {"o": odd if number == 2 else {"x": 1, "n": 1}})
+    filter_ = {"$or": [{"o.n": 1}, {"o": {"$type": "object"}}]}
+    answer, use = ask(database, "count", {"filter": filter_}, forced())
+    assert (answer.members, use.stages) == ({"count": 3}, ("$match", "$count"))
 
 
 def test_a_new_collection_of_the_same_name_has_its_own_columns():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftdoc.columns import extraction, numbering
 from raftdoc.document import id_key
 from raftdoc.statemachine import commands
 from tests.columns.asking import forced, outcome, put
@@ -25,7 +26,11 @@ def write(database, drawn):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_columns_answer_as_the_ordinary_code_does(seed):
+def test_columns_answer_as_the_ordinary_code_does(seed, monkeypatch):
+    if seed % 5 == 3:
+        monkeypatch.setattr(numbering, "PIECE_ROWS", 7)
+        monkeypatch.setattr(extraction, "IDS_AT_ONCE", 1)
+        monkeypatch.setattr(extraction, "BATCH_BYTES", 500)
     drawn, columns = Drawn(seed), forced()
     database = PartedDatabase(2) if seed % 4 == 3 else Database()
     for name, count in (("c", 30), ("other", 6)):

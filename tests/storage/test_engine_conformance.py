@@ -153,8 +153,18 @@ def test_a_snapshot_gives_the_first_keys_of_a_range_beside_a_scan(engine: Engine
         for start, stop in [ALL, (b"c", b"f"), (b"e", b"e"), (b"f", b"b"), (b"g", b"z")]:
             expected = [key for key in (b"b", b"c", b"d", b"f") if start <= key < stop]
             assert snapshot.keys(start, stop, count) == expected[:count]
-            assert snapshot.batch(start, stop, count + 1) == (first := expected[: count + 1], [b"1"] * len(first))
+            batches = [expected[first : first + count + 1] for first in range(0, len(expected), count + 1)]
+            assert list(snapshot.batches(start, stop, count + 1)) == [(keys, [b"1"] * len(keys)) for keys in batches]
         assert [key for key, _ in scan] == [b"c", b"d", b"f"]
+
+
+def test_batches_do_not_show_what_is_written_during_the_pass(engine: Engine) -> None:
+    engine.write({b"b": b"1", b"c": b"1", b"d": b"1", b"f": b"1"})
+    with engine.snapshot() as snapshot:
+        batches = snapshot.batches(b"b", b"f", 1)
+        assert next(batches) == ([b"b"], [b"1"])
+        engine.write({b"c": None, b"d": b"2", b"e": b"2"})
+        assert list(batches) == [([b"c"], [b"1"]), ([b"d"], [b"1"])]
 
 
 def test_snapshots_of_different_moments_live_side_by_side(engine: Engine) -> None:

@@ -200,6 +200,8 @@ def test_a_flipped_bit_is_an_error_for_a_scan_in_either_direction_and_never_a_sh
     for reverse in (False, True):
         with pytest.raises(StateCorrupt, match="damaged"):
             list(engine.scan(*ALL, reverse=reverse))
+    with engine.snapshot() as snapshot, pytest.raises(StateCorrupt, match="damaged"):
+        list(snapshot.batches(*ALL, 1000))
     engine.close()
 
 

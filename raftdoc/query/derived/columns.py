@@ -80,6 +80,10 @@ class ColumnsView(NamedTuple):
             return None
         return abs(mark.position - self.mark.position) + len(self.uncommitted)
 
-    def delta(self, mark: Mark) -> list[bytes] | None:
-        """Return the ascending ids of the documents that may differ between a mark and the snapshot, as `lag` does."""
-        return None if self.lag(mark) is None else sorted(mark.ids_between(self.mark).union(self.uncommitted))
+    def delta(self, mark: Mark) -> set[bytes] | None:
+        """Return the ids of the documents that may differ between a mark and the snapshot, as `lag` does."""
+        if self.lag(mark) is None:
+            return None
+        id_keys = mark.ids_between(self.mark)
+        id_keys.update(self.uncommitted)
+        return id_keys
