@@ -283,4 +283,3 @@ _FROZEN_UNSHARDED: Final = _only(_IN_EVERY_STAGE, _UNSHARDED, retiring.refuse_fr
 _FROZEN_SHARD: Final = _only(_IN_EVERY_STAGE, _SHARD, retiring.refuse_frozen)
 _FROZEN_PRIMARY: Final = _only(_PRIMARY.keys() - DEFINING_OPS - {Op.TAKE_LEASE}, _PRIMARY, retiring.refuse_frozen)
 _RETIRED: Final = _only(_IN_EVERY_STAGE, _SHARD, retiring.refuse_retired)
-_CLOSED: Final[_Table] = {**dict.fromkeys(_UNSHARDED, _refuse), Op.CLOSE_DATABASE: _already_closed}
