@@ -415,7 +415,8 @@ def align(target: DatabaseSlice, command: Command) -> Outcome:
         if (epoch, decided) > (service.epoch, service.aligned):
             set_changes(target, (Op.SET_CHANGES, level, None, *orjson.loads(fields)), is_part=True)
     closed = set(service.closed)
-    _follow_renames(target, collections)
+    if not _lacks_claims(target):
+        _follow_renames(target, collections)
     for name, described in collections:
         align_collection(target, name, described)
         closed.discard(name)

@@ -643,8 +643,10 @@ def test_transactions_do_not_keep_a_shard_from_closing_a_collection() -> None:
     assert runner.one(prepare(V, writes=[insert("pen")])).is_ok
 
 
-def test_a_shard_is_aligned_only_while_that_concerns_no_open_transaction() -> None:
-    runner = Runner()
+@pytest.mark.parametrize(("level", "renamed_count"), [(2, 0), (3, 1)])
+def test_a_shard_is_aligned_only_while_that_concerns_no_open_transaction(level: int, renamed_count: int) -> None:
+    """From cluster version 3 on, a known id under another name is a rename, and the documents follow."""
+    runner = Runner(level=level)
     runner.one(commands.serve(spans(1)[0]))
     described = 5, 1_000, b"{}", (), False
     runner.one(commands.align(Index(1), [("stock", described)]))
@@ -658,7 +660,7 @@ def test_a_shard_is_aligned_only_while_that_concerns_no_open_transaction() -> No
     runner.one(commands.finish(T, is_committed=True))
     assert runner.one(again).is_ok
     assert [(info.name, info.id, info.document_count) for info in runner.machine.collections()] == [
-        ("other", 5, 0),
+        ("other", 5, renamed_count),
         ("stock", 6, 0),
     ]
     assert is_sound(runner)
