@@ -198,6 +198,8 @@ class BackupReader:
         self._is_chosen = False
         self.token = token
         """The feed resumes after this token."""
+        self._has_documents = False
+        """Whether `records_until` is past the documents with which a feed begins."""
         self._shards: dict[str, str] = {}
         self._created_ms = 0
         """When the database was created; known once its shards are."""
@@ -342,6 +344,8 @@ class BackupReader:
                         break
                     if record.operation != "token":
                         yield record
+        self._has_documents = True
+        if end is None:
             end = await (find_end or self.end)()
             yield end
         async with aclosing(self.records(until=end.state)) as records:
@@ -597,17 +601,30 @@ class BackupReader:
         # Most options can be set later.
         if not any(map(first_options, options.values())):
             return {}
-        ahead = BackupReader(self._client, self._database, token=self.token)
-        # Not with `until`: the feed refuses that while it has documents to send.
-        async with aclosing(ahead.records(patience_s=PAUSE_S)) as records:
+        async with aclosing(self._records_ahead(response.fields["Raftdoc-Index"])) as records:
             async for record in records:
-                if record.position >= positions[record.shard] and record.shard == decider:
+                if record.operation == "end" or (record.shard == decider and record.position >= positions[decider]):
                     break
                 if record.collection == collection and record.operation == "drop":
                     return {}
                 if record.collection == collection and record.operation == "rename":
                     collection = record.to
         return options.get(collection, {})
+
+    async def _records_ahead(self, until: str) -> AsyncGenerator[Record, None]:
+        """Yield what follows this reader's token, with an `end` at or after the state with a `Raftdoc-Index`."""
+        ahead = BackupReader(self._client, self._database, token=self.token)
+        if not self._has_documents:
+            # The feed refuses `until` while it has documents to send.
+            async with aclosing(ahead.records(patience_s=PAUSE_S)) as records:
+                async for record in records:
+                    yield record
+                    if record.operation == "ready":
+                        break
+        # Without `until`, a feed whose shards are busy never tells the position of the primary shard.
+        async with aclosing(ahead.records(until=until)) as records:
+            async for record in records:
+                yield record
 
     async def _indexes(self, collection: str) -> list[dict[str, object]]:
         """Return the cluster's description of the indexes of a collection."""

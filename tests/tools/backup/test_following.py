@@ -282,20 +282,35 @@ async def test_a_copy_notes_its_last_document_only_if_the_database_has_no_shards
     assert target.steps("note") == [f"note {token}" for token in noted]
 
 
-async def test_a_copy_does_not_look_for_a_rename_in_a_database_with_shards() -> None:
-    """It may have read the drop already, and a quiet feed never comes to the position of the first part."""
+@pytest.mark.parametrize("has_documents", [False, True])
+@pytest.mark.parametrize(("is_renamed", "options"), [(False, {}), (True, {"whole": True})])
+async def test_a_copy_ends_its_search_for_a_rename_in_a_database_with_shards(
+    has_documents: bool, is_renamed: bool, options: dict[str, Any]
+) -> None:
+    """It may have read the drop already. A feed without an end need never tell the position of the primary shard."""
 
-    class Dropped(Source):
+    class Gone(Source):
+        is_ready = False
+
         async def call(self, method: str, path: str, options: Any, *_: Any, **__: Any) -> Response:
             if path.endswith("/collections/gone"):
                 raise NotFound("there is no collection gone", code="collection_not_found")
             answer = await super().call(method, path, options)
             return Response(200, answer.fields, answer.body.replace(b'"options":{}', b'"options":{"whole":true}'))
 
-        def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
-            raise AssertionError("the feed is read")
+        async def stream(self, method: str, path: str, *_: Any, **__: Any) -> AsyncIterator[bytes]:
+            assert ("until=" in path) == self.is_ready, "the feed has an end exactly when it has sent all documents"
+            lines = [{"op": "delete", "at": f"0:{1 << 40}", "collection": "busy"}]
+            if self.is_ready and is_renamed:
+                lines.append({"op": "rename", "at": "home:1", "collection": "gone", "to": "orders"})
+            lines.append({"op": "end" if self.is_ready else "ready", "at": "0:1"})
+            self.is_ready = True
+            yield b"".join([orjson.dumps({**line, "token": line["op"]}) + b"\n" for line in lines])
 
-    assert await BackupReader(cast("AsyncClient", Dropped(parts=2)), "shop").options_of("gone") == {}
+    reader = BackupReader(cast("AsyncClient", Gone(parts=2)), "shop")
+    if has_documents:
+        assert [each async for each in reader.records_until(None)]
+    assert await reader.options_of("gone") == options
 
 
 async def test_no_attempt_repeats_a_rename_or_what_came_before_the_rules() -> None:
