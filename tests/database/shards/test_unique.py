@@ -174,7 +174,7 @@ KINDS: dict[str, tuple[dict[str, Any], list[Any]]] = {
 }
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 async def test_writes_have_the_results_that_they_have_in_one_group(world: World, kind: str) -> None:
     await world.create("plain")
