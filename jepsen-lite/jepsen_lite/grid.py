@@ -104,7 +104,12 @@ def cells() -> list[Cell]:
     # A workload with settings of its own meets only the faults that were chosen for it. So does `out`, which is slow,
     # and `searches` and `unique`, which older releases refuse.
     workloads = [name for name in WORKLOADS if name not in {*WORKLOAD_SETTINGS, "out", "searches", "unique"}]
-    alone = [Cell(workloads[at % len(workloads)], (name,)) for at, name in enumerate(FAULTS)]
+    # Only some workloads know that a database can get shards.
+    faults = [name for name in FAULTS if name != "splits"]
+    alone = [Cell(workloads[at % len(workloads)], (name,)) for at, name in enumerate(faults)]
+    alone += [
+        Cell(workload, ("splits",)) for workload in ("bank", "list-append", "change-feed", "duplicates", "unique")
+    ]
     pairs = [Cell(workload, tuple(names.split(","))) for workload, names in PAIRS]
     return alone + pairs + [Cell(workload, tuple(names.split(",")), SHARDS) for workload, names in SHARDED]
 

@@ -158,7 +158,7 @@ def picture(run: Run) -> str:
     joining, splitting, split = [LEFT + (moment_s - start_s) * step for moment_s in run.moments_s[1:4]]
     parts = [box(0, 0, WIDTH, 520, "#ffffff"), box(joining, 8, splitting - joining, 312, "#f0f2f4")]
     parts += [box(splitting, 8, split - splitting, 312, "#fdf0d5"), text(LEFT, 24, "one group")]
-    parts += [text(joining + 4, 24, "nodes join"), text(splitting + 4, 24, "the split"), text(split + 4, 24, "shards")]
+    parts += [text(joining + 4, 24, "nodes join"), text(splitting + 4, 42, "the split"), text(split + 4, 24, "shards")]
     parts += bars(60, "Writes in each second", [len(each) for each in seconds], step)
     parts += bars(210, "The longest of them, in ms", [max(each, default=0) for each in seconds], step)
     parts += [text(LEFT + second * step, 336, f"{second} s", "middle") for second in range(0, len(seconds), 10)]

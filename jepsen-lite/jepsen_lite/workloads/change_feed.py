@@ -214,9 +214,16 @@ def _check_shard(
         whole = next(reading.received for reading, _ in told if reading.name.startswith(ALL))
         shares = [[one for one in together if (one.collection, one.id) in there] for _, together in groups(whole)]
         counted = [one._replace(together=len(share)) for share in shares for one in share]
+        # A reader with a filter cannot be counted again. So readers are judged event by event.
+        changes = _singly(changes)
+        own = [(reading._replace(received=_singly(reading.received)), first) for reading, first in own]
     spans = [writes.span(by) for by, together in groups(counted) for _ in together]
     illegal = [*writes.judge(counted, final), *problems(evidence.operations)]
     return [report("changes", illegal), check_feeds(changes, [_bounded(*one, spans) for one in own])]
+
+
+def _singly(events: Sequence[FeedEvent]) -> list[FeedEvent]:
+    return [one._replace(together=1) for one in events]
 
 
 def _with_rewrites(random: Random, writes: Sequence[Step], key: str) -> list[Step]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from raftdoc.database.shards.bulks import ShardedBulks
 from raftdoc.database.transactions.bulks import JoinedBulks
@@ -163,9 +163,8 @@ class CutBulks:
             rest = await self._rest(job, request, [lines[number] for number in cut], earlier)
         except RaftdocError as error:
             rest = _Done(job.failed(error, len(cut)))
-        results = dict(enumerate(done.results[: cut[0]] if job.mode.is_ordered else done.results))
-        results.update(zip(cut, rest.results, strict=False))
-        return _Done([*results.values()], done.replayed and rest.replayed, earlier_ms(done.time_ms, rest.time_ms))
+        results = _overlaid(done.results[: cut[0]] if job.mode.is_ordered else done.results, cut, rest.results)
+        return _Done(results, done.replayed and rest.replayed, earlier_ms(done.time_ms, rest.time_ms))
 
     async def _again(self, job: _Job[R], request: Request, lines: Sequence[int], first: _Done[R]) -> _Done[R]:
         """Do a bulk as its retry would: only the records of the old groups say what the rest is."""
@@ -244,3 +243,8 @@ T = TypeVar("T")
 
 def _some(items: Sequence[T], lines: Sequence[int]) -> Sequence[T]:
     return items if len(lines) == len(items) else [items[line] for line in lines]
+
+
+def _overlaid(first: Sequence[Any], positions: Sequence[int], later: Sequence[Any]) -> list[Any]:
+    """Return the first results with later ones at their positions, which may go beyond the end."""
+    return [*(dict(enumerate(first)) | dict(zip(positions, later, strict=False))).values()]
