@@ -17,8 +17,9 @@ from raftdoc.client.blocking import Client, Database
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.control import call
 from raftdoc.client.errors import Conflict, NotFound
+from raftdoc.levels import LEVEL_MAX
 from raftdoc.testing import LocalCluster
-from raftdoc.tools.backup import copy_database
+from raftdoc.tools.backup import cluster_version, copy_database
 from raftdoc.tools.backup.archive import Archive
 from raftdoc.tools.backup.manifest import MANIFEST, ArchiveFault, StoredCollection, shown_time
 from raftdoc.tools.backup.new_database import NewDatabase
@@ -676,6 +677,15 @@ def test_a_copy_has_the_collections_of_its_moment_and_no_others(
     assert [index["name"] for index in client[f"after-{len(mark)}"]["users"].indexes()] == ["mail_1"]
 
 
+@pytest.fixture(params=["without claims", "with claims"])
+def unique_options(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> dict[str, bool]:
+    """The options that a copy into shards gives a collection with a unique index, by the version of its cluster."""
+    if request.param == "with claims":
+        return {}
+    monkeypatch.setattr(cluster_version, "CLAIMS_SINCE", LEVEL_MAX + 1)
+    return {"whole": True}
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("event", ["broken", "replaced"])
 def test_a_copy_into_shards_continues_if_it_creates_a_collection_with_a_unique_index_again(
@@ -683,9 +693,11 @@ def test_a_copy_into_shards_continues_if_it_creates_a_collection_with_a_unique_i
     client: Client,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
+    unique_options: dict[str, bool],
     event: str,
 ) -> None:
-    shop, name = client.create_database(f"unique-{event}"), f"whole-{event}"
+    case = f"{event}-{len(unique_options)}"
+    shop, name = client.create_database(f"unique-{case}"), f"whole-{case}"
     shop["orders"].insert_many([{"_id": number} for number in range(250)])
     for collection in ("staged", "users"):
         shop[collection].insert_one({"_id": collection, "mail": "a@x"})
@@ -697,18 +709,20 @@ def test_a_copy_into_shards_continues_if_it_creates_a_collection_with_a_unique_i
     else:
         _after_the_first_line(monkeypatch, lambda: shop["staged"].rename("users", drop_target=True))
     _run(cluster, lambda own: copy_database.fill(own, shop.name, NewDatabase(own, name), Progress(""), 2))
-    (told,) = capsys.readouterr().err.splitlines()
-    assert told.startswith(f"raftdoc: not distributed over the shards of {name}")
-    assert _options(client[name]).items() >= {"orders": {}, "users": {"whole": True}}.items()
+    told = [line.partition(",")[0] for line in capsys.readouterr().err.splitlines()]
+    assert told == ([f"raftdoc: not distributed over the shards of {name}"] if unique_options else [])
+    assert _options(client[name]).items() >= {"orders": {}, "users": unique_options}.items()
+    assert [index["unique"] for index in client[name]["users"].indexes()] == [True]
     assert _contents(client[name]) == _contents(shop)
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("attempt", ["first", "second"])
 def test_a_copy_into_shards_follows_a_collection_that_begins_with_a_unique_index(
-    cluster: LocalCluster, client: Client, attempt: str
+    cluster: LocalCluster, client: Client, unique_options: dict[str, bool], attempt: str
 ) -> None:
-    shop, name = client.create_database(f"indexed-{attempt}"), f"followed-{attempt}"
+    case = f"{attempt}-{len(unique_options)}"
+    shop, name = client.create_database(f"indexed-{case}"), f"followed-{case}"
     shop["orders"].insert_many([{"_id": number} for number in range(250)])
     if attempt == "second":
         with pytest.raises(BrokenOff):
@@ -725,7 +739,7 @@ def test_a_copy_into_shards_follows_a_collection_that_begins_with_a_unique_index
         await copy_database.fill(own, shop.name, new, Progress(""), 2, follow_until=create_and_end)
 
     _run(cluster, copy)
-    assert _options(client[name]) == {"orders": {}, "users": {"whole": True}}
+    assert _options(client[name]) == {"orders": {}, "users": unique_options}
     assert [index["unique"] for index in client[name]["users"].indexes()] == [True]
 
 
