@@ -216,7 +216,8 @@ def _merge_explained(
             advices.append(None if advice is None else Advice(*advice))
             of_shards.append({"part": shard + 1, **plans, "stats": _reported(answer.stats)})
         # Members that every explanation has are those of the first shard.
-        first = {name: of_shards[0][name] for name in ("plan", "rejected", "columns") if name in of_shards[0]}
+        shared = ["plan", "rejected", "columns"]
+        first = {name: of_shards[0][name] for name in shared if name in of_shards[0]}
         advice = advice_for_all(advices, step.stats.documents_examined)
         members = {
             **first,
