@@ -92,7 +92,7 @@ async def measure(cluster: Cluster, arguments: argparse.Namespace) -> Run:
         before = await shop.info()
         writing = asyncio.create_task(write_until(lambda: len(moments_s) == 5, urls, arguments))
         moments_s.append(time.monotonic())
-        await asyncio.sleep(arguments.seconds)
+        await asyncio.wait([writing], timeout=arguments.seconds)
         moments_s.append(time.monotonic())
         for _ in range(arguments.joining):
             await join(cluster)
@@ -103,7 +103,7 @@ async def measure(cluster: Cluster, arguments: argparse.Namespace) -> Run:
             split = (await shop.info())["split"]
         assert split["state"] == "done", split
         moments_s.append(time.monotonic())
-        await asyncio.sleep(arguments.seconds)
+        await asyncio.wait([writing], timeout=arguments.seconds)
         moments_s.append(time.monotonic())
         writes = await writing
         (found,) = await shop["orders"].aggregate([{"$group": {"_id": 0, "n": {"$sum": "$n"}, "all": {"$sum": 1}}}])

@@ -375,7 +375,7 @@ async def test_nodes_that_answer_slowly_get_longer_holds_and_keep_them(
     ask, round_s = RpcDispatcher.do_at_leader, 0.45
 
     async def slowly(*arguments: Any) -> Any:
-        await asyncio.sleep(round_s)
+        await let_pass(round_s)
         return await ask(*arguments)
 
     monkeypatch.setattr(RpcDispatcher, "do_at_leader", slowly)

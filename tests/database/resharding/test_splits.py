@@ -21,6 +21,7 @@ from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.resharding import export
 from raftdoc.storage.keyspace import GroupKeys
 from tests.database.resharding.shop import NAME, Gate, Shop
+from tests.database.virtual_time import let_pass
 from tests.database.world import World
 
 pytestmark = pytest.mark.asyncio
@@ -102,7 +103,7 @@ async def test_every_kind_of_collection_is_there_afterwards(shop: Shop) -> None:
     for number in range(1, 10):
         with pytest.raises(DuplicateKey):
             await shop.put(f"other{number}", "users", mail=number)
-    await asyncio.sleep(8)
+    await let_pass(8)
     assert await shop.find("visits") == []
     await shop.world.stop(NodeId("n2"))
     await shop.world.start(NodeId("n2"))
@@ -126,7 +127,7 @@ async def test_collections_and_indexes_may_change_during_the_copy(
     await shop.database.create_index(shop.request(), NAME, "shapes", {"fields": {"x": 1, "y": 1}})
     for number in range(8):
         await shop.put(f"u{number}", "users", mail=number)
-    await asyncio.sleep(1)
+    await let_pass(1)
     await shop.database.create_index(shop.request(), NAME, "users", {"fields": {"mail": 1}, "unique": True})
     name = "orders"
     if parts == 1:
@@ -188,7 +189,7 @@ async def test_a_change_of_a_collection_that_waits_for_the_switch_reaches_the_ne
     await shop.begin(2)
     await gate.reached.wait()
     creating = asyncio.ensure_future(shop.database.create_index(shop.request(), NAME, "orders", {"fields": {"n": 1}}))
-    await asyncio.sleep(0.1)
+    await let_pass(0.1)
     assert not creating.done()
     assert len(await shop.find()) == 10
     gate.open()
@@ -289,7 +290,7 @@ async def test_what_is_not_possible_is_refused_before_anything_is_done(
     for parts in (0, 65, "many", True, 1):
         with pytest.raises(InvalidRequest):
             await shop.begin(parts)
-    await asyncio.sleep(3)
+    await let_pass(3)
     with monkeypatch.context() as full:
         full.setattr(Loads, "free_bytes", lambda *_: 10)
         with pytest.raises(LimitReached, match="no room for a split"):
@@ -325,7 +326,7 @@ async def test_auto_splits_a_large_shard_and_says_why(shop: Shop, monkeypatch: p
     monkeypatch.setattr(splitting, "SHARD_BYTES_LARGE", 1000)
     await shop.create(1, 60)
     await shop.begin("auto")
-    await asyncio.sleep(15)
+    await let_pass(15)
     info = await shop.database.database_info(shop.request(), NAME)
     assert (len(info.parts), info.is_auto) == (2, True)
     assert info.split is not None
@@ -348,9 +349,9 @@ async def test_retired_shards_go_when_their_keys_have_expired(shop: Shop, monkey
     for name in ("IDEMPOTENCY_RETENTION_MS", "IDEMPOTENCY_KEY_AHEAD_MS_MAX"):
         monkeypatch.setattr(coordinator, name, 0)
     monkeypatch.setattr(coordinator, "max", lambda *_: 0, raising=False)
-    await asyncio.sleep(12)
+    await let_pass(12)
     assert len(shop.record.groups) == 6
-    await asyncio.sleep(25)
+    await let_pass(25)
     assert len(shop.record.groups) == 4
     old.deadline_ns = shop.request().deadline_ns
     with pytest.raises(KeyExpired):
