@@ -68,7 +68,7 @@ def test_source_distribution_has_what_the_readme_links_to(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("urls", "link"),
     [
-        ("", "\nGetting started continues from here."),
+        ("", ". Getting started continues from here."),
         (
             '[project.urls]\nRepository = "https://example.org/raftdoc"\n',
             "[Getting started](https://example.org/raftdoc/blob/v0.2.0/docs/guide/start.md) continues from here.",
