@@ -170,7 +170,8 @@ def test_a_cluster_that_is_well_has_no_findings() -> None:
             replace(WELL, node_groups_max=1, groups=(*WELL.groups, Group(GroupId(8), NODES, "store"))),
             "warning",
             "many_groups",
-            "n1, n2 and n3 have up to 2 groups, more than 1: each takes some processor time, also if nobody uses it.",
+            "n1, n2 and n3 have up to 2 groups, more than 1: "
+            "each takes some memory, and an election when its leader is lost.",
         ),
         (
             with_report(N2, is_unoptimised=True),
