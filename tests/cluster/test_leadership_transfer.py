@@ -45,13 +45,21 @@ async def lag(world: World, slow_at: str) -> tuple[GroupId, Callable[[], None]]:
     return group, end
 
 
+@pytest.fixture
+def planned(monkeypatch: pytest.MonkeyPatch) -> list[Relocation]:
+    """The steps by which the nodes even out leaderships. A node takes its planner when it starts."""
+    steps: list[Relocation] = []
+    monkeypatch.setattr(rebalancing, "leaderships", lambda _: list(steps))
+    return steps
+
+
 @pytest.mark.extended
-async def test_balancing_waits_until_a_replica_has_caught_up(slow_at: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_balancing_waits_until_a_replica_has_caught_up(slow_at: str, planned: list[Relocation]) -> None:
     async with World() as world:
         core = (await create(world))[LEADER]
         group, end = await lag(world, slow_at)
-        term, step = core.term, Relocation(group, "leadership", LEADER, SLOW, "")
-        monkeypatch.setattr(rebalancing, "leaderships", lambda _: [step])
+        term = core.term
+        planned.append(Relocation(group, "leadership", LEADER, SLOW, ""))
         await let_pass(40)
         assert (await put(world, LEADER)).is_ok
         assert core.term == term
@@ -122,13 +130,12 @@ async def test_a_pass_ends_although_a_replica_lags_for_ever(slow_at: str, monkey
 
 @pytest.mark.extended
 async def test_a_replica_that_lags_does_not_keep_leaderships_from_other_nodes(
-    slow_at: str, monkeypatch: pytest.MonkeyPatch
+    slow_at: str, planned: list[Relocation]
 ) -> None:
     async with World() as world:
         core = (await create(world))[LEADER]
         group, _ = await lag(world, slow_at)
-        steps = [Relocation(group, "leadership", LEADER, heir, "") for heir in (SLOW, SLOW, QUICK)]
-        monkeypatch.setattr(rebalancing, "leaderships", lambda _: steps)
+        planned += [Relocation(group, "leadership", LEADER, heir, "") for heir in (SLOW, SLOW, QUICK)]
         await let_pass(40)
         assert core.leader == QUICK
 
