@@ -19,15 +19,18 @@ LAST = [["put", "orders", "last-red", "red"]]
 class Run:
     """Two writes and a transaction, and what readers were told of them."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, was_split: bool = False) -> None:
         self.recorder = Recorder()
         self.others: dict[str, list[Any]] = {}
         """What was told at the end to others than n1, by reader: answer by answer."""
         self.part_of_stock = "0"
         """The part that has this collection. The other is in part 0."""
+        self.was_split = was_split
         self.follow("r1", [])
         self.write("k1", "put", [["put", "orders", "a", "red"]], revision=1)
-        self.write("k2", "transaction", [["put", "stock", "b", "blue"], ["delete", "orders", "a", None]])
+        # With splits, the workload deletes no document that it does not write too.
+        second = ["put", "orders", "a", "blue"] if was_split else ["delete", "orders", "a", None]
+        self.write("k2", "transaction", [["put", "stock", "b", "blue"], second])
         self.write("k3", "set", [["set", "stock", "b", "red"]], revision=4)
         self.changes = [
             ["insert", "orders", '"a"', 1, {"_id": "a", "by": "k1", "color": "red"}, 1],
@@ -37,6 +40,9 @@ class Run:
             ["insert", "orders", '"last-red"', 5, {"_id": "last-red", "by": "last", "color": "red"}, 1],
         ]
         self.documents = {"orders": [self.changes[4][4]], "stock": [self.changes[3][4]]}
+        if was_split:
+            self.changes[2] = ["replace", "orders", '"a"', 3, {"_id": "a", "by": "k2", "color": "blue"}, 2]
+            self.documents["orders"].append(self.changes[2][4])
 
     def write(self, id: str, f: str, steps: Any, type: Any = "ok", revision: int | None = None) -> Event:
         invoked = self.recorder.invoke(0, 1, f, None, steps, id=id)
@@ -57,7 +63,7 @@ class Run:
         self.follow("all-n1", self.changes)
         for name, stretches in self.others.items():
             self.follow(name, *stretches)
-        events, final = self.recorder.events, {"documents": self.documents, "last": LAST}
+        events, final = self.recorder.events, {"documents": self.documents, "last": LAST, "was_split": self.was_split}
         reports = ChangeFeedWorkload.check(Evidence(events, operations(events), {"lost": []}, final))
         return [f"{one.checker}: {detail}" for one in reports for detail in one.details]
 
@@ -66,6 +72,15 @@ class Run:
 def test_readers_continue_until_every_shard_has_told_its_last_write(shard_count: int) -> None:
     parts = [shard_of(hash_of(id_key(id)), shard_count) for id in last_ids("red", shard_count)]
     assert sorted(parts) == [*range(shard_count)]
+
+
+def test_through_a_split_the_changes_of_a_write_in_one_shard_still_come_together() -> None:
+    whole, torn, miscounted = [Run(was_split=True) for _ in range(3)]
+    assert whole.faults() == []
+    torn.changes[1][5] = torn.changes[2][5] = 1
+    assert any("did not come together" in fault for fault in torn.faults())
+    miscounted.others = {"all-n2": [[[*event[:5], 1] for event in miscounted.changes]]}
+    assert any("all-n2" in fault for fault in miscounted.faults())
 
 
 def test_a_run_in_which_everything_was_told_is_ok() -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import cycle
 from random import Random
 from typing import Any, ClassVar
@@ -174,6 +174,10 @@ class ChangeFeedWorkload:
                 for collection, id in dict.fromkeys((step[1], step[2]) for step in one.value)
                 if (collection, f'"{id}"') not in known
             ]
+            if was_split:
+                # The ranges that are judged below are smaller than the shards.
+                whole = next(reading.name for reading, _ in told if reading.name.startswith(ALL))
+                missing += _torn(changes, shards_of(evidence.operations)[whole])
             of_shards = [one for shard in names for one in _check_shard(evidence, told, shards, shard)]
             return [report("changes", missing), *of_shards]
         writes = Writes(evidence.operations, evidence.effects, (LAST, evidence.final["last"]))
@@ -214,16 +218,20 @@ def _check_shard(
         whole = next(reading.received for reading, _ in told if reading.name.startswith(ALL))
         shares = [[one for one in together if (one.collection, one.id) in there] for _, together in groups(whole)]
         counted = [one._replace(together=len(share)) for share in shares for one in share]
-        # A reader with a filter cannot be counted again. So readers are judged event by event.
-        changes = _singly(changes)
-        own = [(reading._replace(received=_singly(reading.received)), first) for reading, first in own]
     spans = [writes.span(by) for by, together in groups(counted) for _ in together]
     illegal = [*writes.judge(counted, final), *problems(evidence.operations)]
-    return [report("changes", illegal), check_feeds(changes, [_bounded(*one, spans) for one in own])]
+    counts = [one.together for one in counted]
+    return [report("changes", illegal), check_feeds(changes, [_bounded(*one, spans) for one in own], counts)]
 
 
-def _singly(events: Sequence[FeedEvent]) -> list[FeedEvent]:
-    return [one._replace(together=1) for one in events]
+def _torn(changes: Sequence[FeedEvent], shards: Sequence[str]) -> Iterator[str]:
+    """Yield the writes whose changes in one shard are not adjacent, or are not as many as they say."""
+    seen, at = set(), 0
+    for by, together in groups(changes):
+        its_shards, at = set(shards[at : at + len(together)]), at + len(together)
+        if len(its_shards) > 1 or (by, shards[at - 1]) in seen or {one.together for one in together} != {len(together)}:
+            yield f"the changes of {by} in one shard did not come together: {together[0]}"
+        seen.add((by, shards[at - 1]))
 
 
 def _with_rewrites(random: Random, writes: Sequence[Step], key: str) -> list[Step]:

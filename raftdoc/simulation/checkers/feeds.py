@@ -81,9 +81,13 @@ class _Seen(NamedTuple):
     received: FeedEvent
 
 
-def check_feeds(changes: Sequence[FeedEvent], readings: Iterable[Reading]) -> Report:
-    """Return whether every reader received what it should; `changes` are those of a feed without a filter."""
-    return report("feeds", [f"{one.name}: {fault}" for one in readings for fault in _judge(changes, one)])
+def check_feeds(changes: Sequence[FeedEvent], readings: Iterable[Reading], counts: Sequence[int] = ()) -> Report:
+    """Return whether every reader received what it should; `changes` are those of a feed without a filter.
+
+    If they are only a part of a shard's changes, `counts` has for each how many of these became visible together.
+    """
+    counts = counts or [change.together for change in changes]
+    return report("feeds", [f"{one.name}: {fault}" for one in readings for fault in _judge(changes, counts, one)])
 
 
 def documents_of(events: Iterable[FeedEvent]) -> dict[Key, object]:
@@ -109,8 +113,8 @@ def replay(documents: dict[Key, object], event: FeedEvent) -> list[Key]:
     return [key]
 
 
-def _judge(changes: Sequence[FeedEvent], reading: Reading) -> Iterator[str]:
-    seen = list(_seen_by(reading, changes))
+def _judge(changes: Sequence[FeedEvent], counts: Sequence[int], reading: Reading) -> Iterator[str]:
+    seen = list(_seen_by(reading, changes, counts))
     received = [event for event in reading.received if event.operation != "ready"]
     ready_count = len(reading.received) - len(received)
     if not int(reading.has_documents and reading.is_through) <= ready_count <= int(reading.has_documents):
@@ -135,13 +139,13 @@ def _judge(changes: Sequence[FeedEvent], reading: Reading) -> Iterator[str]:
         yield f"was not told {missed[0].received}, which came after it had begun"
 
 
-def _seen_by(reading: Reading, changes: Sequence[FeedEvent]) -> Iterator[_Seen]:
+def _seen_by(reading: Reading, changes: Sequence[FeedEvent], counts: Sequence[int]) -> Iterator[_Seen]:
     """Yield the changes as a feed with this scope delivers them."""
     visible: set[Key] = set()
     group, left = 0, 0
-    for position, change in enumerate(changes, 1):
+    for position, (change, count) in enumerate(zip(changes, counts, strict=True), 1):
         if not left:
-            group, left = position, change.together
+            group, left = position, count
         left -= 1
         if reading.collection not in (None, change.collection):
             continue
