@@ -35,6 +35,7 @@ from raftdoc.database.request_status import RequestStatuses
 from raftdoc.database.resharding.coordinator import SplitCoordinator
 from raftdoc.database.resharding.cut_bulks import CutBulks
 from raftdoc.database.resharding.cut_changes import CutChanges
+from raftdoc.database.resharding.layouts import Layouts
 from raftdoc.database.resharding.reports import GroupReports
 from raftdoc.database.resharding.splits import Splits
 from raftdoc.database.shards.bulks import ShardedBulks
@@ -132,6 +133,7 @@ class Components:
         self.rebalancing = Rebalancing(directory, router, views, group_calls)
         self.upgrade = Upgrade(directory, router, releases)
         self.splits = Splits(node, directory, router, self.placements, self.dispatcher, views, groups_max)
+        self.layouts = Layouts(self.placements, self.dispatcher)
         self.group_reports = GroupReports(node, router)
         self.split_coordinator = SplitCoordinator(
             node, directory, router, self.dispatcher, self.splits, self.transaction_janitor.begin, self.background_tasks

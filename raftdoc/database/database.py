@@ -20,6 +20,7 @@ from raftdoc.database.descriptions import DatabaseInfo
 from raftdoc.database.files.files import Files
 from raftdoc.database.outputs.outputs import Outputs
 from raftdoc.database.reads.cursors import CursorKey, cursor_key
+from raftdoc.database.resharding.layouts import LayoutEnd
 from raftdoc.database.store import Store
 from raftdoc.errors import NoLeader
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId, Term
@@ -97,6 +98,9 @@ class Database(Store):
     async def cancel_split(self, request: Request, name: str) -> tuple[Outcome, DatabaseInfo]:
         """See `Splits.cancel`."""
         return await self._placements.bound_to_newest(self._set_database)(request, name, self.components.splits.cancel)
+
+    async def layout_ends(self, request: Request, name: str) -> list[LayoutEnd]:
+        return await self.components.layouts.ends(request, name)
 
     async def _set_database(
         self, request: Request, name: str, write: Callable[[Request, str], Awaitable[Outcome]]

@@ -96,6 +96,7 @@ from raftdoc.statemachine.outcome import (
 from raftdoc.statemachine.pieces import are_abandoned
 from raftdoc.statemachine.reader import DatabaseReader
 from raftdoc.statemachine.resharding.export import Export
+from raftdoc.statemachine.resharding.inventory import decode_inventory, inventory_name
 from raftdoc.statemachine.resharding.state import Stage, hide_remains, load_participation
 from raftdoc.statemachine.resharding.survey import Survey, holdings_of, shapes_of
 from raftdoc.statemachine.shards.handlers import describe, describe_log
@@ -576,6 +577,20 @@ class DatabaseMachine:
             service is None or not (service.unsettled or service.closed),
             self._progress.request_count,
         )
+
+    def inventory(self, layout: int) -> bytes:
+        """Return what this group had at the end of a layout from which it has retired: see `resharding.inventory`."""
+        stored = self._engine.get(self._keys.meta(inventory_name(layout)))
+        assert stored is not None, (self._keys.group, layout)
+        return stored
+
+    def nears(self) -> dict[str, str]:
+        """Return the option `near` of each collection that has one; in a retired shard, that had one."""
+        own = self.participation
+        if own.stage == Stage.RETIRED:
+            infos = [each.info for each in decode_inventory(self.inventory(own.layout - 1))]
+            return {info.name: info.options["near"] for info in infos if "near" in info.options}
+        return {name: near for name, each in self._collections.items() if (near := distribution_of(each.options).near)}
 
     def export(self, position: int) -> Export | None:
         """Return the current state, for the copy of a split. The caller has to close it.

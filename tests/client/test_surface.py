@@ -96,6 +96,7 @@ REACHED_BY: dict[str, list[object]] = {
     "rename_database": [AsyncClient.call],
     "rename_collection": [AsyncCollection.rename],
     "note_restore": [AsyncClient.call],
+    "list_layouts": [AsyncClient.call],
     "get_checksums": [AsyncClient.call],
     "list_backups": [AsyncClient.backups],
     "get_backup": [AsyncClient.backups],

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -11,9 +13,19 @@ import pytest
 
 from raftdoc import Client
 from raftdoc.cli.main import main
+from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import Conflict, DuplicateKey, InvalidRequest
+from raftdoc.database.backups.options import Schedule
 from raftdoc.testing import LocalCluster
 from raftdoc.testing.cluster import hold_port
+from raftdoc.tools.backup import copy_database
+from raftdoc.tools.backup.archive import Archive
+from raftdoc.tools.backup.continuous import ContinuousBackup
+from raftdoc.tools.backup.new_database import NewDatabase
+from raftdoc.tools.backup.restore import restore
+from raftdoc.tools.backup.target import Folder
+from raftdoc.tools.backup.verify import verify
+from raftdoc.tools.progress import Progress
 
 pytestmark = pytest.mark.extended
 
@@ -59,6 +71,109 @@ def test_the_command_waits_for_the_shards_and_backups_go_on(
                 shop.split(parts)  # type: ignore[arg-type]
         assert shop.split("auto")["auto_parts"]
         assert served.run("cluster", "split", "shop", "--cancel") == served.run("cluster", "split", "none", "2") == 1
+
+
+async def _split(served: Served, database: str, parts: int) -> None:
+    assert await asyncio.to_thread(served.run, "cluster", "split", database, str(parts)) == 0
+
+
+async def _contents(client: AsyncClient, database: str) -> dict[str, tuple[list[Any], list[str]]]:
+    """Return the ids and the names of the indexes of each collection."""
+    found = {}
+    for name in await client[database].list_collection_names():
+        collection = client[database][name]
+        ids = [each["_id"] async for each in collection.find({})]
+        found[name] = sorted(ids), sorted(each["name"] for each in await collection.indexes())
+    return found
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_a_schedule_keeps_the_time_up_to_the_switch_and_goes_on(
+    served: Served, tmp_path: Path, parts: int
+) -> None:
+    name, archive = f"kept{parts}", Archive(Folder(tmp_path), f"kept{parts}")
+    async with AsyncClient([served.url]) as client:
+        shop = await client.create_database(name, {"parts": parts})
+        await shop["old"].insert_many([{"_id": number, "n": number} for number in range(20)])
+        keeping = ContinuousBackup(client, archive, Schedule())
+        await keeping._write()
+        await shop["old"].delete_one({"_id": 0})
+        await shop["old"].create_index({"n": 1}, unique=True)
+        earlier, earlier_ms = await _contents(client, name), time.time_ns() // 1_000_000
+        await asyncio.sleep(0.01)
+        await shop["new"].insert_one({"_id": "a"})
+        at_switch = await _contents(client, name)
+        await _split(served, name, 3)
+        await shop["old"].create_index({"day": 1}, expire_after_s=1)
+        await shop.drop_collection("new")
+        for number in (20, 21):
+            await shop["old"].insert_one({"_id": number, "n": number})
+            await keeping._write()
+        listing = archive.listing()
+        assert ([len(chain.backups) for chain in listing.chains], listing.faults) == ([2, 2], [])
+        for chain in listing.chains:
+            verify(archive, chain)
+        wanted = {listing.chains[0].until_ms: at_switch, None: await _contents(client, name)}
+        for at_ms, contents in (wanted | ({earlier_ms: earlier} if parts == 1 else {})).items():
+            await restore(archive, at_ms, NewDatabase(client, f"{name}-{at_ms or 0}"), Progress("records"))
+            assert await _contents(client, f"{name}-{at_ms or 0}") == contents
+
+
+@pytest.mark.asyncio
+async def test_a_copy_follows_through_splits(
+    served: Served, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(copy_database, "ROUND_S", 0.1)
+    is_following, ended = asyncio.Event(), asyncio.Event()
+
+    def follow_until() -> asyncio.Event:
+        is_following.set()
+        return ended
+
+    async with AsyncClient([served.url]) as client, asyncio.TaskGroup() as tasks:
+        shop = await client.create_database("moving")
+        await shop["orders"].insert_many([{"_id": number} for number in range(20)])
+        await shop.upload("notes.txt", b"before")
+        new = NewDatabase(client, "moved")
+        copying = tasks.create_task(
+            copy_database.fill(client, "moving", new, Progress("records"), follow_until=follow_until)
+        )
+        await is_following.wait()
+        for parts in (3, 2):
+            await shop["brief"].insert_one({})
+            await shop.drop_collection("brief")
+            await _split(served, "moving", parts)
+            await shop["orders"].delete_one({"_id": parts})
+        await shop.upload("later.txt", b"after")
+        ended.set()
+        await copying
+        for database in ("moving", "moved"):
+            assert await client[database]["orders"].count_documents({}) == 18
+            assert [await client[database].download(each).read() for each in ("notes.txt", "later.txt")] == [
+                b"before",
+                b"after",
+            ]
+    assert "sharded otherwise" not in capsys.readouterr().err
+
+
+def test_searches_cursors_sessions_and_files_go_on(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftdoc.client.cursor.PAGE_DOCUMENTS", 7)
+    pytest.importorskip("tantivy")
+    with Client([served.url]) as client:
+        town = client.create_database("town")
+        places = town["places"].with_options(session=client.session(), consistency="stale")
+        places.create_index({"name": "text"})
+        places.insert_many([{"_id": number, "name": ("cafe", "bakery")[number % 2]} for number in range(300)])
+        town.upload("map.bin", content := bytes(range(256)) * 4096)
+        for number, parts in enumerate((3, 2)):
+            cursor = iter(places.find({}))
+            first = next(cursor)
+            assert served.run("cluster", "split", "town", str(parts)) == 0
+            assert sorted(each["_id"] for each in (first, *cursor)) == [*range(number, 300)]
+            places.delete_one({"_id": number})
+            assert sorted(each["_id"] for each in places.search("cafe")) == [*range(2, 300, 2)]
+            assert town.download("map.bin").read() == content
 
 
 def test_cursors_change_streams_and_transactions_of_a_driver_go_on(served: Served) -> None:

@@ -170,7 +170,7 @@ EXAMPLES = [
     (resharding.shape(1, Index(7), 4, [], []), [97, 3, None, 1, 7, 4, [], []]),
     (resharding.open_shard([[7]], 2, [("c", 3)]), [98, 3, None, [[7]], 2, [["c", 3]]]),
     (resharding.freeze(2), [99, 3, None, 2]),
-    (resharding.thaw(2), [100, 3, None, 2]),
+    (resharding.thaw(2), [100, 3, None, 2, False]),
     (resharding.retire(2, 1), [101, 3, None, 2, 1]),
     (resharding.recall(KEY), [102, 3, [*KEY[:3]], None]),
     (resharding.begin_split(GroupId(3), 0, [(["n"], NodeId("n"))], 9), [87, 3, None, 3, 0, [[["n"], "n"]], 9, ""]),

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
+import orjson
+
 from raftdoc.access.grants import Verb
 from raftdoc.api.operation import (
     DATABASE,
@@ -26,11 +28,13 @@ from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.shapes import COUNT, LOAD, NODE, NODE_OR_NULL, TEXT, TIME_MS, Schema, array_of, object_of, ref
 from raftdoc.auth.permissions import require_whole
 from raftdoc.database.descriptions import DatabaseInfo
+from raftdoc.database.resharding.layouts import LayoutEnd
 from raftdoc.errors import InvalidRequest, UnknownOption, escaped, shown
 from raftdoc.ids import Index
 from raftdoc.limits import CHANGES_KEEP_MS_MAX, CHANGES_KEEP_MS_MIN, SHARDS_MAX
 from raftdoc.periods import parse_period, shown_period
 from raftdoc.statemachine.outcome import ChangesInfo, Outcome
+from raftdoc.statemachine.resharding.inventory import ListedIndex
 
 _CHANGES_SETTINGS: Final[Schema] = {
     "keep": TEXT | {"description": "How long changes are kept: `90m`, `24h`, `7d`."},
@@ -66,6 +70,15 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "detail": TEXT | {"description": "Why it began by itself, what it waits for, or why it was cancelled."},
             "done": {"type": ["integer", "null"], "description": "The copied documents, while it is copying."},
             "total": {"type": ["integer", "null"]},
+        }
+    ),
+    "Layouts": object_of({"layouts": array_of(ref("Layout"))}),
+    "Layout": object_of(
+        {
+            "layout": COUNT | {"description": "How often the database had been split before."},
+            "ended_ms": TIME_MS,
+            "index": TEXT | {"description": "Its last state, for `until` of a feed. The primary shard comes first."},
+            "collections": array_of({"type": "object"}) | {"description": "As they were then, each with `indexes`."},
         }
     ),
     "Part": object_of(
@@ -206,6 +219,23 @@ class Databases:
         return json_response(_shown(info), fields=replay_fields(call, outcome, self._retention_ms))
 
     @Operation(
+        id="list_layouts",
+        method="GET",
+        path=DATABASE + "/layouts",
+        summary="Show the state that a database had at the switch of each recent split.",
+        access=Access.READ,
+        needs=READ,
+        responses=(ResponseSpec(200, "The earlier layouts, the oldest first.", "Layouts"),),
+        level=3,
+        errors=(409,),
+    )
+    async def list_layouts(self, call: Call) -> Response:
+        name, caller = checked_database(call.parameters[0]), call.request.caller
+        if caller is not None:
+            require_whole(caller, Verb.READ, name, "read")
+        return json_response({"layouts": [*map(_shown_layout, await self._database.layout_ends(call.request, name))]})
+
+    @Operation(
         id="rename_database",
         method="POST",
         path=DATABASE + "/rename",
@@ -290,6 +320,21 @@ def new_name(body: dict[str, Any]) -> str:
     if not isinstance(to, str):
         raise InvalidRequest(f"to must be the new name (a string), not {shown(to)}", pointer="/to")
     return to
+
+
+def _shown_layout(end: LayoutEnd) -> dict[str, Any]:
+    return {
+        "layout": end.number,
+        "ended_ms": end.time_ms,
+        "index": ",".join([f"{group}:{index}" for group, index in end.indexes]),
+        "collections": [info._asdict() | {"indexes": [*map(_shown_index, its)]} for info, its in end.collections],
+    }
+
+
+def _shown_index(index: ListedIndex) -> dict[str, Any]:
+    specification: dict[str, Any] = orjson.loads(index.specification)
+    switches = {name: specification.get(name, False) for name in ("unique", "sparse")}
+    return specification | switches | {"state": index.state, "created_ms": index.created_ms}
 
 
 def _shown(info: DatabaseInfo) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
     scope       what a feed covers: a collection or all of them, and a filter
     token       the resume token: the position of a feed, which its reader keeps
+    head_start  what an initial snapshot had reported before a split
     batches     reads the next events from the change log and the documents of one state
     tail        the readers that wait for the next change of a group
     audience    finds the waiting readers that a change concerns

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
+from raftdoc.database.changes.head_start import HeadStart
 from raftdoc.database.changes.scope import Scope
 from raftdoc.database.changes.token import Joint, Reached
 from raftdoc.document import decode_key, encode_json
@@ -160,11 +161,16 @@ class Documents(Protocol):
 
 
 def read_batch(
-    changes: Changes, documents: Documents | None, scope: Scope, start: Reached, budget: Budget
+    changes: Changes,
+    documents: Documents | None,
+    scope: Scope,
+    start: Reached,
+    budget: Budget,
+    head_start: HeadStart | None = None,
 ) -> Generator[Batch | None, None, None]:
     """Yield None at pauses, then what follows `start`: nothing where there is no more yet.
 
-    `documents` are needed within a snapshot.
+    `documents` are needed within a snapshot. It leaves out those of `head_start`, and reports their changes.
 
     Raises:
         Compacted: what follows is no longer there.
@@ -176,7 +182,7 @@ def read_batch(
         yield Batch((), start)
         return
     position, watermark, changed_ms = start
-    writer = _Writer(scope, budget, has_documents=watermark is not None and not scope.subject.is_put_off)
+    writer = _Writer(scope, budget, head_start, has_documents=watermark is not None and not scope.subject.is_put_off)
     entry = position >> REVISION_ORDINAL_BITS
     for change in _kept(changes, position):
         if change is None:
@@ -199,7 +205,9 @@ def read_batch(
     reached = Reached(end, watermark, changed_ms)
     if watermark is not None and not scope.subject.is_put_off:
         assert documents is not None
-        reached = yield from _add_documents(writer, documents, documents.after(watermark, scope.collection), reached)
+        least = watermark if head_start is None else head_start.least
+        left = iter(()) if least is None else documents.after(max(watermark, least), scope.collection)
+        reached = yield from _add_documents(writer, documents, left, reached)
     yield Batch(tuple(writer.events), reached)
 
 
@@ -238,13 +246,15 @@ class _Writer:
         "_byte_count",
         "_bytes_max",
         "_event_bytes",
+        "_head_start",
         "_looked_at",
         "_read_bytes",
         "_scope",
         "events",
     )
 
-    def __init__(self, scope: Scope, budget: Budget, *, has_documents: bool) -> None:
+    def __init__(self, scope: Scope, budget: Budget, head_start: HeadStart | None, *, has_documents: bool) -> None:
+        self._head_start = head_start
         self._scope = scope
         self._budget = budget
         self._byte_count = 0
@@ -281,6 +291,7 @@ class _Writer:
             return
         operation = scope.operation_of(change)
         is_to_come = watermark is not None and (change.collection, change.id_key) > watermark
+        is_to_come = is_to_come and not self._was_reported(change.collection, change.id_key)
         if operation is not None and (not is_to_come or operation in ABOVE_WATERMARK):
             self._add(event_of(change, operation, scope, watermark))
 
@@ -311,15 +322,18 @@ class _Writer:
         return watermark
 
     def add_document(self, document: StoredDocument, reached: Reached, order: int) -> None:
-        if self._scope.means(document.body):
-            assert reached.watermark is not None
-            collection, id_key = reached.watermark
+        assert reached.watermark is not None
+        collection, id_key = reached.watermark
+        if not self._was_reported(collection, id_key) and self._scope.means(document.body):
             id = _id_of(id_key, document.body)
             self._add(
                 Event(
                     "insert", reached, collection, id, document.revision, document.time_ms, document.body, order=order
                 )
             )
+
+    def _was_reported(self, collection: str, id_key: bytes) -> bool:
+        return self._head_start is not None and bool(id_key) and self._head_start.has(collection, id_key)
 
     def _add(self, event: Event) -> None:
         self.events.append(event)

@@ -11,6 +11,7 @@ from typing import Final, Literal, TypeAlias
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import filter_of, sees
 from raftdoc.database.changes.batches import EVERYTHING, NOTHING, Batch, Event, FeedBatch, read_batch
+from raftdoc.database.changes.head_start import HeadStart
 from raftdoc.database.changes.scope import Scope, Subject
 from raftdoc.database.changes.tail import Tail
 from raftdoc.database.changes.token import BEGINNING, REPLACED, Joint, Reached, decode_token, epoch_of
@@ -72,6 +73,15 @@ def _check_serves(request: Request, replica: Replica, *, drains: bool) -> None:
     """Keep a feed from waiting for changes, or from ending its snapshot, where the documents are no longer."""
     if not drains:
         check_layout(request, replica)
+
+
+def _head_start(replica: Replica, scope: Scope, reached: Reached) -> HeadStart | None:
+    """Return what a snapshot had reported of a shard before a split. The primary shard keeps its own watermark."""
+    if not scope.subject.marks or reached.watermark is None:
+        return None
+    machine = database_machine(replica)
+    span = None if machine.service is None else machine.service.span
+    return None if span is None else HeadStart(scope.subject.marks, span, machine.nears())
 
 
 def _is_limited(request: Request, database: str, scope: Scope) -> bool:
@@ -348,11 +358,12 @@ class Feeds:
         if view is None:
             # It was switched off just now.
             return Batch((), reached)
-        # Nothing was applied since the view was made: both are of one state.
+        # Nothing was applied since the view was made: all are of one state.
+        head_start = _head_start(replica, scope, reached)
         documents = None if reached.watermark is None or scope.subject.is_put_off else machine.reader()
         budget = Budget(on_loop=True)
         try:
-            with closing(read_batch(view, documents, scope, reached, budget)) as steps:
+            with closing(read_batch(view, documents, scope, reached, budget, head_start)) as steps:
                 return await self._queries.finish(steps, budget, deadline_ns)
         finally:
             view.close()
@@ -378,12 +389,12 @@ class Feeds:
     async def _change_log(self, replica: Replica, scope: Scope, deadline_ns: int) -> ChangeLog:
         """Return how the change log is now, with all that the feed needs.
 
-        It is switched on where it is off, with old documents for a feed that has a filter; and once a day it is marked
-        as used.
+        It is switched on where it is off or only a split has it, with old documents for a feed that has a filter; and
+        once a day it is marked as used.
         """
         while True:
             log = database_machine(replica).change_log
-            if log is not None and (not scope.needs_old or log.first_old is not None):
+            if log is not None and not log.is_borrowed and (not scope.needs_old or log.first_old is not None):
                 self._mark(replica, log)
                 return log
             command = set_changes(ChangesAction.FOLLOW, old=scope.needs_old)

@@ -21,6 +21,7 @@ from heapq import heappop, heappush
 from typing import NamedTuple
 
 from raftdoc.database.changes.batches import SNAPSHOTS_AT_ONCE, Batch, Event, FeedBatch
+from raftdoc.database.changes.head_start import Marks
 from raftdoc.database.changes.token import BEGINNING, Joint, Reached
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.statemachine.changes.retention import end_of
@@ -70,11 +71,13 @@ class Joined(NamedTuple):
     """An event of one group waits for another group."""
 
 
-def join(first_hashes: Sequence[int | None], starts: Sequence[Reached], feed_batches: Sequence[FeedBatch]) -> Joined:
+def join(
+    first_hashes: Sequence[int | None], starts: Sequence[Reached], feed_batches: Sequence[FeedBatch], marks: Marks = ()
+) -> Joined:
     """Return what comes next in the feed over the primary shard and all shards, in this order; `starts` is how far it
     was.
 
-    `feed_batches` is what each group has after that.
+    `feed_batches` is what each group has after that. `marks` stay in the positions until the snapshot is over.
     """
     groups = list(map(_Group, first_hashes, feed_batches))
     primary, *shards = groups
@@ -87,7 +90,8 @@ def join(first_hashes: Sequence[int | None], starts: Sequence[Reached], feed_bat
 
     def joint(number: int) -> Joint:
         unfinished = next((each.watermark for each in reached if each.watermark is not None), None)
-        return Joint(reached[number].position, unfinished, groups[number].first_hash, tuple(reached))
+        kept = () if unfinished is None else marks
+        return Joint(reached[number].position, unfinished, groups[number].first_hash, tuple(reached), kept)
 
     def look_at(number: int) -> None:
         group = groups[number]

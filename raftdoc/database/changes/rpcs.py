@@ -30,7 +30,8 @@ def _decode_batch(value: Plain) -> FeedBatch:
 
 def _encode_feed(arguments: Sequence[Any]) -> Plain:
     scope, *rest = arguments
-    return scope.subject, *rest
+    # Nodes of cluster version 2 do not take the last field.
+    return scope.subject if scope.subject.marks else scope.subject[:-1], *rest
 
 
 def _decode_feed(arguments: Sequence[Any]) -> Sequence[Any]:
@@ -38,7 +39,9 @@ def _decode_feed(arguments: Sequence[Any]) -> Sequence[Any]:
     if isinstance(since, list):
         position, watermark, changed_ms = since
         since = Reached(position, None if watermark is None else tuple(watermark), changed_ms)
-    return Scope(Subject(*subject)), since, wait_ms
+    subject = Subject(*subject)
+    marks = tuple([(first_hash, mark and (mark[0], mark[1])) for first_hash, mark in subject.marks])
+    return Scope(subject._replace(marks=marks)), since, wait_ms
 
 
 FOLLOW: Final[Kind[FeedBatch]] = Kind(

@@ -13,6 +13,7 @@ import hashlib
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from raftdoc.database.changes.head_start import Marks
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import InvalidQuery
@@ -48,6 +49,8 @@ class Subject(NamedTuple):
     """The state with which the feed ends: the indexes of an answer. None: it continues."""
     is_put_off: bool = False
     """The documents of this group come later, after those of others."""
+    marks: Marks = ()
+    """What the snapshot had reported before the shards served."""
 
 
 class Scope:

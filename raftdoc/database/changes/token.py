@@ -1,10 +1,11 @@
 """Resume tokens: the position of a feed, and its encoding. Pure.
 
-    msgpack [form, incarnation, scope, [[first hash, position, watermark or nil, log time or nil], ...]]
+    msgpack [form, incarnation, scope, [[first hash, position, watermark or nil, log time or nil], ...], marks]
 
 The bytes name no node and no group. There is a position for each range of hashes (see `document.shard_hash`): a
 database of one group has one range, from hash 0. A sharded one has one for each shard, after that of the primary
 shard, whose hash is nil. A client gets them encrypted, behind a digest of what it may read: see `Holder`.
+Only a snapshot that has met a split has `marks`: see `head_start`.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import Final, NamedTuple
 
 import msgpack
 
+from raftdoc.database.changes.head_start import Marks
 from raftdoc.database.reads.cursors import CursorKey
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.document.shard_hash import spans
@@ -56,6 +58,8 @@ class Joint(NamedTuple):
     """The first hash of the group of the event. None: it is the primary shard."""
     groups: tuple[Reached, ...]
     """The position in the primary shard, then in each shard."""
+    marks: Marks = ()
+    """What the snapshot had reported before these shards served."""
 
 
 class Holder(NamedTuple):
@@ -106,6 +110,10 @@ def encode_token(incarnation: bytes, scope: bytes, reached: Reached | Joint) -> 
     else:
         ranges, count = _range(FIRST_HASH, reached), 1
     array = bytes((0x90 | count,)) if count < 16 else b"\xdc%b" % count.to_bytes(2, "big")
+    if isinstance(reached, Joint) and reached.marks:
+        marks: bytes = msgpack.packb(reached.marks)
+        with_marks: bytes = msgpack.packb((FORM, incarnation, scope, (), ()))
+        return with_marks[:-2] + array + ranges + marks
     head: bytes = msgpack.packb((FORM, incarnation, scope, ()))
     return head[:-1] + array + ranges
 
@@ -161,6 +169,15 @@ def epoch_in(token: bytes) -> bytes:
     return epoch if isinstance(epoch, bytes) else b""
 
 
+def marks_in(token: bytes) -> Marks:
+    """Return the marks of a token, if it has any. `decode_joint` checks them."""
+    try:
+        _, _, _, _, *more = msgpack.unpackb(token, use_list=False)
+        return tuple(more[0]) if more else ()
+    except (ValueError, TypeError):
+        return ()
+
+
 def is_in_epoch(joint: bytes, number: int, epoch: bytes) -> bool:
     """Return whether a group, by its number, has the epoch that a joint epoch names. A group whose epoch is not known
     may have it."""
@@ -192,9 +209,10 @@ def _decode(
     token: bytes, incarnation: bytes, scope: bytes, first_hashes: Sequence[int | None]
 ) -> tuple[bytes, tuple[Reached, ...]]:
     try:
-        form, its_incarnation, its_scope, ranges = msgpack.unpackb(token, use_list=False)
+        form, its_incarnation, its_scope, ranges, *more = msgpack.unpackb(token, use_list=False)
         reached = tuple([Reached(*fields) for _, *fields in ranges])
         is_known = form == FORM and isinstance(its_incarnation, bytes) and all(map(_has_known_types, reached))
+        is_known = is_known and (not more or _are_marks(*more))
     except (ValueError, TypeError):
         is_known = False
     if not is_known:
@@ -207,6 +225,10 @@ def _decode(
         )
         raise InvalidCursor(detail, pointer="/since")
     return its_incarnation, reached
+
+
+def _are_marks(marks: Sequence[Sequence[object]]) -> bool:
+    return len(marks) > 0 and all(_has_known_types((*mark, None)) for mark in marks)
 
 
 def _has_known_types(fields: tuple[object, ...]) -> bool:

@@ -5,6 +5,7 @@
     copying       one pass of the copy, and the commands to the groups
     reports       what a node answers about a group that takes part
     rpcs          the RPCs for that
+    layouts       describes the state at the end of each earlier layout
     cut_bulks     continues a bulk that the switch has cut in two
     cut_changes   the same for a change by filter
 

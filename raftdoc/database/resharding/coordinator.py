@@ -204,7 +204,7 @@ class SplitCoordinator:
 
     async def _give_up(self, copy: Copy) -> None:
         record, ticket = copy.record, copy.record.resharding.ticket
-        await copy.tell(copy.old, commands.thaw(ticket))
+        await copy.tell(copy.old, commands.thaw(ticket, is_cancelled=True))
         await self._write(record, CATALOG_GROUP, commands.end_split(record.group, ticket))
 
     async def _step(self, record: DatabaseRecord, ticket: int, state: str, note: str = "") -> Outcome:

@@ -76,7 +76,7 @@ class Copy:
 
     async def begin(self) -> None:
         """Have the old groups log their changes, and the new ones take copies."""
-        logging = await self.tell(self.sources, commands.set_changes(ChangesAction.FOLLOW))
+        logging = await self.tell(self.sources, commands.set_changes(ChangesAction.BORROW))
         positions = [end_of(outcome.entry_index) for outcome in logging]
         await fan_out(map(self._write, self.new, [commands.fill(span, positions) for span in spans(len(self.new))]))
 

@@ -26,6 +26,9 @@ class GroupReports:
     async def survey(self, request: Request, database: str, has_shapes: bool) -> Survey:
         return (await self._machine(request)).survey(has_shapes=has_shapes)
 
+    async def inventory(self, request: Request, database: str, layout: int) -> bytes:
+        return (await self._machine(request)).inventory(layout)
+
     async def export(
         self, request: Request, database: str, layout: int, since: Sequence[Any], shard_count: int
     ) -> Step | None:

@@ -15,4 +15,5 @@ def _decode_step(value: Plain) -> Step | None:
 
 
 SURVEY: Final[Kind[Survey]] = Kind("survey", Survey.encode, Survey.decode)
+INVENTORY: Final[Kind[bytes]] = Kind("inventory", unchanged, bytes)
 EXPORT: Final[Kind[Step | None]] = Kind("export", unchanged, _decode_step)

@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftdoc.database.changes.batches import EVERYTHING, Batch, Event, FeedBatch
+from raftdoc.database.changes.head_start import Marks, marks_after
 from raftdoc.database.changes.joining import join
 from raftdoc.database.changes.rpcs import DRAIN
 from raftdoc.database.changes.scope import Scope
-from raftdoc.database.changes.token import REPLACED, Reached, is_in_epoch, joint_epoch_of
+from raftdoc.database.changes.token import BEGINNING, REPLACED, Joint, Reached, is_in_epoch, joint_epoch_of
 from raftdoc.document.shard_hash import spans
 from raftdoc.errors import Compacted, DatabaseReplaced
 from raftdoc.ids import GroupId
@@ -51,8 +52,8 @@ class EarlierFeeds:
         number: int,
         scope: Scope,
         epoch: bytes | None,
-        reached: Sequence[Reached],
-    ) -> FeedBatch | tuple[Reached, ...]:
+        since: Joint,
+    ) -> FeedBatch | Joint:
         """Return what comes next in an earlier layout; at its end, where the feed is in the next one.
 
         Raises:
@@ -63,23 +64,25 @@ class EarlierFeeds:
         if layout.is_forgotten:
             raise Compacted(0, 0, "the changes that follow are no longer kept: begin again, without a token")
         groups, ends = (record.group, *layout.parts), [*map(end_of, layout.ends)]
-        until = _until(scope, groups, ends, reached)
-        in_group = Scope(scope.subject._replace(shard_count=len(layout.parts)))
+        reached, until = since.groups, _until(record, scope, groups, ends, since.groups)
+        in_group = Scope(scope.subject._replace(shard_count=len(layout.parts), marks=since.marks))
         answers = await self._ask(request, record, in_group, groups, reached)
         epoch = _checked_epoch(record, number, epoch, answers)
         batches = [*map(_up_to, answers, reached, until or ends)]
         batch, now = batches[0].batch, [each.batch.reached for each in batches]
         if layout.parts:
-            batch, now, _ = join((None, *[span.lo for span in spans(len(layout.parts))]), reached, batches)  # type: ignore[assignment]
+            first_hashes = None, *[span.lo for span in spans(len(layout.parts))]
+            batch, now, _ = join(first_hashes, reached, batches, since.marks)  # type: ignore[assignment]
         is_over = all(each.position >= end for each, end in zip(now, until or ends, strict=True))
         if is_over and until:
             return FeedBatch(epoch, Batch((*batch.events, Event("end", batch.reached)), batch.reached))
         if batch.events or not is_over:
             # Beyond the ends: the next layout follows them.
             return FeedBatch(epoch, batch, ends=tuple([end + 1 for end in ends]))
-        watermarks = [each.watermark for each in (now[1:] or now)]
-        starts = zip(layout.starts, _watermarks(watermarks, len(layout.starts)), strict=True)
-        return Reached(now[0].position, now[0].watermark), *[Reached(end_of(index), mark) for index, mark in starts]
+        marks = marks_after(since.marks, [each.watermark for each in (now[1:] or now)])
+        watermark = BEGINNING if any(mark is not None for _, mark in marks) else None
+        shards = [Reached(end_of(index), watermark) for index in layout.starts]
+        return joint_of((Reached(now[0].position, now[0].watermark), *shards), marks if watermark else ())
 
     async def _ask(
         self, request: Request, record: DatabaseRecord, scope: Scope, groups: Sequence[GroupId], since: Sequence[object]
@@ -92,10 +95,14 @@ class EarlierFeeds:
         )
 
 
-def _until(scope: Scope, groups: Sequence[GroupId], ends: Sequence[int], reached: Sequence[Reached]) -> list[int]:
+def _until(
+    record: DatabaseRecord, scope: Scope, groups: Sequence[GroupId], ends: Sequence[int], reached: Sequence[Reached]
+) -> list[int]:
     """Return where a feed is to end in each group, if that is a state of their layout."""
     until = [end for group in groups if (end := scope.end(group)) is not None]
-    is_within = len(until) == len(groups) and until[0] < ends[0]
+    # A state of a later layout names the primary shard too.
+    is_later = any(scope.end(group) is not None for group in record.groups if group not in groups)
+    is_within = len(until) == len(groups) and until[0] <= ends[0] and not is_later
     return until if is_within and all(each.watermark is None for each in reached) else []
 
 
@@ -117,13 +124,9 @@ def _up_to(answer: FeedBatch, start: Reached, end: int) -> FeedBatch:
     return FeedBatch(answer.epoch, Batch(events, Reached(max(end, start.position), last.watermark)), EVERYTHING)
 
 
-def _watermarks(old: Sequence[tuple[str, bytes] | None], shard_count: int) -> list[tuple[str, bytes] | None]:
-    """Return up to where a snapshot has reported all documents of each new shard. None: it has reported all."""
-    unfinished = [(span, mark) for span, mark in zip(spans(len(old)), old, strict=True) if mark is not None]
-    return [
-        min([mark for span, mark in unfinished if span.lo < new.hi and new.lo < span.hi], default=None)
-        for new in spans(shard_count)
-    ]
+def joint_of(groups: tuple[Reached, ...], marks: Marks = ()) -> Joint:
+    """Return the position of a feed that is so far in each group."""
+    return Joint(groups[0].position, None, None, groups, marks)
 
 
 def start_of(answer: FeedBatch) -> Reached:

@@ -14,6 +14,7 @@ from typing import Final
 from raftdoc.database import rpcs
 from raftdoc.database.changes.batches import Batch, Event, FeedBatch
 from raftdoc.database.changes.feeds import Since, has_ended
+from raftdoc.database.changes.head_start import Marks
 from raftdoc.database.changes.joining import join, put_off
 from raftdoc.database.changes.rpcs import FOLLOW
 from raftdoc.database.changes.scope import Scope
@@ -28,10 +29,11 @@ from raftdoc.database.changes.token import (
     is_in_epoch,
     joint_epoch_of,
     layout_of,
+    marks_in,
     shards_of,
 )
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
-from raftdoc.database.shards.earlier_feeds import EarlierFeeds, start_of
+from raftdoc.database.shards.earlier_feeds import EarlierFeeds, joint_of, start_of
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document.shard_hash import spans
 from raftdoc.errors import DatabaseReplaced, InvalidRequest, OverBudget, RaftdocError, Resharded
@@ -84,7 +86,7 @@ class ShardedFeeds:
             earlier = await self._through_earlier(request, record, scope, since)
             if isinstance(earlier, FeedBatch):
                 return earlier
-            since = since if earlier is None else Joint(earlier[0].position, None, None, earlier)
+            since = since if earlier is None else earlier
         return await self._follow(request, record, scope, since, until_ns)
 
     async def _follow(
@@ -93,10 +95,8 @@ class ShardedFeeds:
         """Return what comes next in the present shards."""
         database = record.name
         _check_end(scope, (record.group, *record.parts))
-        groups, shard_scope = (
-            (record.group, *record.parts),
-            Scope(scope.subject._replace(shard_count=len(record.parts))),
-        )
+        groups, marks = (record.group, *record.parts), _marks_of(since)
+        shard_scope = Scope(scope.subject._replace(shard_count=len(record.parts), marks=marks))
         first: Sequence[FeedBatch] | None = None
         epoch: bytes | None = None
         if isinstance(since, bytes):
@@ -125,7 +125,7 @@ class ShardedFeeds:
                 now = await self._ask(request, database, shard_scope, doubted, ["now"] * len(doubted))
                 if not all(is_in_epoch(epoch, number, each.epoch) for number, each in zip(others, now, strict=True)):
                     raise DatabaseReplaced(REPLACED)
-            joined = join(first_hashes, reached, feed_batches)
+            joined = join(first_hashes, reached, feed_batches, marks)
             if scope.subject.until and not joined.is_waiting and _has_ended(scope, groups, joined.reached):
                 events, last = joined.batch
                 return FeedBatch(epoch, Batch((*events, Event("end", last)), last))
@@ -149,7 +149,7 @@ class ShardedFeeds:
 
     async def _through_earlier(
         self, request: Request, record: DatabaseRecord, scope: Scope, since: Since
-    ) -> FeedBatch | tuple[Reached, ...] | None:
+    ) -> FeedBatch | Joint | None:
         """Return what a feed has to report from before the last split, or else where it is in the present shards.
 
         None: it begins in these.
@@ -164,12 +164,15 @@ class ShardedFeeds:
             number -= len(reached) != 1 + len(record.parts)
         elif since == "start":
             number, reached = await self._earlier.oldest(request, record, scope) or (number, None)
-        while reached is not None and number < record.layout:
-            found = await self._earlier.follow(request, record, number, scope, epoch, reached)
+        if reached is None:
+            return None
+        joint = joint_of(reached, _marks_of(since))
+        while number < record.layout:
+            found = await self._earlier.follow(request, record, number, scope, epoch, joint)
             if isinstance(found, FeedBatch):
                 return found
-            epoch, number, reached = None, number + 1, found
-        return reached
+            epoch, number, joint = None, number + 1, found
+        return joint
 
     async def _begin(
         self, request: Request, database: str, scope: Scope, groups: Sequence[GroupId], since: Since
@@ -299,6 +302,12 @@ def _decoded(record: DatabaseRecord, layout: int, scope: Scope, token: bytes) ->
     return decode_joint(
         token, epoch_of(record.group, record.created_ms, 0, layout), scope.name, len(shards_of(record, layout))
     )
+
+
+def _marks_of(since: Since) -> Marks:
+    if isinstance(since, bytes):
+        return marks_in(since)
+    return since.marks if isinstance(since, Joint) else ()
 
 
 def _check_end(scope: Scope, groups: Sequence[GroupId]) -> None:

@@ -192,7 +192,7 @@ class ShardedOperations:
             for info in infos:
                 if info.name in found:
                     found[info.name].append(info)
-        return [_together(infos) for infos in found.values()]
+        return [collection_together(infos) for infos in found.values()]
 
     async def collections_here(self, request: Request, database: str, only: str | None = None) -> list[CollectionInfo]:
         """Return what one group has of the collections, or of the one that `only` names."""
@@ -410,7 +410,7 @@ def _has_outdated(on_primary: Sequence[CollectionInfo], in_shards: Sequence[Sequ
     return any(not is_same_json(info.options, options.get(info.id)) for infos in in_shards for info in infos)
 
 
-def _together(infos: Sequence[CollectionInfo]) -> CollectionInfo:
+def collection_together(infos: Sequence[CollectionInfo]) -> CollectionInfo:
     """Return what the primary shard and the shards say of a collection as one; the primary shard comes first."""
     document_count = sum(info.document_count for info in infos)
     document_bytes = sum(info.document_bytes for info in infos)

@@ -39,7 +39,8 @@ def set_changes(target: DatabaseSlice, command: Command, *, is_part: bool = Fals
             first_old = None
     else:
         log = log._replace(read_ms=staged.time_ms)
-    log = log._replace(first_old=first_old)
+    is_borrowed = action == ChangesAction.BORROW and (before is None or before.is_borrowed)
+    log = log._replace(first_old=first_old, is_borrowed=is_borrowed)
     target.set_log(log)
     data = {"first": log.first, "first_old": log.first_old}
     return Outcome(OK, created=before is None, data=data, time_ms=staged.time_ms)

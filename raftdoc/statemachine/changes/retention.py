@@ -63,6 +63,8 @@ class ChangeLog(NamedTuple):
     segments: tuple[Segment, ...] = ()
     first_time: int = 0
     """Every change after this operation time is in the log. 0: the log began below cluster version 3."""
+    is_borrowed: bool = False
+    """A split has switched the log on, and nothing else has read it."""
 
     @property
     def closed_bytes(self) -> int:
@@ -70,7 +72,9 @@ class ChangeLog(NamedTuple):
 
     def encode(self) -> bytes:
         segments = [(*segment[:3], segment.digest.to_bytes(DIGEST_BYTES, "big")) for segment in self.segments]
-        record: bytes = msgpack.packb((*self[:-2], segments, *([self.first_time] if self.first_time else [])))
+        # Below cluster version 3, the record ends with the segments.
+        later = self[-2:] if self.is_borrowed else self[-2:-1] if self.first_time else ()
+        record: bytes = msgpack.packb((*self[:-3], segments, *later))
         return record
 
 

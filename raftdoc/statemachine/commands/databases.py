@@ -23,6 +23,7 @@ class ChangesAction(IntEnum):
     FOLLOW = 0
     KEEP = 1
     STOP = 2
+    BORROW = 3
 
 
 def remember(value: str, idempotency: Idempotency) -> bytes:
@@ -44,7 +45,8 @@ def set_changes(
 
     FOLLOW: there is a reader. The log is on from now on, with old documents if the reader needs them. A reader repeats
     this daily. KEEP: the log stays on with these settings, with or without readers. None: the setting does not change.
-    STOP: the log is switched off and deleted.
+    STOP: the log is switched off and deleted. BORROW (cluster version 3): a split reads it. If it was off, it is
+    switched off again at the end of the split, unless a reader comes.
 
     Outcome: ok, created if the log was off, data = {"first", "first_old"} of `changes.log.ChangeView`, or nil if the
     log is off.

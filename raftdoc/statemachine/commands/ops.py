@@ -221,7 +221,7 @@ class Op(IntEnum):
     FREEZE = Row(99, level=3)
     """ticket"""
     THAW = Row(100, level=3)
-    """ticket"""
+    """ticket, whether the split is cancelled"""
     RETIRE = Row(101, level=3, traits=Trait.OWN_ENTRY)
     """ticket, number of the next layout"""
     RECALL = Row(102, level=3)

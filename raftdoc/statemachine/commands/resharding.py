@@ -49,9 +49,9 @@ def freeze(ticket: int) -> bytes:
     return encode(Op.FREEZE, None, ticket)
 
 
-def thaw(ticket: int) -> bytes:
-    """Give up a ticket, and all before it."""
-    return encode(Op.THAW, None, ticket)
+def thaw(ticket: int, *, is_cancelled: bool = False) -> bytes:
+    """Give up a ticket, and all before it. If the split is cancelled, it needs the change log no more."""
+    return encode(Op.THAW, None, ticket, is_cancelled)
 
 
 def retire(ticket: int, layout: int) -> bytes:

@@ -4,6 +4,7 @@
     export     reads the next step of the copy from an old group
     filling    FILL, SHAPE, COPY_IN and OPEN_SHARD, in a new shard
     retiring   FREEZE, THAW and RETIRE, in an old group
+    inventory  the stored collections of a group at the end of a layout
     survey     what the coordinator of a split learns of a group
 
 Where it is decided:

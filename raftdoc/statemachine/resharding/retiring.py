@@ -14,6 +14,7 @@ from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.fencing.output_leases import epochs_of
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import LOCKED, Undecided
+from raftdoc.statemachine.resharding.inventory import encode_inventory, inventory_name
 from raftdoc.statemachine.resharding.state import Retirement, Stage, hide_remains, stays_whole
 from raftdoc.statemachine.shards.service import MOVED, RESHARDED, Service, distribution_of
 
@@ -33,6 +34,8 @@ def thaw(target: DatabaseSlice, command: Command) -> Outcome:
     if own.stage != Stage.RETIRED and ticket >= own.ticket:
         # Safety: the ticket stays, because its FREEZE may still be on its way.
         target.set_participation(own._replace(stage=Stage.SERVING, ticket=ticket))
+        if command[4]:
+            _give_log_back(target)
     return Outcome(OK, time_ms=target.staged.time_ms)
 
 
@@ -41,6 +44,9 @@ def retire(target: DatabaseSlice, command: Command) -> Outcome:
     own, staged = target.participation, target.staged
     if own.layout < layout:
         is_shard = target.service is not None and target.service.span is not None
+        collections = [collection for _, collection in sorted(target.collections().items())]
+        staged.put_meta(staged.keys.meta(inventory_name(layout - 1)), encode_inventory(collections))
+        _give_log_back(target)
         log = target.log and (target.log.is_kept, target.log.first_old is not None, target.log.keep_ms)
         revisions = staged.index + staged.revisions_begin + staged.revisions_above
         own = own._replace(
@@ -62,6 +68,12 @@ def retire(target: DatabaseSlice, command: Command) -> Outcome:
         return Outcome(TOO_LATE, time_ms=staged.time_ms)
     assert own.retirement is not None, own
     return Outcome(OK, data=(tuple(own.retirement), staged.revisions_above, epochs_of(target)), time_ms=staged.time_ms)
+
+
+def _give_log_back(target: DatabaseSlice) -> None:
+    """Switch the change log off, if only the copy has read it."""
+    if target.log is not None and target.log.is_borrowed:
+        target.set_log(None)
 
 
 def _drop_all(target: DatabaseSlice) -> None:

@@ -258,7 +258,7 @@ def _note_request(target: DatabaseSlice, name: str, index_name: str) -> str:
 
 def set_changes_on_primary(target: DatabaseSlice, command: Command) -> Outcome:
     """Note that the shards need new settings. A reader tells each group itself."""
-    if command[3] != ChangesAction.FOLLOW:
+    if command[3] not in (ChangesAction.FOLLOW, ChangesAction.BORROW):
         _note(target, LOG_SETTINGS)
     return set_changes(target, command)
 

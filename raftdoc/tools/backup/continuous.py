@@ -118,9 +118,7 @@ class ContinuousBackup:
                         least_s, every_s = worked_s, min(every_s, AGAIN_S)
                     await asyncio.sleep(max(least_s, every_s - (time.monotonic() - started_s)))
         finally:
-            if self._next is not None:
-                self._next.cancel()
-                await asyncio.wait({self._next})
+            await self._give_up_next()
 
     # Writing ----------------------------------------------------------------------------------------
 
@@ -153,8 +151,16 @@ class ContinuousBackup:
                 raise
             if listing is not None:
                 self._check_withheld(listing, withheld_ms)
+            # A full backup that was begun earlier is of the history that has ended.
+            await self._give_up_next()
             self._chain = Chain((await self._take_all(),))
             self._note(until_ms=self._chain.until_ms)
+
+    async def _give_up_next(self) -> None:
+        if self._next is not None:
+            task, self._next = self._next, None
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
 
     def _check_withheld(self, listing: Listing, since_ms: int | None) -> None:
         """Raise Unread if the destination has not returned a manifest that may be the newest, for less than RETRY_MS.

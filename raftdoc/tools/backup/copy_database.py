@@ -136,7 +136,7 @@ async def _first_copy(
     An interrupted attempt resumes if the changes since then are still kept. A sharded copy starts again when a
     collection is renamed. An attempt that has all documents is replaced only by a copy of the same database.
     """
-    note, reader = await new.left(), BackupReader(client, database)
+    note, reader = await new.left(), BackupReader(client, database, crosses_splits=True)
     state = State(await reader.cluster_id(), database, parts)
     left = None
     if note is not None and note.keys() == set(State._fields) and note["token"]:
@@ -205,7 +205,7 @@ class Copy:
         return self._state.has_all
 
     def _read_anew(self) -> BackupReader:
-        reader = BackupReader(self._client, self._state.database, token=self._state.token)
+        reader = BackupReader(self._client, self._state.database, token=self._state.token, crosses_splits=True)
         self.new.options_of = reader.options_in_shards if (self._state.parts or 1) > 1 else reader.options_of
         return reader
 
@@ -288,8 +288,12 @@ class Copy:
         last = (told[-1].collection, told[-1].id) if told else self._state.last
         self._state = self._state._replace(token=self.reader.token, last=None if has_all else last, has_all=has_all)
         # The documents of several shards are interleaved, so a note could not say which ones follow it.
+        is_due = time.monotonic() - self._noted_s >= NOTE_S
+        if is_due and self._is_in_order and not has_all:
+            # A split may have come since the copy began.
+            self._is_in_order = not await self.reader.has_shards()
         is_in_order = has_all or (bool(batch) and self._is_in_order)
-        if is_before_rename or batch.ends_with_rename or (is_in_order and time.monotonic() - self._noted_s >= NOTE_S):
+        if is_before_rename or batch.ends_with_rename or (is_in_order and is_due):
             await self._note()
 
     async def _note(self) -> None:
@@ -304,7 +308,8 @@ def _remade(end: End, record: Record) -> End:
 
     They are listed a moment before the checksums are read, which say where the copy ends.
     """
-    if record.position <= end.positions[record.shard]:
+    # Both are of the primary shard, which a split keeps.
+    if record.position <= end.position:
         return end
     named = {each.name: each for each in end.collections}
     collection = named.pop(record.collection, None)

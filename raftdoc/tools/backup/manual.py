@@ -56,8 +56,8 @@ async def _take(
                 archive.target, follows
             )
         except RaftdocError as error:
-            # The rename of a collection can end a full backup as `compacted`.
-            if error.code not in ({"compacted"} if follows is None else NEW_BASE):
+            # The rename of a collection can end a full backup as `compacted`, and a split as `database_replaced`.
+            if error.code not in ({"compacted", "database_replaced"} if follows is None else NEW_BASE):
                 raise
             complain(f"{error.detail}: all documents are read again")
             return await BackupReader(client, archive.database, on_progress, manual_beside=others).take(

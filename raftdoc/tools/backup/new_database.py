@@ -34,7 +34,7 @@ from raftdoc.client.errors import (
 from raftdoc.client.exchange import path_end
 from raftdoc.client.options import CallOptions
 from raftdoc.document import check_id, id_key, is_same_json
-from raftdoc.document.names import cut_name
+from raftdoc.document.names import FILE_COLLECTIONS, cut_name
 from raftdoc.errors import DuplicateKey, TooLarge
 from raftdoc.limits import NAME_LENGTH_MAX
 from raftdoc.query.collections.options import as_whole, changeable, first_options, kind_of, needs_whole
@@ -568,9 +568,9 @@ class NewDatabase:
             found = await self._read(self._path + path)
             there = found.member("options", dict)
             # One may be whole for its unique index: see `_make_like`.
-            if not there.get("whole") and (
-                collection.options.get("whole") or collection.options.get("near") != there.get("near")
-            ):
+            # A split makes the list of files whole.
+            is_whole = collection.options.get("whole") and collection.name not in FILE_COLLECTIONS
+            if not there.get("whole") and (is_whole or collection.options.get("near") != there.get("near")):
                 differing.append(collection.name)
             if kind_of(there) != kind_of(collection.options) or there.get("collation") != collection.options.get(
                 "collation"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, asynccontextmanager
 from email.utils import parsedate_to_datetime
 from typing import Any, Final, NamedTuple
 
@@ -57,6 +57,7 @@ BEHIND_MAX: Final = 1000
 """Entries that a follower may lack. It sends them as soon as it has them."""
 RESTORING: Final = ("Raftdoc-Restore", "yes")
 """Lets a request use a database that is being restored."""
+REPLACED: Final = "database_replaced"
 SIGNS: Final = frozenset({"ready", "end", "token"})
 """The lines of a feed that are not changes. Nothing has to be done for them."""
 PAUSE_S: Final = 0.5
@@ -168,6 +169,22 @@ def _has_gone_back(end: End, backup: Manifest) -> bool:
     return any(position < backup.positions.get(part, 0) for part, position in end.positions.items())
 
 
+def _layout_in(origin: str) -> int:
+    """Return how often the database of an origin had been split."""
+    return int([*origin.split(":"), "0", "0"][2])
+
+
+def _shards_of(groups: Sequence[object]) -> dict[str, str]:
+    """Return the `Record.shard` of each group of a layout. The primary shard comes first."""
+    shards = [PRIMARY, *[str(span.lo) for span in spans(len(groups) - 1)]] if len(groups) > 1 else [WHOLE]
+    return dict(zip(map(str, groups), shards, strict=True))
+
+
+def _positions_in(state: str, shards: dict[str, str]) -> dict[str, int]:
+    indexes = indexes_of_documents(state).items()
+    return {shards[group]: ((int(index) + 1) << REVISION_ORDINAL_BITS) - 1 for group, index in indexes}
+
+
 def _is_split_since(earlier: str, origin: str) -> bool:
     """Return whether two origins are of one database, and of different layouts: their positions do not compare."""
     return earlier != origin and earlier.split(":")[:2] == origin.split(":")[:2]
@@ -184,8 +201,13 @@ class BackupReader:
         *,
         token: str = "",
         manual_beside: Sequence[Manifest] | None = None,
+        crosses_splits: bool = False,
     ) -> None:
-        """`on_record` is called with the number of records so far. With `token`, the feed continues behind that."""
+        """`on_record` is called with the number of records so far. With `token`, the feed continues behind that.
+
+        `crosses_splits`: the caller compares no positions of shards, so the database may get other shards meanwhile.
+        """
+        self._crosses_splits = crosses_splits
         self._client = client
         self._options = CallOptions(timeout_s=BATCH_TIMEOUT_S, exact=True)
         self._options_of_end = CallOptions(timeout_s=END_TIMEOUT_S, consistency="snapshot", exact=True)
@@ -215,7 +237,8 @@ class BackupReader:
             RaftdocError: of the cluster; `compacted`: what follows the backup is no longer kept.
             OSError: a file cannot be written.
         """
-        backup = await self._take(target, follows, None if follows is None else await self.end())
+        async with self._ending_at_switch(target, follows):
+            backup = await self._take(target, follows, None if follows is None else await self.end())
         assert backup is not None
         return backup
 
@@ -226,6 +249,36 @@ class BackupReader:
         Raises:
             RaftdocError, OSError: see `take`.
         """
+        async with self._ending_at_switch(target, follows):
+            return await self._take_news(target, follows)
+
+    @asynccontextmanager
+    async def _ending_at_switch(self, target: Target, follows: Manifest | None) -> AsyncIterator[None]:
+        """If the block finds that a split has ended a chain, give the chain all that changed up to the switch."""
+        try:
+            yield
+        except RaftdocError as error:
+            if error.code == REPLACED and follows is not None and (end := await self._switch_behind(follows)):
+                # It is no backup that a user has asked for: that one follows, with all documents.
+                await BackupReader(self._client, self._database, self._on_record)._write(target, follows, end)
+            raise
+
+    async def _switch_behind(self, backup: Manifest) -> End | None:
+        """Return the last state of the layout of a backup. None: there was no split, or nothing can be added."""
+        await self._learn_shards(is_doubted=True)
+        if not _is_split_since(backup.origin, self._origin):
+            return None
+        layouts = (await self._get(f"{self._path}/layouts", self._options)).member("layouts", list)
+        layout = next((each for each in layouts if each["layout"] == _layout_in(backup.origin)), None)
+        if layout is None:
+            return None
+        state = layout["index"]
+        positions = _positions_in(state, _shards_of([*indexes_of_documents(state)]))
+        collections = tuple([_stored_collection(info, info["indexes"]) for info in layout["collections"]])
+        end = End(state, positions, layout["ended_ms"], collections, self._changes)
+        return None if positions == backup.positions or _has_gone_back(end, backup) else end
+
+    async def _take_news(self, target: Target, follows: Manifest) -> tuple[Manifest | None, int]:
         # A schedule shows no fault while it waits. It has read nothing yet, so it loses nothing if it asks again.
         self._options_of_end = CallOptions(timeout_s=BATCH_TIMEOUT_S, consistency="snapshot", exact=True)
         end = await self.end(follows)
@@ -246,12 +299,17 @@ class BackupReader:
         self, target: Target, follows: Manifest | None, end: End | None, *, is_lazy: bool = False
     ) -> Manifest | None:
         """`is_lazy`: nothing is written if no document has changed."""
+        if follows is not None and _is_split_since(follows.origin, self._origin):
+            raise InvalidRequest(f"{self._database} has other shards than its last backup", code=REPLACED)
         # Safety: all disks may have been put back from images. The feed cannot detect that from every token.
-        if follows is not None and follows.origin and _is_split_since(follows.origin, self._origin):
-            raise InvalidRequest(f"{self._database} has other shards than its last backup", code="database_replaced")
         if follows is not None and end is not None and _has_gone_back(end, follows):
             detail = f"{self._database} was replaced, or has lost changes that its last backup has"
-            raise InvalidRequest(detail, code="database_replaced")
+            raise InvalidRequest(detail, code=REPLACED)
+        return await self._write(target, follows, end, is_lazy=is_lazy)
+
+    async def _write(
+        self, target: Target, follows: Manifest | None, end: End | None, *, is_lazy: bool = False
+    ) -> Manifest | None:
         base = None if follows is None else follows.base_name
         # Safety: if it gets damaged, only its name shows that it is later. The clock may have gone back.
         begun_ms = _now_ms() if follows is None else max(_now_ms(), time_in(follows.name) + 1)
@@ -539,14 +597,21 @@ class BackupReader:
             InvalidRequest: `database_replaced`: the response is of another database than the earlier ones.
         """
         await self._learn_shards()
-        indexes = indexes_of_documents(response.fields["Raftdoc-Index"]).items()
-        if any(group not in self._shards for group, _ in indexes):
+        state, origin = response.fields["Raftdoc-Index"], self._origin
+        groups = indexes_of_documents(state).keys()
+        if self._crosses_splits and not groups <= self._shards.keys():
+            await self._learn_shards(is_doubted=True)
+        if not groups <= self._shards.keys() or not (origin == self._origin or _is_split_since(origin, self._origin)):
             detail = f"another database has got the name {self._database}, or it has got other shards: begin again"
-            raise InvalidRequest(detail, code="database_replaced")
-        return {self._shards[group]: ((int(index) + 1) << REVISION_ORDINAL_BITS) - 1 for group, index in indexes}
+            raise InvalidRequest(detail, code=REPLACED)
+        return _positions_in(state, self._shards)
 
-    async def _learn_shards(self) -> None:
-        if self._shards:
+    async def has_shards(self) -> bool:
+        """Return whether the database has several groups now."""
+        return bool((await self._get(self._path, self._options)).object().get("parts"))
+
+    async def _learn_shards(self, *, is_doubted: bool = False) -> None:
+        if self._shards and not is_doubted:
             return
         info = await self._whole_info()
         parts = [part["group"] for part in info.get("parts", ())]
@@ -555,8 +620,7 @@ class BackupReader:
         changes = info.get("changes")
         # Without `always`, readers have switched it on, and will again.
         self._changes = {name: changes[name] for name in ("keep", "old")} if changes and changes["always"] else None
-        shards = [PRIMARY, *[str(span.lo) for span in spans(len(parts))]] if parts else [WHOLE]
-        self._shards = dict(zip(map(str, [info["group"], *parts]), shards, strict=True))
+        self._shards = _shards_of([info["group"], *parts])
 
     async def _whole_info(self) -> dict[str, Any]:
         """Return what the database is. A node leaves `changes` out after a second: a restore would lose them."""

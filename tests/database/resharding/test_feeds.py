@@ -12,7 +12,8 @@ from raftdoc.database.changes import batches
 from raftdoc.database.changes.feeds import Since
 from raftdoc.database.changes.scope import Scope, Subject
 from raftdoc.database.changes.token import encode_token
-from tests.database.resharding.shop import NAME, Shop
+from raftdoc.routing.directory import database_machine
+from tests.database.resharding.shop import NAME, Gate, Shop, body
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.extended]
 
@@ -85,6 +86,96 @@ async def test_a_snapshot_goes_on_in_the_new_shards(
     await feed.drain()
     assert [feed.of(id) for id in ids] == [[0, 1, 2], *[[0]] * 98, [1]]
     assert [each[0] for each in feed.events].count("ready") == 1
+
+
+@pytest.mark.parametrize("counts", [(3, 2), (2, 3, 2), (4, 3, 5), (1, 3, 2)])
+@pytest.mark.parametrize("options", [{}, {"near": "/"}], ids=["plain", "near"])
+async def test_a_snapshot_sends_each_document_once_whatever_the_numbers_of_shards(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, counts: tuple[int, ...], options: dict[str, object]
+) -> None:
+    monkeypatch.setattr(batches, "BATCH_BYTES", 2000)
+    await shop.create(counts[0])
+    await shop.database.create_collection(shop.request(), NAME, "orders", options)
+    ids = [f"{number % 17}/{number}" for number in range(60)]
+    await shop.database.create_documents(
+        shop.request(), NAME, "orders", [(id, body(id, n=0)) for id in ids], atomic=False
+    )
+    feed = Feed(shop, "documents")
+    while len(feed.events) < 12:
+        await feed.read()
+    for number, parts in enumerate(counts[1:], 1):
+        await shop.split(parts)
+        if options:
+            # Otherwise the feed reads these changes only when their shards have retired.
+            await feed.read()
+        for id in ids[::4]:
+            await shop.put(id, n=number)
+    assert ("ready", b"", None) not in feed.events
+    await feed.drain()
+    for id in ids:
+        numbers, last = feed.of(id), len(counts) - 1 if id in ids[::4] else 0
+        assert numbers == [*range(numbers[0], last + 1)], id
+    assert sorted(id for operation, id, _ in feed.events if operation == "insert") == sorted(ids)
+    assert [each[0] for each in feed.events].count("ready") == 1
+
+
+async def test_a_token_within_a_snapshot_names_its_last_document_once_for_all_new_shards(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batches, "BATCH_BYTES", 1)
+    await shop.create(1)
+    for number in range(12):
+        await shop.put(f"{number:0300}")
+    feed = Feed(shop, "documents")
+    await feed.read()
+    await shop.split(8)
+    await feed.read()
+    assert len(feed._since) < 6 * 300
+
+
+def _logs(shop: Shop) -> list[bool]:
+    """Return whether the change log is on, for each replica of the database."""
+    replicas = [
+        process.node.replicas.get(group) for process in shop.world.processes.values() for group in shop.record.groups
+    ]
+    return [database_machine(replica).change_log is not None for replica in replicas if replica is not None]
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_change_log_that_only_the_split_has_read_is_off_afterwards(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, parts: int, is_cancelled: bool
+) -> None:
+    await shop.create(parts, 4)
+    gate = Gate(monkeypatch, "catch_up")
+    await shop.begin(3)
+    await gate.reached.wait()
+    await shop.put("a", n=1)
+    assert any(_logs(shop))
+    if is_cancelled:
+        await shop.database.cancel_split(shop.request(), NAME)
+    gate.open()
+    await shop.ended()
+    await shop.world.until("every log is off", lambda: not any(_logs(shop)))
+    assert len(await shop.find()) == 5
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_a_feed_that_begins_during_the_copy_keeps_the_change_log_on(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, parts: int
+) -> None:
+    await shop.create(parts, 4)
+    gate = Gate(monkeypatch, "catch_up")
+    await shop.begin(3)
+    await gate.reached.wait()
+    feed = Feed(shop, "now")
+    await feed.read()
+    await shop.put("a", n=1)
+    gate.open()
+    await shop.ended()
+    await shop.put("a", n=2)
+    await feed.drain()
+    assert feed.of("a") == [1, 2]
 
 
 @pytest.mark.parametrize("parts", [1, 2])

@@ -1,0 +1,53 @@
+"""What a group had of each collection when a layout ended, in the META record `inventory/LAYOUT`.
+
+A backup ends at the switch with these options, indexes and digests, however much later it is taken.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import msgpack
+import orjson
+
+from raftdoc.document import encode_json
+from raftdoc.statemachine.collection import Collection
+from raftdoc.statemachine.outcome import CollectionInfo
+
+
+class ListedIndex(NamedTuple):
+    specification: bytes
+    """JSON."""
+    name: str
+    state: str
+    created_ms: int
+
+
+class Listed(NamedTuple):
+    info: CollectionInfo
+    indexes: tuple[ListedIndex, ...]
+
+
+def inventory_name(layout: int) -> str:
+    return f"inventory/{layout}"
+
+
+def encode_inventory(collections: Iterable[Collection]) -> bytes:
+    encoded: bytes = msgpack.packb([_fields_of(collection) for collection in collections])
+    return encoded
+
+
+def _fields_of(collection: Collection) -> tuple[object, ...]:
+    definitions = [(index.definition, index.created_ms) for index in collection.indexes]
+    indexes = [(encode_json(each.specification()), each.name, each.state, ms) for each, ms in definitions]
+    *counts, _, digest = collection.info()
+    return counts, collection.options, digest, indexes
+
+
+def decode_inventory(encoded: bytes) -> list[Listed]:
+    listed = []
+    for (name, id_, created_ms, count, byte_count), options, digest, indexes in msgpack.unpackb(encoded):
+        info = CollectionInfo(name, id_, created_ms, count, byte_count, orjson.loads(options), digest)
+        listed.append(Listed(info, tuple([ListedIndex(*each) for each in indexes])))
+    return listed
