@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, TypeAlias
 
 from raftdoc.api.operation import COLLECTION, DATABASE, FILE, Access, Body, Operation
 from raftdoc.api.protocol.exchange import Handler, Route
 from raftdoc.api.protocol.targets import decode
 from raftdoc.errors import NotFound
 
-PARENTS_KEPT: Final = 1024
+PATHS_KEPT: Final = 1024
+KEPT_PATH_LENGTH_MAX: Final = 512
 
 
 class Resource:
@@ -32,6 +33,9 @@ class Resource:
         self.methods = (*sorted(self.routes), "OPTIONS")
 
 
+_Known: TypeAlias = dict[str, tuple[Resource, tuple[str, ...]]]
+
+
 @dataclass(slots=True)
 class _Node:
     """One segment of the paths. A literal is preferred to the parameter."""
@@ -48,8 +52,10 @@ class Router:
         self.methods = (*sorted({operation.method for operation, _ in handlers} | {"HEAD"}), "OPTIONS")
         """The methods of all resources together."""
         self._root = _Node()
-        self._parents: dict[str, tuple[Resource, tuple[str, ...]]] = {}
+        self._parents: _Known = {}
         """Raw paths whose children are all of one resource, with the parameters in them: collections of documents."""
+        self._paths: _Known = {}
+        """Short raw paths that end in a literal, such as those of queries, with the parameters in them."""
         for operation, handler in handlers:
             node = self._root
             for segment in operation.path.split("/")[1:]:
@@ -69,7 +75,7 @@ class Router:
         known = self._parents.get(parent)
         if known is not None and last and "%" not in last:
             return known[0], (*known[1], last)
-        return self._search(path, parent)
+        return self._paths.get(path) or self._search(path, parent)
 
     def _search(self, path: str, parent: str) -> tuple[Resource, Sequence[str]]:
         first, *segments = [decode(segment) for segment in path.split("/")]
@@ -93,13 +99,16 @@ class Router:
         if node.resource is None:
             raise NotFound("path", path)
         if not above.literals:
-            self._remember(parent, node.resource, parameters[:-1])
+            _remember(self._parents, parent, node.resource, parameters[:-1])
+        elif node is not above.parameter and len(path) <= KEPT_PATH_LENGTH_MAX:
+            _remember(self._paths, path, node.resource, parameters)
         return node.resource, parameters
 
-    def _remember(self, parent: str, resource: Resource, parameters: list[str]) -> None:
-        if len(self._parents) >= PARENTS_KEPT:
-            self._parents.clear()
-        self._parents[parent] = resource, tuple(parameters)
+
+def _remember(known: _Known, path: str, resource: Resource, parameters: list[str]) -> None:
+    if len(known) >= PATHS_KEPT:
+        known.clear()
+    known[path] = resource, tuple(parameters)
 
 
 def _route(operation: Operation, handler: Handler) -> Route:
