@@ -34,7 +34,8 @@ GENERATION: Final = 1
 OLDEST: Final = 2
 
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
-STATM: Final = Path("/proc/self/statm")
+STATM: Final = "/proc/self/statm"
+STATM_BYTES_MAX: Final = 256
 
 
 def resident_bytes() -> int:
@@ -43,7 +44,12 @@ def resident_bytes() -> int:
     Mapped files, such as those of search indexes, do not count: the system takes their pages back when it needs them.
     """
     try:
-        _, resident, of_files, *_ = STATM.read_bytes().split()
+        # Queries ask up to a hundred times a second, and a buffered file takes twice as many calls to the system.
+        descriptor = os.open(STATM, os.O_RDONLY)
+        try:
+            _, resident, of_files, *_ = os.read(descriptor, STATM_BYTES_MAX).split()
+        finally:
+            os.close(descriptor)
     except OSError:
         return 0
     return (int(resident) - int(of_files)) * PAGE_BYTES
