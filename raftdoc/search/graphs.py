@@ -79,13 +79,20 @@ class Graph:
 
     def _search(self, vector: Array, count: int) -> Array:
         reads_before = resource.getrusage(resource.RUSAGE_SELF).ru_majflt
-        found = self._index.search(self._stored(vector[None, :])[0], count, threads=1)
+        found = self._index.search(self._stored_query(vector), count, threads=1)
         self._is_in_memory = resource.getrusage(resource.RUSAGE_SELF).ru_majflt == reads_before
-        return found.keys.astype(np.int64)
+        return found.keys.view(np.int64)
 
     def _stored(self, vectors: Array) -> Array:
         if not self._has_bytes:
             return np.ascontiguousarray(vectors)
         # A cosine does not depend on lengths, so each vector can use the whole range of a byte.
         stored: Array = np.rint(vectors * (127 / np.abs(vectors).max(axis=1, keepdims=True))).astype(np.int8)
+        return stored
+
+    def _stored_query(self, vector: Array) -> Array:
+        """Return the same for one vector, in fewer steps."""
+        if not self._has_bytes:
+            return vector
+        stored: Array = np.rint(vector * (127 / abs(vector[np.abs(vector).argmax()]))).astype(np.int8)
         return stored

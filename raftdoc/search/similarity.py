@@ -5,7 +5,9 @@ Source: Atlas Vector Search maps a cosine or a dot product x to (1 + x) / 2, and
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Sequence
+from math import sqrt
 from typing import Any, Final
 
 import numpy as np
@@ -46,6 +48,17 @@ def prepared(matrix: Array, field: VectorField) -> Array:
     wide = matrix.astype(np.float64)
     lengths = np.sqrt(np.einsum("ij,ij->i", wide, wide))
     return (wide / np.where(lengths, lengths, 1)[:, None]).astype(np.float32)
+
+
+def prepared_query(elements: array[float], field: VectorField) -> Array:
+    """Return the same for one valid vector, in fewer steps."""
+    vector = np.frombuffer(elements, np.float32)
+    if field.similarity != "cosine":
+        return vector
+    wide = vector.astype(np.float64)
+    # BLAS starts threads only for vectors that are longer than ours can be.
+    wide /= sqrt(wide.dot(wide))
+    return wide.astype(np.float32)
 
 
 def scores(matrix: Array, rows: Array, vector: Array, field: VectorField) -> Array:

@@ -28,7 +28,7 @@ from raftdoc.query.indexes.vector import VectorField, filter_paths, vector_field
 from raftdoc.search.arrays import Array, ArrayFile, write_arrays
 from raftdoc.search.filter_columns import Column, ColumnWriter, chosen_rows
 from raftdoc.search.graphs import CANDIDATES_MIN, VERSION, Graph
-from raftdoc.search.similarity import prepared, scores, vectors_of
+from raftdoc.search.similarity import prepared_query, scores, vectors_of
 from raftdoc.storage.segments import content_of
 
 COLUMNS: Final = "columns"
@@ -188,7 +188,7 @@ class _Query:
     def __init__(self, field: VectorField, search: VectorSearch) -> None:
         self._field = field
         self._search = search
-        self._vector = prepared(np.frombuffer(search.vector, np.float32)[None, :], field)[0]
+        self._vector = prepared_query(search.vector, field)
 
     def scores(self, documents: Sequence[dict[str, Any]]) -> list[float | None]:
         matrix, is_valid = vectors_of(documents, self._field)
