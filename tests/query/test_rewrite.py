@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from itertools import product
 from typing import Any
 
 import orjson
@@ -191,3 +192,16 @@ def test_a_sample_reads_few_documents_and_draws_from_all_over_the_collection(
         assert found.stats.documents_examined <= 2 * size
         drawn.update([orjson.loads(each)["n"] // 100 for each in found.documents])
     assert all(70 < drawn[quarter] < 130 for quarter in range(4)), drawn
+
+
+def test_stages_that_skip_the_rewrite_are_in_their_best_order() -> None:
+    specs = [
+        {"$match": {"a": 1}},
+        {"$sort": {"a": 1}},
+        {"$skip": 1},
+        {"$limit": 2},
+        {"$unset": "b"},
+        {"$set": {"c": 1}},
+    ]
+    for stages in product(aggregate.parse_pipeline(specs, "").stages, repeat=4):
+        assert rewrite.rewritten(stages) == rewrite.in_order(stages, rewrite.best_order(stages))

@@ -124,9 +124,9 @@ def json_size(value: JsonValue) -> int:
 
 def condition_count(node: Node) -> int:
     """Return the number of conditions in a filter. A schema counts with its keywords and values."""
-    if isinstance(node, And | Or | Nor | All):
-        return sum(condition_count(child) for child in node.children)
-    if isinstance(node, Not | ElemMatch):
+    if isinstance(node, (And, Or, Nor, All)):
+        return sum(map(condition_count, node.children))
+    if isinstance(node, (Not, ElemMatch)):
         return condition_count(node.child)
     return node.weight if isinstance(node, SchemaMatch) else 1
 

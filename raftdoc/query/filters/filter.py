@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from typing import Final
 
 from raftdoc.document.member_search import decode_named
 from raftdoc.document.path import Path
@@ -179,7 +180,7 @@ class Filter:
     @property
     def is_everything(self) -> bool:
         """Whether it matches every document."""
-        return self.root == Always(True)
+        return type(self.root) is Always and self.root.result
 
 
 def _with_text(root: Node, node: Node) -> Node:
@@ -199,8 +200,11 @@ def _ignored(_count: int) -> None:
 
 
 def _uses_expressions(node: Node) -> bool:
-    if isinstance(node, And | Or | Nor):
-        return any(_uses_expressions(child) for child in node.children)
+    if isinstance(node, (And, Or, Nor)):
+        return any(map(_uses_expressions, node.children))
     if isinstance(node, Not):
         return _uses_expressions(node.child)
     return isinstance(node, ExprMatch)
+
+
+EVERYTHING: Final = Filter(Always(True))

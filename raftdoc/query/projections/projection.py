@@ -171,13 +171,16 @@ class Projection:
     def bind(self, context: Context) -> Callable[[Document | None], Document | None]:
         """Return `apply` as a function of a document that no filter has matched. None stays None."""
         names = self._flat
-        if names is None or self.mode == "exclude":
+        if names is None:
             return lambda document: None if document is None else self.apply(document, None, context)
 
         def included(document: Document | None) -> Document | None:
             return None if document is None else {name: document[name] for name in document if name in names}
 
-        return included
+        def excluded(document: Document | None) -> Document | None:
+            return None if document is None else {name: document[name] for name in document if name not in names}
+
+        return included if self.mode == "include" else excluded
 
     def _object(self, document: Document, branch: Branch) -> Document:
         members, includes = branch.members, self.mode == "include"

@@ -9,14 +9,14 @@ from raftdoc.document.path import Path
 from raftdoc.query.context import Context
 from raftdoc.query.filters.ast import In
 from raftdoc.query.filters.collated import collated
-from raftdoc.query.filters.filter import Filter
+from raftdoc.query.filters.filter import EVERYTHING, Filter
 from raftdoc.query.plans.conjuncts import plain_conjuncts
 from raftdoc.query.plans.execute import Rows
 from raftdoc.query.plans.orders import ID_PATH, fields_of
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.restrictions import FilterRestrictions
 from raftdoc.query.reader import DocumentReader
-from raftdoc.query.reads.head import EVERYTHING, Head, HeadRun, head_of
+from raftdoc.query.reads.head import Head, HeadRun, head_of
 from raftdoc.query.reads.selection import Selection
 from raftdoc.query.stages.join_source import TABLE_BYTES_MAX
 from raftdoc.query.stages.stage import Equality, Items, Runnable

@@ -14,8 +14,8 @@ from typing import Final
 from raftdoc.limits import INTEGER_MAX
 from raftdoc.query.aggregate import Pipeline
 from raftdoc.query.context import Context
-from raftdoc.query.filters.ast import Always, And, Node
-from raftdoc.query.filters.filter import Filter
+from raftdoc.query.filters.ast import And, Node
+from raftdoc.query.filters.filter import EVERYTHING, Filter
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.execute import Document, Row, Rows, Skip
 from raftdoc.query.plans.plan import Plan
@@ -36,7 +36,6 @@ from raftdoc.query.stages.rewrite import implied_conditions
 from raftdoc.query.stages.sort import SortStage
 from raftdoc.query.stages.stage import Items, Stage
 
-EVERYTHING: Final = Filter(Always(True))
 _NO_POSITION: Final = Position("p", 0, b"", b"")
 
 
@@ -104,7 +103,7 @@ def only_counts(stages: Sequence[Stage]) -> bool:
 
 
 def _takes_all(stage: Stage) -> bool:
-    return isinstance(stage, GroupStage | Bucket | plain.Count | SortStage | Facet)
+    return isinstance(stage, (GroupStage, Bucket, plain.Count, SortStage, Facet))
 
 
 def _counting(stage: Stage | None) -> tuple[Document, list[str]] | None:
@@ -143,7 +142,9 @@ class HeadRun:
         self.counters = Counters(documents_max=selection.documents_max, budget=context.budget)
         # A request without a first filter of its own never needs an index.
         require_index = selection.require_index and not selection.filter.is_everything
-        self._query = query = seen(replace(selection, filter=head.filter, require_index=require_index), reader)
+        if head.filter is not selection.filter or require_index != selection.require_index:
+            selection = replace(selection, filter=head.filter, require_index=require_index)
+        self._query = query = seen(selection, reader)
         rest = head.rest.stages
         self._next = rest[0] if rest else None
         self._run: Run | None = None

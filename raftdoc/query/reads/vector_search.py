@@ -19,9 +19,9 @@ from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.query.context import Budget, Context
 from raftdoc.query.derived.vectors import Neighbour, VectorLibrary, VectorQuery
 from raftdoc.query.derived.view import Split
-from raftdoc.query.filters.ast import Always, And, Nearest
+from raftdoc.query.filters.ast import And, Nearest
 from raftdoc.query.filters.fields import flattened
-from raftdoc.query.filters.filter import Filter
+from raftdoc.query.filters.filter import EVERYTHING, Filter
 from raftdoc.query.filters.nearest import VECTOR_METADATA, VectorSearch
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.vector import VECTOR, VectorField, vector_fields
@@ -54,7 +54,8 @@ class VectorRead:
 
     def rows(self, reader: DocumentReader, context: Context, counters: Counters, after: Position | None) -> Rows:
         assert after is None, after
-        view, budget, predicate = reader.derived(self.index), counters.budget, self.filter.bind(context)
+        view, budget = reader.derived(self.index), counters.budget
+        predicate = None if self.filter.is_everything else self.filter.bind(context)
         split = yield from view.split(budget)
         if split.delta or self.search.limit > BRIEF_LIMIT_MAX:
             yield from budget.leave_loop()
@@ -68,7 +69,7 @@ class VectorRead:
             sources.append((yield from self._begun(query.neighbours(segment, self.filter.root), budget)))
         merged = sources[0] if len(sources) == 1 else heapq.merge(*sources)
         nearest = sorted((yield from self._first_matches(merged, reader, predicate, counters)))
-        needs = self.search.needs if self.filter.is_everything else "all"
+        needs = self.search.needs if predicate is None else "all"
         if needs == "id" and all(each.shows_id for each in nearest):
             yield from _rows_of_keys(nearest, counters)
             return
@@ -82,7 +83,7 @@ class VectorRead:
         return None
 
     def _of_delta(
-        self, query: VectorQuery, split: Split, reader: DocumentReader, predicate: Predicate, budget: Budget
+        self, query: VectorQuery, split: Split, reader: DocumentReader, predicate: Predicate | None, budget: Budget
     ) -> Generator[None, None, list[Neighbour]]:
         found: list[Neighbour] = []
         documents = filter(None, delta_documents(split, reader, budget))
@@ -90,7 +91,7 @@ class VectorRead:
             matches = {}
             for id_key, document in step:
                 budget.rest()
-                if predicate(document):
+                if predicate is None or predicate(document):
                     matches[id_key] = document
             scored = zip(query.scores([*matches.values()]), matches, strict=True)
             found += [Neighbour(-score, id_key, is_match=True) for score, id_key in scored if score is not None]
@@ -112,11 +113,11 @@ class VectorRead:
         return chain(first, filter(None, neighbours))
 
     def _first_matches(
-        self, neighbours: Iterable[Neighbour], reader: DocumentReader, predicate: Predicate, counters: Counters
+        self, neighbours: Iterable[Neighbour], reader: DocumentReader, predicate: Predicate | None, counters: Counters
     ) -> Generator[None, None, list[Neighbour]]:
         found: list[Neighbour] = []
         for each in neighbours:
-            if not each.is_match:
+            if predicate is not None and not each.is_match:
                 yield from counters.budget.leave_loop()
                 body = reader.get(each.id_key)
                 assert body is not None, each.id_key
@@ -178,7 +179,7 @@ def vector_plan(wanted: PlanRequirements, reader: DocumentReader) -> tuple[Plan,
     others = tuple([each for each in conditions if not isinstance(each, Nearest)])
     is_covered = search.needs == "id" and not others
     plan = Plan(index, (), True, False, "none" if wanted.sort is None else "index", is_covered, is_exact=False)
-    return plan, VectorRead(index, field, search, Filter(And(others) if others else Always(True)))
+    return plan, VectorRead(index, field, search, Filter(And(others)) if others else EVERYTHING)
 
 
 def _index_for(search: VectorSearch, reader: DocumentReader) -> tuple[IndexDefinition, VectorField]:

@@ -8,7 +8,7 @@ error that the written one meets at a document which is left out. `Pipeline.run`
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -27,11 +27,20 @@ from raftdoc.query.stages.unwind import Unwind
 MOVED_MAX: Final = 64
 """Only this many first stages are moved: each may pass all those before it."""
 _ONE_FOR_ONE: Final = (Project, Set, Replace, Lookup, GraphLookup)
+_RANKS: Final[Mapping[type, int]] = {Match: 1, SortStage: 2, Skip: 3, Limit: 3, Project: 4, Set: 4}
 
 
 def rewritten(stages: Sequence[Stage]) -> tuple[Stage, ...]:
     """Return the stages in their best order, and fused."""
+    if _is_plain_query(stages):
+        return with_limits(stages)
     return fused(in_order(stages, best_order(stages)))
+
+
+def _is_plain_query(stages: Sequence[Stage]) -> bool:
+    """Return whether stages filter, sort, skip, limit and project, in this order. Then none can move or be fused."""
+    ranks = [_RANKS.get(type(stage), 0) for stage in stages]
+    return all(ranks) and ranks == sorted(ranks)
 
 
 def best_order(stages: Sequence[Stage], *, projects_first: bool = False) -> list[int]:
@@ -82,12 +91,11 @@ def fused(stages: Sequence[Stage]) -> tuple[Stage, ...]:
 
 def with_limits(stages: Sequence[Stage]) -> tuple[Stage, ...]:
     """Tell each sort how many documents the skips and the limit after it need."""
-    return tuple(
-        [
-            replace(stage, limit=needed(stages[position + 1 :])) if isinstance(stage, SortStage) else stage
-            for position, stage in enumerate(stages)
-        ]
-    )
+    told = list(stages)
+    for position, stage in enumerate(stages):
+        if isinstance(stage, SortStage) and (limit := needed(stages[position + 1 :])) != stage.limit:
+            told[position] = replace(stage, limit=limit)
+    return tuple(told)
 
 
 def needed(stages: Iterable[Stage]) -> int | None:
