@@ -21,7 +21,7 @@ from raftdoc.statemachine.catalog.slice import CatalogSlice
 from raftdoc.statemachine.changes import handlers as changes
 from raftdoc.statemachine.claims import guard as claims_guard
 from raftdoc.statemachine.claims import handlers as claims
-from raftdoc.statemachine.commands.ops import DEFINING_OPS, Command, Op, Trait
+from raftdoc.statemachine.commands.ops import CLAIMING_OPS, DEFINING_OPS, WRAPPING_OPS, Command, Op, Trait
 from raftdoc.statemachine.database_slice import CLOSED_NAME, DatabaseSlice
 from raftdoc.statemachine.dispatch import Handler
 from raftdoc.statemachine.documents import handlers as documents
@@ -280,6 +280,12 @@ _IN_EVERY_STAGE: Final = frozenset(
 # The copy brings the claims of unique indexes, so a build needs no permits.
 _FILLING: Final = _only(_IN_EVERY_STAGE, _SHARD, retiring.refuse_frozen) | {Op.BUILD_INDEX: indexes.build_index}
 _FROZEN_UNSHARDED: Final = _only(_IN_EVERY_STAGE, _UNSHARDED, retiring.refuse_frozen)
-_FROZEN_SHARD: Final = _only(_IN_EVERY_STAGE, _SHARD, retiring.refuse_frozen)
-_FROZEN_PRIMARY: Final = _only(_PRIMARY.keys() - DEFINING_OPS - {Op.TAKE_LEASE}, _PRIMARY, retiring.refuse_frozen)
+_WITH_LOCKS_ELSEWHERE: Final = CLAIMING_OPS | WRAPPING_OPS | {Op.CLAIM, Op.GUARDED}
+"""What a transaction sends to a shard around its PREPARE. None of it may wait, and none changes a document itself."""
+_FROZEN_SHARD: Final = _only(_IN_EVERY_STAGE | _WITH_LOCKS_ELSEWHERE, _SHARD, retiring.refuse_frozen) | {
+    Op.PREPARE: retiring.refuse_to_prepare
+}
+_TAKEN_OVER: Final = DEFINING_OPS | {Op.TAKE_LEASE, Op.SET_CHANGES}
+"""What changes that which new shards get from the primary shard."""
+_FROZEN_PRIMARY: Final = _only(_PRIMARY.keys() - _TAKEN_OVER, _PRIMARY, retiring.refuse_frozen)
 _RETIRED: Final = _only(_IN_EVERY_STAGE, _SHARD, retiring.refuse_retired)

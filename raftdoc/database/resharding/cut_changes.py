@@ -29,7 +29,7 @@ from raftdoc.document.shard_hash import spans
 from raftdoc.document.value import stored_as_id
 from raftdoc.errors import RaftdocError, Resharded
 from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.outcomes import earlier_ms, error_of, refusal_of
+from raftdoc.routing.outcomes import NO_COLLECTION, earlier_ms, error_of, refusal_of
 from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
@@ -88,6 +88,8 @@ class CutChanges:
     ) -> Changed:
         if earlier is not None and not spec.multi:
             return await self._recall(request, database, collection, spec, earlier)
+        if earlier is not None and earlier.is_on_primary and _has_only_inserted(spec, earlier):
+            earlier = None
         if earlier is not None and earlier.is_on_primary:
             await self._primary.learn(request, database, collection, creates=False)
             if self._placements.distribution(database, collection).is_whole:
@@ -173,6 +175,11 @@ class CutChanges:
             return await self.change(step, database, collection, rest)
         finally:
             request.take_in(step)
+
+
+def _has_only_inserted(spec: UpdateSpec, earlier: Earlier) -> bool:
+    """Return whether an upsert of many has found no collection. The primary shard then repeats that, and its insert."""
+    return spec.upsert and not spec.atomic and spec.only_id is None and earlier.status.outcome.code == NO_COLLECTION
 
 
 def _behind(outcome: Outcome, changed: Changed) -> Resume:

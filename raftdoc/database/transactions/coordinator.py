@@ -364,7 +364,7 @@ def _check_decided(outcome: Outcome) -> None:
         raise _Lost("a document is locked by another transaction", outcome.time_ms)
     if outcome.code == BUSY:
         raise _Lost(
-            "a consistent snapshot kept all writes waiting, or a collection is being created or dropped",
+            "a consistent snapshot or a split kept all writes waiting, or a collection is being created or dropped",
             outcome.time_ms,
         )
     if outcome.code == ABORTED:

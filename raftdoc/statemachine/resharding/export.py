@@ -7,13 +7,14 @@ its watermark. The log gives only ids. So a step may be applied twice, or after 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
 from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.ids import Index
-from raftdoc.limits import KIB, MIB
+from raftdoc.limits import DOCUMENT_BYTES_CEILING, KIB, MIB
 from raftdoc.statemachine.changes.log import decode_change
 from raftdoc.statemachine.changes.retention import end_of
 from raftdoc.statemachine.claims.keys import claims_of
@@ -27,7 +28,11 @@ from raftdoc.storage.keyspace import COLLECTION_ID_BYTES, HEAD_BYTES, GroupKeys,
 STEP_BYTES: Final = 256 * KIB
 """The size of the documents that a step scans. It ends with the one that reaches this."""
 CHANGED_BYTES_MAX: Final = MIB
-"""The same of the changes that it follows."""
+"""The same of the changed documents."""
+CHANGES_MAX: Final = 4096
+"""How many changes a step reads."""
+SHARE_BYTES_MAX: Final = DOCUMENT_BYTES_CEILING + 512 * KIB
+"""All documents of a step may go to one shard, in one command. One that would exceed this waits for the next step."""
 RECORD_BYTES: Final = 128
 """What each document counts besides its bytes."""
 
@@ -38,12 +43,31 @@ class Step(NamedTuple):
     """For each new shard, in msgpack: [[collection id, [id key, stored value or nil, ...]]]; [[table, claims]]; and
     all tables of claims that the old group knows. A table is a collection id and a table id."""
     change_count: int
-    """How many changes it has followed."""
+    """How many changes it has read."""
 
     @property
     def is_complete(self) -> bool:
         """Whether the new shards have the state that it was read from, once they have applied it."""
         return self.until.watermark == ALL_SCANNED and self.until.position == end_of(self.until.as_of)
+
+
+@dataclass(slots=True)
+class _Found:
+    """The documents of a step."""
+
+    values: dict[int, dict[bytes, bytes | None]] = field(default_factory=dict)
+    """By collection id and id key. None: it does not exist."""
+    byte_count: int = 0
+
+    def add(self, collection_id: int, id_key: bytes, value: bytes | None) -> bool:
+        """Add a document, unless it does not fit. Return whether the step has it."""
+        if id_key in self.values.get(collection_id, ()):
+            return True
+        byte_count = self.byte_count + RECORD_BYTES + len(id_key) + len(value or b"")
+        if self.values and byte_count > SHARE_BYTES_MAX:
+            return False
+        self.values.setdefault(collection_id, {})[id_key], self.byte_count = value, byte_count
+        return True
 
 
 class Export:
@@ -65,41 +89,54 @@ class Export:
 
     def step(self, since: Cursor, shard_count: int) -> Step:
         """Return what follows a cursor. The change log must have all changes behind it."""
-        found: dict[int, dict[bytes, bytes | None]] = {}
+        found = _Found()
         position, change_count = self._follow(since, found)
         # The scan waits for the log, so that the copy is one state of the documents as often as possible.
         watermark = self._scan(since.watermark, found) if position == end_of(self._index) else since.watermark
-        return Step(Cursor(position, watermark, self._index), self._divide(found, shard_count), change_count)
+        return Step(Cursor(position, watermark, self._index), self._divide(found.values, shard_count), change_count)
 
     def close(self) -> None:
         self._snapshot.close()
 
-    def _follow(self, since: Cursor, found: dict[int, dict[bytes, bytes | None]]) -> tuple[int, int]:
-        """Add the changed documents. Return the position that was reached, and the number of changes."""
-        keys, byte_count, count = self._keys, 0, 0
-        for key, record in self._snapshot.scan(keys.change(since.position + 1), keys.kind_range(KeyKind.CHANGE)[1]):
-            if byte_count >= CHANGED_BYTES_MAX:
-                return change_position(key) - 1, count
-            change, _ = decode_change(change_position(key), record)
-            byte_count, count = byte_count + RECORD_BYTES + len(change.id_key), count + 1
-            if not change.id_key or change.collection_id not in self._moving:
-                continue
+    def _follow(self, since: Cursor, found: _Found) -> tuple[int, int]:
+        """Add the changed documents. Return the position that was reached, and the number of changes that were read."""
+        changed, end, count = self._changed(since.position)
+        for (id_, id_key), position in changed.items():
             # Safety: also above the watermark. A shard may be further than this cursor.
-            value = self._snapshot.get(keys.document(change.collection_id, change.id_key))
-            found.setdefault(change.collection_id, {})[change.id_key] = value
-            byte_count += len(value or b"")
-        return end_of(self._index), count
+            value = self._snapshot.get(self._keys.document(id_, id_key))
+            if found.byte_count >= CHANGED_BYTES_MAX or not found.add(id_, id_key, value):
+                return position - 1, count
+        return end, count
 
-    def _scan(self, watermark: bytes, found: dict[int, dict[bytes, bytes | None]]) -> bytes:
+    def _changed(self, after: int) -> tuple[dict[tuple[int, bytes], int], int, int]:
+        """Read the next changes. Return the position of the last one of each document, in their order; the position
+        that was reached; and the number of changes.
+
+        So a document is copied once for many changes. Else writers of large documents would outrun the copy.
+        """
+        keys, changed, count = self._keys, dict[tuple[int, bytes], int](), 0
+        for key, record in self._snapshot.scan(keys.change(after + 1), keys.kind_range(KeyKind.CHANGE)[1]):
+            position = change_position(key)
+            if count == CHANGES_MAX:
+                return changed, position - 1, count
+            change, _ = decode_change(position, record)
+            count += 1
+            if change.id_key and change.collection_id in self._moving:
+                changed.pop((change.collection_id, change.id_key), None)
+                changed[change.collection_id, change.id_key] = position
+        return changed, end_of(self._index), count
+
+    def _scan(self, watermark: bytes, found: _Found) -> bytes:
         """Add the next documents above a watermark, and return the new one."""
-        behind, byte_count = self._keys.prefix(KeyKind.DOCUMENT) + watermark + b"\0", 0
+        behind, enough = self._keys.prefix(KeyKind.DOCUMENT) + watermark + b"\0", found.byte_count + STEP_BYTES
         for id_, collection in sorted(self._moving.items()):
             start, stop = max(behind, collection.prefix), prefix_stop(collection.prefix)
             for key, value in self._snapshot.scan(start, stop) if start < stop else ():
-                found.setdefault(id_, {})[key[HEAD_BYTES + COLLECTION_ID_BYTES :]] = value
-                byte_count += RECORD_BYTES + len(value)
-                if byte_count >= STEP_BYTES:
-                    return key[HEAD_BYTES:]
+                if not found.add(id_, key[HEAD_BYTES + COLLECTION_ID_BYTES :], value):
+                    return watermark
+                watermark = key[HEAD_BYTES:]
+                if found.byte_count >= enough:
+                    return watermark
         return ALL_SCANNED
 
     def _divide(self, found: Mapping[int, Mapping[bytes, bytes | None]], shard_count: int) -> tuple[bytes, ...]:

@@ -17,6 +17,7 @@ from raftdoc.statemachine.refusal import LOCKED, Undecided
 from raftdoc.statemachine.resharding.inventory import encode_inventory, inventory_name
 from raftdoc.statemachine.resharding.state import Retirement, Stage, hide_remains, stays_whole
 from raftdoc.statemachine.shards.service import MOVED, RESHARDED, Service, distribution_of
+from raftdoc.statemachine.transactions.locks import BUSY
 
 TOO_LATE: Final = "outdated"
 
@@ -105,6 +106,11 @@ def whole_options(collection: Collection) -> bytes:
 
 def refuse_frozen(target: DatabaseSlice, _: Command) -> Outcome:
     raise Undecided(Outcome(LOCKED, time_ms=target.staged.time_ms))
+
+
+def refuse_to_prepare(target: DatabaseSlice, _: Command) -> Outcome:
+    # A transaction must not wait here with locks in other shards: the switch waits for these.
+    raise Undecided(Outcome(BUSY, time_ms=target.staged.time_ms))
 
 
 def refuse_retired(target: DatabaseSlice, _: Command) -> Outcome:
