@@ -36,6 +36,8 @@ Below it, `api` hands requests on by HTTP."""
 
 CLAIMS_SINCE: Final = 3
 """From this cluster version on, a collection that spans shards can have unique indexes, and can be renamed."""
+SPLITS_SINCE: Final = 3
+"""The cluster version from which a database can get other shards."""
 
 KINDS_SINCE: Final = 3
 """From this cluster version on, there are views, capped collections, time series, and validators that are filters."""

@@ -368,7 +368,7 @@ class Store:
         try:
             return await self.components.collection_writes.write(request, database, name, command, new_name=to)
         except Moved:
-            copy = self._placements.bound(self.components.capping.copy)
+            copy = self._placements.bound_to_newest(self.components.capping.copy)
             return await copy(request, database, name, to, bytes_max)
 
     async def set_order(self, request: Request, database: str, name: str, numbers: Sequence[tuple[bytes, int]]) -> None:

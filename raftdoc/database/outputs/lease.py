@@ -14,6 +14,7 @@ from typing import Final, TypeVar
 from raftdoc.database.store import Store
 from raftdoc.errors import DeadlineExceeded, RaftdocError
 from raftdoc.ids import GroupId
+from raftdoc.levels import SPLITS_SINCE
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.pauses import doubled
 from raftdoc.routing.fan_out import fan_out
@@ -39,6 +40,7 @@ class OutputLease:
     def __init__(self, store: Store, request: Request, database: str, collection: str) -> None:
         self._router = store.components.router
         self._placements = store.components.placements
+        self._level = store.level
         self._now_ns = store.now_ns
         self._random = random = store.components.random
         self._request = request
@@ -131,6 +133,9 @@ class OutputLease:
             # After a clock was ahead, the time of the log stands still, and would never end a lease.
             stale = seen if self._renewed_ns - seen_ns >= LEASE_MS * NS_PER_MS else None
             command = commands.take_lease(*self._holder, self.attempt, LEASE_MS, stale)
+            if not record.parts and self._level >= SPLITS_SINCE:
+                # If a split comes first, its shards have to hear of the lease too.
+                command = commands.undivided(command)
             outcome = await self._send(record.group, command, deadline_ns)
             epoch, version = outcome.data["epoch"], outcome.data["version"]
             if epoch is not None:

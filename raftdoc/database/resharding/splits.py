@@ -11,6 +11,7 @@ from raftdoc.database.descriptions import DESCRIPTION_WAIT_NS, SplitInfo
 from raftdoc.database.resharding.rpcs import SURVEY
 from raftdoc.errors import NOT_NOW, Conflict, InvalidRequest, LimitReached, NotFound, Unavailable, UpgradeUnfinished
 from raftdoc.ids import CATALOG_GROUP
+from raftdoc.levels import SPLITS_SINCE
 from raftdoc.node.node import Node
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.dispatcher import RpcDispatcher
@@ -24,7 +25,6 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.outcome import Outcome
 
-SPLITS_SINCE: Final = 3
 AUTO: Final = "auto"
 SETTLING_MS: Final = 10 * 60 * 1000
 """After a split, or one that was cancelled, the next does not begin by itself for so long: loads have to settle."""

@@ -13,6 +13,7 @@ from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, id_text
 from raftdoc.errors import Moved, NotFound, RaftdocError
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
+from raftdoc.levels import SPLITS_SINCE
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.outcomes import applied, refuse_claim, result_of, result_of_items
 from raftdoc.routing.placement import Placements
@@ -99,22 +100,21 @@ class Writes:
         if request.caller is not None or not request.validates:
             command = guarded(request, database, command)
         names = (database, collection, document, items, refusal, is_sent_whole)
-        is_resharded = database in self._directory.resharded
         if request.shard is not None:
-            if is_resharded and request.is_undivided and commands.is_about_collections(command):
-                command = commands.undivided(command)
+            if request.is_undivided and commands.is_about_collections(command):
+                command = self._undivided(request, command)
             return self._send(request, request.shard, command, names)
         # A whole document depends on nothing that was read before, so it also fits a database that was created again.
         # `in_newest` would cost each of these writes a task.
         gone = partial(self._write_anew, request, command, names) if is_sent_whole else None
         replica = self._directory.replica(database)
         if replica is not None:
-            if is_resharded and commands.is_about_collections(command):
-                command = commands.undivided(command)
+            if commands.is_about_collections(command):
+                command = self._undivided(request, command)
             return self._send(request, replica.group, command, names, gone=gone)
         key = request.idempotency
         if document is not None and (
-            key is None or (request.is_key_fresh and not (is_resharded and self._predecessors.may_know(database, key)))
+            key is None or (request.is_key_fresh and not self._predecessors.may_know(database, key))
         ):
             replica = self._placements.replica(request, database, collection, document)
             if replica is not None:
@@ -145,9 +145,16 @@ class Writes:
         request.check_bound(names[0], record.group)
         if record.parts:
             return await self._write_in_shards(request, command, names)
-        if record.resharding.split is not None and commands.is_about_collections(command):
-            command = commands.undivided(command)
+        if commands.is_about_collections(command):
+            command = self._undivided(request, command)
         return await self._send(request, record.group, command, names)
+
+    def _undivided(self, request: Request, command: bytes) -> bytes:
+        """Return a change of collections that is refused if the database has got shards: they would not follow it.
+
+        Safety: this node need not have heard of the split. Only a database that is being restored has none.
+        """
+        return commands.undivided(command) if self.level >= SPLITS_SINCE and request.attempt is None else command
 
     async def _write_in_shards(
         self, request: Request, command: bytes, names: Names, moved: Moved | NotFound | None = None

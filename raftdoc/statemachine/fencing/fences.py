@@ -4,8 +4,8 @@ The note in the catalog names the attempt that has the database. Each group lear
 attempt gets its answer. Every write names its attempt, and apply compares the two: so it does not matter how long the
 write was in flight, or what its node knew. For any other attempt, the database is gone.
 
-The writes of `$out` are FENCED too, by another token: see `output_leases`. So are changes of collections
-during the first split of a database: their sender would not make the new shards follow.
+The writes of `$out` are FENCED too, by another token: see `output_leases`. So are changes of collections and
+leases in a database of one group: after its first split, their sender would not make the new shards follow.
 """
 
 from __future__ import annotations
