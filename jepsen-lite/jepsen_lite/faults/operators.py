@@ -25,6 +25,8 @@ DESCRIPTORS_SPARE = 3
 CONNECTIONS = 60
 SILENCE_S = 1.0
 SPLIT_REST_S = 0.5
+SPLIT_TRIES = 60
+"""The fault stays on until a split has begun, or it has tried so often."""
 NEXT_SHARD_COUNTS = {2: 4, 4: 3}
 """All counts divide `workloads.feed_reader.LANES`."""
 
@@ -151,7 +153,7 @@ class Splits(Plain):
         return "one after the other"
 
     async def stop(self, world: World) -> Any:
-        """Ask for no further one. The last one goes on, also into other faults."""
+        """Ask for no further one, if one has begun. The last one goes on, also into other faults."""
         self.is_over = True
         if self.task is not None:
             await self.task
@@ -163,12 +165,17 @@ class Splits(Plain):
         return sum(log.count("a database has new shards") for log in logs)
 
     async def _work(self, world: World) -> None:
-        while not self.is_over:
+        # Another fault has the same rhythm, and may leave no quorum for all of this time.
+        tries_left = SPLIT_TRIES
+        while not self.is_over or tries_left > 0:
+            tries_left -= 1
             node = world.random.choice(world.cluster.running() or list(world.cluster.founders))
             status, text = await world.cluster.ask(node, DATABASE)
             if status == HTTPStatus.OK and not is_being_split(info := json.loads(text)):
                 parts = NEXT_SHARD_COUNTS.get(len(info.get("parts", ())), 2)
-                await world.cluster.ask(node, DATABASE, method="PATCH", body={"parts": parts})
+                status, _ = await world.cluster.ask(node, DATABASE, method="PATCH", body={"parts": parts})
+                if status in (HTTPStatus.OK, HTTPStatus.ACCEPTED):
+                    tries_left = 0
             await asyncio.sleep(SPLIT_REST_S)
 
 
