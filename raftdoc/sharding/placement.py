@@ -42,8 +42,13 @@ def _leads_fewest(led: Counter[NodeId | None], replicas: Collection[NodeId]) -> 
     return min(replicas, key=lambda node: (led[node], node))
 
 
-def choose_all(view: View, count: int, group_count: int) -> list[tuple[tuple[NodeId, ...], NodeId]]:
-    """Return where each of several new groups belongs, and which node is to lead it; nothing, if no node is alive."""
+def choose_all(
+    view: View, count: int, group_count: int, present: Collection[NodeId] = ()
+) -> list[tuple[tuple[NodeId, ...], NodeId]]:
+    """Return where each of several new groups belongs, and which node is to lead it; nothing, if no node is alive.
+
+    `present` are the nodes that have the data now. If too few others are up, those that are down keep their part.
+    """
     chosen = []
     loads, led = view.loads(), Counter([group.leader for group in view.groups])
     for _ in range(group_count):
@@ -51,7 +56,7 @@ def choose_all(view: View, count: int, group_count: int) -> list[tuple[tuple[Nod
         if not replicas:
             return []
         leader = _leads_fewest(led, replicas)
-        chosen.append((replicas, leader))
+        chosen.append((tuple(sorted(_with_waiting(view, [*replicas], present, count))), leader))
         _shift(loads, (), replicas)
         led[leader] += 1
     return chosen

@@ -110,10 +110,12 @@ class Splits:
 
     def _beginning(self, request: Request, record: DatabaseRecord, count: int, reason: str = "") -> bytes:
         view = self._views.view()
-        placements = choose_all(view, record.replica_count, count)
+        # Safety: with fewer replicas than the old groups, the new shards would not survive the next loss of a node.
+        placements = choose_all(view, record.replica_count, count, record.placement)
         # With a split under way, the catalog places nothing: it only says whether this is the same one.
         if record.resharding.split is None:
-            if not placements or 2 * len(placements[0][0]) <= len(record.placement):
+            living = [node for nodes, _ in placements[:1] for node in nodes if view.nodes[node].is_alive]
+            if 2 * len(living) <= len(record.placement):
                 raise Unavailable("too few nodes can take new shards: the others are down or drained")
             if lack := lack_of_room(view, record.parts or (record.group,), [nodes for nodes, _ in placements]):
                 raise LimitReached(f"there is no room for a split: {lack}. Add nodes, or make room")

@@ -12,6 +12,7 @@ import pytest
 from raftdoc.database.resharding import coordinator
 from raftdoc.database.resharding.copying import Copy
 from raftdoc.database.transactions.spec import TransactionWrite
+from raftdoc.ids import NodeId
 from raftdoc.limits import DOCUMENT_BYTES_MAX, KIB, MIB
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.resharding import export
@@ -96,3 +97,16 @@ async def test_settings_of_the_change_log_that_come_at_the_switch_reach_the_new_
     await setting
     await shop.ended()
     assert (await shop.database.database_info(shop.request(), NAME)).changes.keep_ms == 3_600_000
+
+
+async def test_shards_that_were_made_while_a_node_was_down_have_as_many_replicas_as_the_old_ones() -> None:
+    async with World(3) as world:
+        shop = Shop(world)
+        await shop.create(1, 10)
+        await world.stop(NodeId("n3"))
+        await asyncio.sleep(5)
+        await shop.split(2)
+        await world.start(NodeId("n3"))
+        await world.kill(NodeId("n2"))
+        await shop.put("late")
+        assert len(await shop.find()) == 11
