@@ -20,7 +20,7 @@ from raftdoc.raft.membership import decode_configuration
 from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.statemachine.catalog.machine import CatalogMachine
 from raftdoc.statemachine.catalog.records import NodeRecord
-from raftdoc.statemachine.commands.ops import ONE_DOCUMENT_OPS, OPS
+from raftdoc.statemachine.commands.ops import ONE_DOCUMENT_OPS, OPS, Op
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import differing, recompute_digest
 from raftdoc.storage.data_directory import DataDirectory
@@ -245,6 +245,9 @@ def _commands(entry: Entry) -> list[list[Any]]:
 
 def _describe_command(command: list[Any]) -> str:
     op, _, request, *fields = command
+    if op == Op.FENCED and fields[0] is True:
+        # Every change of a collection has this token. Operators look for the change.
+        return _describe_command(msgpack.unpackb(fields[1]))
     name = OPS[op].name.lower() if op in OPS else f"op {op}"
     shown = ", ".join(_describe_field(op, position, field) for position, field in enumerate(fields))
     return f"{name} {shown}" + (f"  key {request[0]}" if request else "")

@@ -385,3 +385,8 @@ def test_inspect_shows_the_id_of_a_transaction_in_hexadecimal() -> None:
     payload = commands.batch([commands.finish(b"\x01\n\x1b\xff", is_committed=True)])
     lines = describe_entry(Entry(Index(1), Term(1), EntryKind.COMMANDS, 1, payload)).splitlines()
     assert lines[1:] == ["    finish 010a1bff, True"]
+
+
+def test_the_log_shows_a_change_of_a_collection_without_its_token() -> None:
+    payload = commands.batch([commands.undivided(commands.drop_collection("orders"))])
+    assert "drop_collection orders" in describe_entry(Entry(Index(1), Term(1), EntryKind.COMMANDS, 1, payload))
