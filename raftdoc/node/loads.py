@@ -7,7 +7,7 @@ value is a mean over about MEAN_S, so that a peak moves nothing.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from raftdoc.ids import GroupId, NodeId
@@ -19,6 +19,8 @@ from raftdoc.wire.messages import ReplicaLoads
 REPORTED_SINCE: Final = 2
 """The cluster version from which nodes report their loads."""
 INTERVAL_NS: Final = 2 * NS_PER_S
+CALM_INTERVAL_NS: Final = 20 * NS_PER_S
+"""A report has a row for each replica. While all of many are quiescent, the same report is repeated only this often."""
 MEAN_S: Final = 30
 IDLE_LOAD: Final = 100
 """A smaller load of a quiescent replica counts as none, so that its report stays the same."""
@@ -45,14 +47,24 @@ class Loads:
         self._leads: dict[NodeId, frozenset[GroupId]] = {}
         self._groups: dict[GroupId, Load] | None = None
         """The same by group, computed on demand."""
+        self._repeated: tuple[Collection[NodeId], bool] | None = None
+        """The peers that got the last report, and whether the disk had room. None: the next report may have news."""
 
-    def measure(self, node: NodeId, replicas: Iterable[Replica], free_bytes: int, now_ns: int) -> ReplicaLoads:
+    def is_told(self, peers: Collection[NodeId], free_bytes: int, now_ns: int) -> bool:
+        """Return whether these peers need no report yet, provided that no replica was awake since the last one."""
+        return self._repeated == (peers, free_bytes > 0) and 0 <= now_ns - self._measured_ns < CALM_INTERVAL_NS
+
+    def measure(
+        self, node: NodeId, replicas: Iterable[Replica], free_bytes: int, now_ns: int, peers: Collection[NodeId] = ()
+    ) -> ReplicaLoads:
         """Return the loads that this node reports to its peers."""
         elapsed_ns, self._measured_ns = now_ns - self._measured_ns, now_ns
         self._means = {replica.group: self._mean(replica, elapsed_ns) for replica in replicas}
         rows = [(group, mean.document_bytes, mean.applying, mean.serving) for group, mean in self._means.items()]
         leads = [replica.group for replica in replicas if replica.is_leader]
         report = ReplicaLoads(free_bytes, tuple(rows), tuple(leads))
+        before = self._reports.get(node)
+        self._repeated = (peers, free_bytes > 0) if before is not None and before.replicas == report.replicas else None
         self.heard(node, report)
         return report
 
@@ -63,10 +75,10 @@ class Loads:
             self._groups = None
 
     def forget(self, node: NodeId) -> None:
-        """Forget a peer's report, because the peer can no longer update it."""
+        """Forget a peer's report, because the peer can no longer update it. The peer forgets this node's too."""
         self._reports.pop(node, None)
         self._leads.pop(node, None)
-        self._groups = None
+        self._groups = self._repeated = None
 
     def of(self, group: GroupId) -> Load | None:
         """Return the load of a group, or None if no node has reported it."""

@@ -16,7 +16,7 @@ No `await` stands between reading and writing replica state: the turn is the loc
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from random import Random
 from typing import Any, NamedTuple, Protocol
@@ -489,12 +489,15 @@ class Node:
         skew_ms = self.staleness.wall_skew_ms(self._now_ns(), self.clock.wall_ms(), peer)
         return abs(skew_ms) <= WALL_CLOCK_SKEW_MS_MAX and self.loads.free_bytes(node) != 0
 
-    def tell_loads(self, peers: Iterable[NodeId]) -> None:
+    def tell_loads(self, peers: Collection[NodeId]) -> None:
         """Measure the load of the local replicas, and report it to the peers."""
-        replicas = [replica for replica in self.replicas.values() if replica.group != CATALOG_GROUP]
         # To others, a disk that takes no writes has no room at all.
         free_bytes = 0 if self.health.is_disk_full or self.health.is_disk_hung else self._log.free_bytes
-        reported = self.loads.measure(self.node, replicas, free_bytes, self._now_ns())
+        linked = [peer for peer in peers if self._transport.connected(peer)]
+        if self.quiescent.take_calm() and self.loads.is_told(linked, free_bytes, self._now_ns()):
+            return
+        replicas = [replica for replica in self.replicas.values() if replica.group != CATALOG_GROUP]
+        reported = self.loads.measure(self.node, replicas, free_bytes, self._now_ns(), linked)
         if self.level >= REPORTED_SINCE:
             for peer in peers:
                 self.send(peer, CATALOG_GROUP, reported)

@@ -13,12 +13,20 @@ from raftdoc.ids import GroupId
 from raftdoc.node.replica import Replica
 
 QUIESCENT_PER_ROUND: Final = 128
+"""A node with no more quiescent replicas than this has all of them in each round. A Ping has as many in turn."""
+TIMED_PER_ROUND: Final = 32
+"""How many have their turn in a round of work that becomes due by time alone."""
+UNTIMED_PER_ROUND: Final = 4
+"""The same for work that only entries cause. Such a task keeps the replicas that have work, so this is a safety net."""
 
 
 class Patrol:
     """Belongs to one periodic task, which gets it from `QuiescentGroups.patrol`."""
 
-    def __init__(self, replicas: Mapping[GroupId, Replica], awake: Mapping[GroupId, Replica]) -> None:
+    def __init__(self, replicas: Mapping[GroupId, Replica], awake: Mapping[GroupId, Replica], turn_count: int) -> None:
+        """`turn_count`: how many quiescent replicas have their turn in a round."""
+        assert turn_count <= QUIESCENT_PER_ROUND, turn_count
+        self._turn_count = turn_count
         self._replicas = replicas
         self._awake = awake
         self._kept: dict[GroupId, None] = {}
@@ -32,14 +40,14 @@ class Patrol:
     def round(self) -> list[Replica]:
         """Return the replicas that were awake at any time since the last round, those that were kept, and some others.
 
-        A round has all replicas, or at least QUIESCENT_PER_ROUND of them.
+        A round has all replicas, or at least `turn_count` of them.
         """
         replicas = self._replicas
         kept, self._kept = self._kept, {}
         if len(replicas) - len(self._awake) <= QUIESCENT_PER_ROUND:
             return list(replicas.values())
         in_turn: dict[GroupId, None] = {}
-        while len(in_turn) < QUIESCENT_PER_ROUND:
+        while len(in_turn) < self._turn_count:
             self._left = self._left or list(replicas)
             group = self._left.pop()
             if group in replicas and group not in self._awake:

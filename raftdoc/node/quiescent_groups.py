@@ -20,7 +20,7 @@ from raftdoc.limits import NS_PER_MS
 from raftdoc.node.campaigns import CAMPAIGNS_PER_TICK
 from raftdoc.node.health import Verdict
 from raftdoc.node.liveness import Liveness
-from raftdoc.node.patrol import Patrol
+from raftdoc.node.patrol import QUIESCENT_PER_ROUND, Patrol
 from raftdoc.node.replica import Replica
 from raftdoc.raft import NEVER_DUE_NS
 
@@ -51,8 +51,9 @@ class QuiescentGroups:
         self._idle_ns = idle_ms * NS_PER_MS
         self._touch = touch
         self._patrols: list[Patrol] = []
-        self.pinged = self.patrol()
+        self.pinged = self.patrol(QUIESCENT_PER_ROUND)
         """Chooses the groups that a Ping names."""
+        self._stirred = self.patrol(0)
         self._campaigns: list[tuple[int, GroupId]] = []
         """A heap of `leaderless`, with outdated items."""
         self._to_wake: dict[GroupId, None] = {}
@@ -67,10 +68,14 @@ class QuiescentGroups:
     def is_crowded(self) -> bool:
         return len(self.awake) + len(self.leaderless) > CROWD_COUNT
 
-    def patrol(self) -> Patrol:
+    def patrol(self, turn_count: int) -> Patrol:
         """Return a new patrol. Call this before the node has replicas."""
-        self._patrols.append(Patrol(self._replicas, self.awake))
+        self._patrols.append(Patrol(self._replicas, self.awake, turn_count))
         return self._patrols[-1]
+
+    def take_calm(self) -> bool:
+        """Return whether the node has many groups, and only the catalog was awake since the last call."""
+        return [replica.group for replica in self._stirred.round()] == [CATALOG_GROUP] and self.quiescent_count > 0
 
     def add(self, replica: Replica) -> None:
         self.awake[replica.group] = replica

@@ -19,12 +19,21 @@ def test_a_round_has_the_awake_and_the_kept_replicas_and_the_others_in_turn() ->
     lone = Lone()
     replicas = {GroupId(number): replica_of(lone, GroupId(number)) for number in range(3 * QUIESCENT_PER_ROUND)}
     awake, kept = replicas[GroupId(1)], replicas[GroupId(2)]
-    patrol = Patrol(replicas, {awake.group: awake})
+    patrol = Patrol(replicas, {awake.group: awake}, QUIESCENT_PER_ROUND)
     patrol.keep(kept)
     first, second, third = patrol.round(), patrol.round(), patrol.round()
     assert (len(first), len(second)) == (QUIESCENT_PER_ROUND + 2, QUIESCENT_PER_ROUND + 1)
     assert (kept in first, kept in second, awake in second) == (True, False, True)
     assert {*first, *second, *third} == {*replicas.values()}
+
+
+def test_a_patrol_with_few_turns_still_sees_every_replica_of_a_small_node() -> None:
+    lone = Lone()
+    replicas = {GroupId(number): replica_of(lone, GroupId(number)) for number in range(QUIESCENT_PER_ROUND)}
+    patrol = Patrol(replicas, {}, 3)
+    assert len(patrol.round()) == QUIESCENT_PER_ROUND
+    replicas[GroupId(1000)] = replica_of(lone, GroupId(1000))
+    assert len(patrol.round()) == 3
 
 
 def test_long_pings_add_up_until_a_group_is_not_named_any_more() -> None:

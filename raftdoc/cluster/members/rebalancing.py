@@ -188,6 +188,11 @@ class LeadershipCare:
         self._looks = 0
         """So many times in a row, leaderships were uneven."""
 
+    @property
+    def is_uneven(self) -> bool:
+        """Whether the last look found leaderships to hand over."""
+        return self._looks > 0
+
     async def look(self, view: View, now_ns: int) -> None:
         """Hand some leaderships over if they have been uneven for a while."""
         if now_ns < self._next_look_ns:

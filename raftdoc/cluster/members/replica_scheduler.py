@@ -55,6 +55,8 @@ BUSY_INTERVAL_S: Final = 0.05
 BUSY_S_PER_GROUP: Final = 0.000_05
 GROUPS_PER_SKIP: Final = 500
 """A round looks at every group. With thousands of them, rounds are further apart."""
+CALM_SKIPS_FACTOR: Final = 6
+"""They are this many times further apart again while nothing happens: see `_situation`."""
 MOVES_MAX: Final = 4
 """Maximum number of groups that move at the same time."""
 ALIVE_GRACE_NS: Final = 3 * NS_PER_S
@@ -104,7 +106,8 @@ class ReplicaScheduler:
         self._planner = Planner(plan, node.executors)
         self._is_busy = False
         self._checked_count = 0
-        self._skips_left = 0
+        self._skips_left = self._calm_skips_left = 0
+        self._seen_situation: tuple[object, ...] = ()
 
     async def run(self) -> None:
         """Check the cluster again and again, and take the next steps; runs until cancelled."""
@@ -121,13 +124,23 @@ class ReplicaScheduler:
             await asyncio.sleep(busy_s if self._is_busy else IDLE_INTERVAL_S)
 
     async def _look_or_skip(self) -> None:
-        if self._skips_left:
-            self._skips_left -= 1
+        if self._calm_skips_left and self._situation() != self._seen_situation:
+            self._calm_skips_left = 0
+        if self._skips_left or self._calm_skips_left:
+            self._skips_left, self._calm_skips_left = max(0, self._skips_left - 1), max(0, self._calm_skips_left - 1)
             self._note_live_nodes()
             return
+        self._seen_situation = self._situation()
         await self._round()
         if not self._is_busy:
             self._skips_left = self._directory.group_count() // GROUPS_PER_SKIP
+            self._calm_skips_left = 0 if self._leaderships.is_uneven else self._skips_left * CALM_SKIPS_FACTOR
+
+    def _situation(self) -> tuple[object, ...]:
+        """Return what changes when the catalog does, a node comes, goes or becomes unfit, or a group wakes here."""
+        node = self._node
+        fitness = [(self._is_alive(id), node.can_lead(id)) for id in self._directory.nodes()]
+        return self._directory.catalog.applied_index, fitness, node.quiescent.quiescent_count
 
     async def _round(self) -> None:
         moving = [record for record in self._directory.catalog.groups.values() if record.wanted]

@@ -23,6 +23,7 @@ from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.limits import NS_PER_MS, REQUEST_TIMEOUT_MS_MAX
 from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.node import Node
+from raftdoc.node.patrol import TIMED_PER_ROUND
 from raftdoc.node.proposals import Proposal
 from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import Directory
@@ -81,7 +82,7 @@ class Janitor:
         """This node has begun the cluster, and has not heard yet from all of its first nodes."""
         self._closed: dict[tuple[GroupId, str], int] = {}
         """Since when this node has seen collections closed in the databases that it leads."""
-        self._patrol = node.quiescent.patrol()
+        self._patrol = node.quiescent.patrol(TIMED_PER_ROUND)
         self.is_registered = False
 
     async def run(self) -> None:

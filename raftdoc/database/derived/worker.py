@@ -14,6 +14,7 @@ from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.node import Node
+from raftdoc.node.patrol import UNTIMED_PER_ROUND
 from raftdoc.node.replica import Replica
 from raftdoc.query.derived.library import Library
 from raftdoc.query.derived.marks import Mark
@@ -108,7 +109,7 @@ class DerivedWorker:
         self._known: Mapping[DerivedIndex, Found] = {}
         self._has_news = asyncio.Event()
         self._has_writes = False
-        self._patrol = node.quiescent.patrol()
+        self._patrol = node.quiescent.patrol(UNTIMED_PER_ROUND)
 
     def applied(self, replica: Replica) -> None:
         """Look for work at once if clients read an index with a long delta, or are about to read a new one."""

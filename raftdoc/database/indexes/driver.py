@@ -24,6 +24,7 @@ from raftdoc.limits import (
 )
 from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.node import Node
+from raftdoc.node.patrol import TIMED_PER_ROUND
 from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.pacing import STEP_TIMEOUT_MS
@@ -56,7 +57,7 @@ class IndexDriver:
         self._keeper = keeper
         self._busy: set[GroupId] = set()
         self._has_news = asyncio.Event()
-        self._patrol = node.quiescent.patrol()
+        self._patrol = node.quiescent.patrol(TIMED_PER_ROUND)
 
     def applied(self, replica: Replica) -> None:
         """Look for work at once if a group that this node leads has a new build: a client waits for it."""

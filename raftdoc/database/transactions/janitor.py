@@ -18,6 +18,7 @@ from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, TRANSACTION_MS
 from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.node import Node
+from raftdoc.node.patrol import UNTIMED_PER_ROUND
 from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
@@ -54,7 +55,7 @@ class TransactionJanitor:
         self._due_ns: dict[GroupId, dict[bytes, int]] = {}
         """When a follower here ends each prepared transaction. Log time cannot tell: it may be ahead of all clocks."""
         self._tasks: set[asyncio.Task[None]] = set()
-        self._patrol = node.quiescent.patrol()
+        self._patrol = node.quiescent.patrol(UNTIMED_PER_ROUND)
         self._is_over = False
 
     async def run(self) -> None:
