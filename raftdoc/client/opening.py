@@ -15,15 +15,17 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from raftdoc.client.credentials import Credentials, credentials_of
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.lease import OPEN_S_MAX, Lease, take_lease
-from raftdoc.client.options import CallOptions
 
 if TYPE_CHECKING:
+    from raftdoc.client.credentials import Credentials
     from raftdoc.client.folders import AsyncFolderClient, FolderClient
+    from raftdoc.client.options import CallOptions
 
 Folder: TypeAlias = str | os.PathLike[str] | None
+Login: TypeAlias = tuple[str | None, str | None, str | None]
+"""User, password and token."""
 
 
 def open(  # noqa: A001  # as in `shelve` and `gzip`
@@ -44,7 +46,7 @@ def open(  # noqa: A001  # as in `shelve` and `gzip`
     Raises:
         CannotOpen: `raftdoc serve` uses the folder, or it is not one of raftdoc, or its node cannot start.
     """
-    arguments = _arguments(folder, credentials_of(user, password, token), open_timeout_s, options)
+    arguments = _arguments(folder, (user, password, token), open_timeout_s, options)
     from raftdoc.client.folders import FolderClient, LeasingClient
 
     return FolderClient(LeasingClient(*arguments))
@@ -63,7 +65,7 @@ def open_async(
     import asyncio
 
     def opened() -> AsyncFolderClient:
-        arguments = _arguments(folder, credentials_of(user, password, token), open_timeout_s, options)
+        arguments = _arguments(folder, (user, password, token), open_timeout_s, options)
         from raftdoc.client.folders import AsyncFolderClient
 
         return AsyncFolderClient(*arguments)
@@ -91,13 +93,23 @@ class Opening:
 
 
 def _arguments(
-    folder: Folder, credentials: Credentials, timeout_s: float, changes: dict[str, Any]
+    folder: Folder, login: Login, timeout_s: float, changes: dict[str, Any]
 ) -> tuple[Lease, Path | None, CallOptions, Credentials]:
     """Take a lease, and return the arguments of its client. No node starts for arguments that are not valid."""
     if folder is not None and not (isinstance(folder, str | os.PathLike) and os.fspath(folder)):
         raise InvalidUse(f"the folder must be a path, or None for data that is thrown away, not {folder!r:.60}")
     if isinstance(folder, str) and "://" in folder:
         raise InvalidUse("open takes a folder: for the URL of a cluster, use Client([url])")
-    options = CallOptions(missing_is_empty=True, notebook_tables=True).changed(changes)
+    if changes or login != (None, None, None):
+        # The defaults need no check, and the node would wait for its imports.
+        _checked(login, changes)
     path = None if folder is None else Path(folder).expanduser().resolve()
-    return take_lease(path, timeout_s, lambda: import_module("raftdoc.client.folders")), path, options, credentials
+    lease = take_lease(path, timeout_s, lambda: import_module("raftdoc.client.folders"))
+    return lease, path, *_checked(login, changes)
+
+
+def _checked(login: Login, changes: dict[str, Any]) -> tuple[CallOptions, Credentials]:
+    from raftdoc.client.credentials import credentials_of
+    from raftdoc.client.options import CallOptions
+
+    return CallOptions(missing_is_empty=True, notebook_tables=True).changed(changes), credentials_of(*login)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import difflib
 import os
 import socket
-import tomllib
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -382,6 +381,9 @@ _CONSTRAINTS: tuple[tuple[tuple[str, ...], Callable[..., str]], ...] = (
 
 
 def _file_layer(config: Path) -> Layer:
+    # The node of `raftdoc.open` has no such file, and its program waits for each import.
+    import tomllib
+
     try:
         values = tomllib.loads(config.read_text(encoding=TEXT))
     except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:

@@ -111,8 +111,10 @@ class Programs:
             # The data is thrown away.
             self.end(0)
         # The last lease stays open until the process ends: its program waits for that.
-        with suppress(OSError):
-            os.dup(writer.get_extra_info("socket").fileno())
+        # A connection that was reset has no socket any more.
+        if (connection := writer.get_extra_info("socket")) is not None:
+            with suppress(OSError):
+                os.dup(connection.fileno())
         self._is_stopping = True
         stop()
 

@@ -87,6 +87,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftdoc.server")
 
 POLL_INTERVAL_S = 0.02
+FIRST_SEGMENT_POLL_S = 0.002
 COPIES_INTERVAL_S = 0.5
 PREDECESSOR_LOOKS_MAX = 60
 """30 seconds: long after the links of a process that has ended are gone. One that is still connected then is alive."""
@@ -280,8 +281,11 @@ class Runtime:
                 await self._admitted()
                 self._assembly.create_catalog(tuple(sorted(settings.peers)))
             while not self._data.note_log():  # noqa: ASYNC110  # the log reports segments in another thread
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await asyncio.sleep(FIRST_SEGMENT_POLL_S)
         self._assembly.reconciler.run()
+        if self.is_alone:
+            # Its groups campaign with the first tick, and a program may wait for that.
+            self.node.tick()
         with listening("http", settings.http):
             await self._http.start(settings.http.host, settings.http.port)
         if self._mongo is not None and settings.mongo is not None:

@@ -141,7 +141,7 @@ async def _live(runtime: Runtime, settings: Settings, oversight: Oversight) -> N
         looks = count(1)
         while runtime.database.readiness():  # noqa: ASYNC110  # no one event tells
             # A cluster of one is ready within moments, and a program may wait for it.
-            await asyncio.sleep(min(READY_LOOK_S, next(looks) * READY_LOOK_S / 50))
+            await asyncio.sleep(min(READY_LOOK_S, next(looks) * READY_LOOK_S / 200))
         if first_user is not None:
             locking = tasks.create_task(create_first_user(runtime.database, first_user))
             # Below that cluster version, the user waits for other nodes, and whoever starts them waits for this one.

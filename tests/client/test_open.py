@@ -6,13 +6,16 @@ import fcntl
 import os
 import shutil
 import signal
+import socket
 import stat
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from threading import Event
+from typing import Any
 
 import pytest
 
@@ -85,6 +88,13 @@ def test_only_a_path_is_a_folder(folder: str) -> None:
         raftdoc.open(folder)
 
 
+@pytest.mark.parametrize("arguments", [{"user": "ann"}, {"token": ""}, {"colour": "red"}])
+def test_no_node_starts_for_arguments_that_are_not_valid(tmp_path: Path, arguments: dict[str, Any]) -> None:
+    with pytest.raises(InvalidUse):
+        raftdoc.open(tmp_path, **arguments)
+    assert not os.listdir(tmp_path)
+
+
 def test_an_import_of_all_names_leaves_the_open_of_python() -> None:
     assert "open" not in raftdoc.__all__
 
@@ -101,6 +111,16 @@ class TestWithNode:
         assert not sockets_of(tmp_path).exists()
         with raftdoc.open(tmp_path) as client:
             assert client["shop"]["orders"].exists("after ctrl-c")
+
+    def test_a_node_stops_in_order_if_its_program_has_not_read_its_line(self, tmp_path: Path) -> None:
+        with TemporaryDirectory() as sockets, ExitStack() as opened:
+            ours, theirs = map(opened.enter_context, socket.socketpair())
+            command = [*own_command("server.embedded"), str(tmp_path), sockets]
+            with subprocess.Popen(command, stdin=theirs.fileno()) as node:
+                theirs.close()
+                ours.recv(1, socket.MSG_PEEK)
+                ours.close()
+        assert node.returncode == 0
 
     def test_a_second_program_shares_the_node_and_keeps_it(self, tmp_path: Path) -> None:
         with ExitStack() as clients:
@@ -185,4 +205,5 @@ def test_a_node_starts_without_the_libraries_of_single_features() -> None:
     program = "import sys, raftdoc.server.embedded, raftdoc.server.server; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     late = {"aiohttp", "bson", "cryptography", "duckdb", "numpy", "pyarrow", "regex", "raftdoc.cli", "raftdoc.gateway"}
+    late |= {"email", "tomllib"}
     assert late.isdisjoint(loaded), late.intersection(loaded)

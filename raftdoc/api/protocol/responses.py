@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from email.utils import formatdate
+from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any, Final
 from urllib.parse import quote
@@ -24,8 +24,14 @@ _NOT_PRINTABLE: Final = re.compile(r"[^\x20-\x7e]")
 
 @lru_cache(maxsize=DATES_KEPT)
 def http_date(time_s: int) -> str:
-    """Return seconds since 1970 as in `Date` and `Last-Modified`."""
-    return formatdate(time_s, usegmt=True)
+    """Return seconds since 1970 as in `Date` and `Last-Modified`.
+
+    Raises:
+        ValueError: the year is not from 1 to 9999.
+    """
+    # Unlike `strftime`, `ctime` ignores the locale. The package `email` takes long to import.
+    weekday, month, day, clock, year = datetime.fromtimestamp(time_s, UTC).ctime().split()
+    return f"{weekday}, {day:0>2} {month} {year} {clock} GMT"
 
 
 def json_response(value: Mapping[str, Any], status: int = 200, fields: str = "") -> Response:
