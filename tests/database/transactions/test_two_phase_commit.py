@@ -23,6 +23,7 @@ from raftdoc.errors import DeadlineExceeded, KeyExpired, KeysFull
 from raftdoc.ids import GroupId
 from raftdoc.limits import MIB, NS_PER_S, TRANSACTION_MS
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.claims.ledger import UNCLAIMED
 from raftdoc.statemachine.commands import Op, ParticipantShare
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import CHANGES, recompute_digest
@@ -436,9 +437,10 @@ def test_the_coordinator_knows_every_refusal_that_the_state_machine_does_not_rem
                     assert codes_in(module, call), (module, call.lineno)
                     undecided |= codes_in(module, call)
     (records,) = [each for each in trees["idempotency.records"].body if getattr(each, "name", None) == "Requests"]
-    assert undecided <= set(BEFORE_WRITES)
-    # Only a PREPARE is told that its group is busy.
-    assert undecided - {BUSY} | codes_in("idempotency.records", records) - {"ok"} == UNSETTLED
+    # The coordinator gets the permits that a vote lacks, and asks again before it ranks the votes.
+    assert undecided - set(BEFORE_WRITES) == {UNCLAIMED}
+    # Only a PREPARE is told that its group is busy, or that it lacks permits: the primary shard has no claims.
+    assert undecided - {BUSY, UNCLAIMED} | codes_in("idempotency.records", records) - {"ok"} == UNSETTLED
 
 
 @pytest.mark.usual_cases(1)
