@@ -67,7 +67,7 @@ def test_the_checkout_installs_from_what_the_image_is_given(context: Path, tmp_p
 
 
 def is_source(path: Path) -> bool:
-    return path.suffix == ".py" or path.name == "py.typed" or (path.is_file() and "static" in path.parts)
+    return path.suffix in (".py", ".service") or path.name == "py.typed" or (path.is_file() and "static" in path.parts)
 
 
 def test_the_image_has_the_versions_that_were_tested(context: Path) -> None:
