@@ -19,6 +19,7 @@ from bson import Binary, Int64
 
 from raftdoc.api.operation import COLLECTION, DATABASE, EVENTS, MERGE_PATCH, Access, Body, Operation
 from raftdoc.api.routes.table import OPERATIONS
+from raftdoc.database.resharding.coordinator import SplitCoordinator
 from raftdoc.errors import RaftdocError
 from raftdoc.gateway.dispatcher import Dispatcher
 from raftdoc.gateway.protocol.failures import describe
@@ -66,6 +67,8 @@ BODIES: dict[str, Any] = {
 """By the id of the operation. The others get an empty object."""
 OF_A_RESTORE, ATTEMPT = "set_order", "a" * 16
 """This operation needs a capped collection, in a database that an attempt at a restore has."""
+OF_A_SPLIT = "cancel_split"
+"""This operation needs a database that is being split."""
 PLACES = {"db": "<db>", "collection": "<collection>", "id": "a", "index": "by_n", "node": "n9", "key": "orders"}
 FIELDS: dict[str, dict[str, Any]] = {
     "aggregate": {"pipeline": [], "cursor": {}},
@@ -206,6 +209,9 @@ class Trial:
                 await world.join("n9")
             elif step == "move":
                 await self._drain(world.ids[1])
+            elif step == "split":
+                if OF_A_SPLIT in self.databases:
+                    await self.require(Ask("PATCH", f"/v1/dbs/{OF_A_SPLIT}", {"parts": 2}))
             elif step == "upgrade":
                 await world.database("n1").finish_upgrade(world.request())
             else:
@@ -328,5 +334,7 @@ async def _answers(change: Change, *, writes: bool, is_behind: bool, by_snapshot
 
 def answers(change: Change, *, writes: bool, is_behind: bool, by_snapshot: bool = False) -> dict[str, str]:
     """Return the answers to all writes or to all reads, and the documents that exist afterwards."""
-    with asyncio.Runner(loop_factory=lambda: SteadyLoop(0)) as runner:
+    with pytest.MonkeyPatch.context() as patch, asyncio.Runner(loop_factory=lambda: SteadyLoop(0)) as runner:
+        # The split of a small database would end before the requests arrive.
+        patch.setattr(SplitCoordinator, "look", lambda _: None)
         return runner.run(_answers(change, writes=writes, is_behind=is_behind, by_snapshot=by_snapshot))

@@ -59,7 +59,7 @@ def test_a_node_that_needs_a_snapshot_of_the_catalog_answers_as_a_current_one(na
 @pytest.mark.extended
 @pytest.mark.parametrize("writes", [False, True])
 def test_every_operation_of_a_database_is_tried_with_a_request_that_can_succeed(writes: bool) -> None:
-    found = answers(Change("", "create1 schedule"), writes=writes, is_behind=True)
+    found = answers(Change("", "create1 schedule split"), writes=writes, is_behind=True)
     tried = [each.id for each in OPERATIONS if each.path.startswith(DATABASE) and each.id in found]
     assert {id: found[id] for id in tried if not found[id].startswith("2")} == {}
 
