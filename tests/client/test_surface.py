@@ -15,13 +15,15 @@ from raftdoc.client.collection import AsyncCollection
 from raftdoc.client.cursor import AsyncCursor
 from raftdoc.client.database import AsyncDatabase
 from raftdoc.client.operations import DeleteOne, InsertOne, ReplaceOne, UpdateOne
+from raftdoc.client.options import CallOptions
 from raftdoc.testing import LocalCluster
 
 REACHED_BY: dict[str, list[object]] = {
     "list_databases": [AsyncClient.databases],
     "create_database": [AsyncClient.create_database],
     "get_database": [AsyncDatabase.info],
-    "set_database": [AsyncDatabase.keep_changes],
+    "set_database": [AsyncDatabase.keep_changes, AsyncDatabase.split],
+    "cancel_split": [AsyncDatabase.cancel_split],
     "delete_database": [AsyncClient.drop_database],
     "list_collections": [AsyncDatabase.collections],
     "create_collection": [AsyncDatabase.create_collection],
@@ -257,6 +259,19 @@ def test_how_long_changes_are_kept_is_set(raftdoc_database: Database) -> None:
     assert (told["keep"], told["old"], told["always"]) == ("7d", True, True)
     raftdoc_database.keep_changes(False)
     assert raftdoc_database.info()["changes"] is False
+
+
+@pytest.mark.processes
+async def test_a_database_that_was_never_split_has_no_split_to_cancel_and_no_earlier_layout(
+    raftdoc_cluster: LocalCluster, raftdoc_database: Database
+) -> None:
+    async with AsyncClient(raftdoc_cluster.urls) as client:
+        database = client[raftdoc_database.name]
+        assert (await database.split("auto"))["auto_parts"]
+        with pytest.raises(errors.Conflict, match="is not being split"):
+            await database.cancel_split()
+        answer = await client.call("GET", f"/v1/dbs/{database.name}/layouts", CallOptions())
+        assert answer.object() == {"layouts": []}
 
 
 @pytest.mark.extended

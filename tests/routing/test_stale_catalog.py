@@ -26,6 +26,7 @@ CHANGES = {
     "finished restore": Change("create1.restoring restore.restoring", "rename.restoring"),
     "schedule": Change("create1", "schedule"),
     "deleted schedule": Change("create1 schedule", "unschedule"),
+    "split": Change("create1", "split"),
     "new node": Change("create1", "join"),
     "move": Change("create1", "move", node_count=5),
 }
