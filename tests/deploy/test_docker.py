@@ -116,7 +116,7 @@ def test_the_containers_are_one_cluster(services: dict[str, Any]) -> None:
 
 def test_the_image_has_the_extras_that_settings_of_a_node_need() -> None:
     (extras,) = re.findall(r'pip install .*"\.\[(.+)\]"', DOCKERFILE)
-    assert {"backup", "mongo"} <= set(extras.split(","))
+    assert {"backup", "mongo", "search"} <= set(extras.split(","))
 
 
 def test_the_image_is_built_once_and_never_pulled(services: dict[str, Any]) -> None:

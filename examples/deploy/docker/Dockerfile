@@ -7,7 +7,7 @@ COPY . .
 # The versions that the tests ran with. Without the hashes, because the checkout itself has none.
 RUN sed -n 's/^\([^ #]*==[^ ]*\).*/\1/p' requirements.lock > /constraints.txt \
     && python -m venv /opt/raftdoc \
-    && /opt/raftdoc/bin/pip install --no-cache-dir --constraint /constraints.txt ".[backup,mongo]"
+    && /opt/raftdoc/bin/pip install --no-cache-dir --constraint /constraints.txt ".[backup,mongo,search]"
 
 FROM python:${PYTHON}-slim
 COPY --from=build /opt/raftdoc /opt/raftdoc
