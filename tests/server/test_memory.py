@@ -59,6 +59,9 @@ def test_body_that_an_error_holds_in_a_circle_goes_back_to_the_system() -> None:
 @pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="the system does not tell what a process takes")
 def test_much_memory_in_old_circles_goes_back_too() -> None:
     keeper = MemoryMonitor()
+    # What earlier tests have left would go back in the same step, and hide the growth.
+    gc.collect()
+    keeper.give_back()
     bodies = [refuse(is_old=True) for _ in range(3)]
     keeper.give_back()
     assert all(body() is None for body in bodies)
