@@ -31,16 +31,20 @@ SEEDS_OF_A_FAULT: Final = range(40)
 FIRST_SEEDS: Final = {"home keeps its state after the parts": 2, "a cut passes over locks": 6}
 """These found their faults when this was written, and seed 0 found the others."""
 
-PIN_HOME: Final = "await ask(primary, rpcs.PIN, subrequest, database, *terms)"
-PIN_PARTS: Final = "await fan_out(ask(group, rpcs.PIN, subrequest, database, *terms) for group in groups[1:])"
+PIN_HOME: Final = "            on_primary = await ask(primary, rpcs.PIN, subrequest, database, *terms)\n"
+PIN_PARTS: Final = (
+    "            begun_ns = self._now_ns()\n"
+    "            in_shards = await fan_out(ask(group, rpcs.PIN, subrequest, database, *terms) for group in groups[1:])"
+    "\n            line.note_round(self._now_ns() - begun_ns)\n"
+)
 FAULTS: Final = (
     Fault(
         "groups are held one after the other",
         CUTS,
-        "            subrequest = await self._hold(request, database, groups, name, hold_ms, hold_ms)\n",
+        "            subrequest = await self._hold(request, database, groups, name, line.hold_ms, line.hold_ms)\n",
         "            found = []\n"
         "            for group in groups:\n"
-        "                subrequest = await self._hold(request, database, (group,), name, hold_ms, hold_ms)\n"
+        "                subrequest = await self._hold(request, database, (group,), name, line.hold_ms, line.hold_ms)\n"
         "                found.append(await ask(group, rpcs.PIN, subrequest, database, *terms))\n"
         "            is_taken = True\n"
         "            return tuple(found)\n",
@@ -48,8 +52,8 @@ FAULTS: Final = (
     Fault(
         "home keeps its state after the parts",
         CUTS,
-        f"            on_primary = {PIN_HOME}\n            in_shards = {PIN_PARTS}\n",
-        f"            in_shards = {PIN_PARTS}\n            on_primary = {PIN_HOME}\n",
+        PIN_HOME + PIN_PARTS,
+        PIN_PARTS + PIN_HOME,
     ),
     Fault("a cut passes over locks", HOLDS, " or machine.has_locks:", ":"),
     Fault(
