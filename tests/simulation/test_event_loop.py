@@ -134,3 +134,26 @@ def test_exception_that_nobody_takes_is_noted() -> None:
 
     (error,) = run(work)
     assert "KeyError" in error
+
+
+def test_a_task_group_cancels_its_tasks_in_the_same_order_in_every_run() -> None:
+    async def work(loop: VirtualLoop) -> tuple[int, ...]:
+        ended: list[int] = []
+
+        async def wait(number: int) -> None:
+            try:
+                await loop.create_future()
+            finally:
+                ended.append(number)
+
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(wait_for_all([wait(number) for number in range(20)]), 1)
+        return tuple(ended)
+
+    async def wait_for_all(works: list[Any]) -> None:
+        async with asyncio.TaskGroup() as group:
+            # Kept, so that the tasks of the next run have other addresses.
+            tasks.extend(map(group.create_task, works))
+
+    tasks: list[asyncio.Task[None]] = []
+    assert len({run(work) for _ in range(5)}) == 1

@@ -45,6 +45,17 @@ class Stuck(RuntimeError):
     """Nothing is ready or scheduled: the loop would wait forever."""
 
 
+class _NumberedTask(asyncio.Task[Any]):
+    """Its hash is its number, and not its address. A TaskGroup cancels its tasks in the order of a set."""
+
+    def __init__(self, number: int, coro: Coroutine[Any, Any, Any], **options: Any) -> None:
+        self._number = number
+        super().__init__(coro, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
 class VirtualLoop(asyncio.BaseEventLoop):
     """`now_ns` is the time of the world. It moves between handles, and by `spend`."""
 
@@ -59,6 +70,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._handles: deque[Any] = deque()
         self._timers: list[tuple[int, int, Any]] = []
         self._sequence = 0
+        self._task_count = 0
         self._tasks: list[tuple[asyncio.Task[Any], Owner | None]] = []
         """All unfinished tasks, and some finished ones. So garbage collection has no influence."""
         self._dropped: list[Any] = []
@@ -120,7 +132,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def create_task(  # type: ignore[override]
         self, coro: Coroutine[Any, Any, Any], *, name: object = None, context: Context | None = None
     ) -> asyncio.Task[Any]:
-        task: asyncio.Task[Any] = super().create_task(coro, name=name, context=context)
+        self._task_count += 1
+        task = _NumberedTask(self._task_count, coro, loop=self, name=name, context=context)
         self._tasks.append((task, OWNER.get() if context is None else context.get(OWNER)))
         if len(self._tasks) > TASKS_KEPT_MAX:
             self.unfinished()
