@@ -90,6 +90,8 @@ COLUMN_DOCUMENTS_MIN: Final = 5000
 """A smaller collection gets no columns."""
 SEARCH_BUILD_BYTES: Final = 512 * MIB
 """The default memory of all builds of search indexes on a node."""
+SEARCH_STEP_ROWS: Final = 1024
+"""The rows that one step adds to a segment of a derived index. Other jobs run between the steps."""
 DISTINCT_BYTES_MAX: Final = 16 * MIB
 SCAN_SLICE_BYTES: Final = 64 * KIB
 """A scan looks at the clock after this many bytes of documents, or 16 documents."""

@@ -121,7 +121,9 @@ class Assembly:
             node, directory, the.router, the.primary, the.dispatcher.own_request, self.database.stored_indexes
         )
         self._index_driver = IndexDriver(node, directory, tasks, readiness, keeper)
-        self._derived = DerivedWorker(node, platform.libraries, platform.segments, tasks, settings.search_build_bytes)
+        self._derived = DerivedWorker(
+            node, platform.libraries, platform.segments, tasks, settings.search_build_bytes, settings.search_step_rows
+        )
         self.workers = (
             Janitor(
                 node,

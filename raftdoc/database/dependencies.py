@@ -20,6 +20,7 @@ from raftdoc.limits import (
     NODE_GROUPS_MAX,
     REPLICAS,
     SEARCH_BUILD_BYTES,
+    SEARCH_STEP_ROWS,
     SNAPSHOT_BYTES_PER_S,
 )
 from raftdoc.node.clock import Clock
@@ -108,6 +109,7 @@ class NodeSettings:
     """The number of replicas of a new database."""
     node_groups_max: int = NODE_GROUPS_MAX
     """The number of groups on one node above which no sharded database is created."""
+    search_step_rows: int = SEARCH_STEP_ROWS
     search_build_bytes: int = SEARCH_BUILD_BYTES
     """See `DerivedWorker`."""
     column_bytes_max: int = COLUMN_BYTES_MAX

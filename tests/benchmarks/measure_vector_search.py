@@ -15,7 +15,7 @@ from itertools import islice
 import numpy as np
 import orjson
 
-from raftdoc.database.derived.builder import STEP_ROWS
+from raftdoc.limits import SEARCH_STEP_ROWS
 from raftdoc.query.derived.generation import LiveSegment, Segment
 from raftdoc.query.derived.rows import SegmentRows
 from raftdoc.query.filters.filter import parse_filter
@@ -38,8 +38,8 @@ def clustered(count):
 
 def build(library, index, folder, vectors):
     writer = library.create(index, folder)
-    for start in range(0, len(vectors), STEP_ROWS):
-        rows = enumerate(vectors[start : start + STEP_ROWS], start)
+    for start in range(0, len(vectors), SEARCH_STEP_ROWS):
+        rows = enumerate(vectors[start : start + SEARCH_STEP_ROWS], start)
         writer.add([orjson.dumps({"v": v, "a": n % 100}, option=orjson.OPT_SERIALIZE_NUMPY) for n, v in rows])
     writer.finish()
     rows = SegmentRows.of([n.to_bytes(4) for n in range(len(vectors))], [0] * len(vectors))

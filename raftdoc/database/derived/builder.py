@@ -14,7 +14,7 @@ from heapq import merge
 from typing import Final, Literal, TypeAlias
 
 from raftdoc.document.json_writer import encode_json
-from raftdoc.limits import MIB, NS_PER_MS
+from raftdoc.limits import MIB, NS_PER_MS, SEARCH_STEP_ROWS
 from raftdoc.query.derived.generation import Generation, LiveSegment, Segment, repaired
 from raftdoc.query.derived.library import CombiningLibrary, Library
 from raftdoc.query.derived.marks import Mark
@@ -36,7 +36,6 @@ row costs less in a larger segment."""
 FLUSH_AFTER_NS: Final = 500 * NS_PER_MS
 """A shorter delta becomes a segment after this time."""
 IDLE_AFTER_NS: Final = 2000 * NS_PER_MS
-STEP_ROWS: Final = 1024
 STEP_BYTES: Final = 1 * MIB
 ROW_BYTES: Final = 150
 """The memory for the id and the revision of a row while its segment is written."""
@@ -55,6 +54,7 @@ class Builder:
         library: Library,
         store: SegmentStore,
         job_bytes_max: int,
+        step_rows: int = SEARCH_STEP_ROWS,
     ) -> None:
         """`name` is that of the folder of the index. `job_bytes_max` bounds the memory of a flush or a merge."""
         self.index = index
@@ -64,6 +64,7 @@ class Builder:
         self._library = library
         self._store = store
         self._job_bytes_max = job_bytes_max
+        self._step_rows = step_rows
         self._merged_rows_max = SEGMENT_ROWS_MAX
         """It falls when a segment has reached the bound of memory."""
         made_for = [FORMAT, library.format, sys.byteorder, stored.created_ms, stored.definition.specification()]
@@ -175,7 +176,7 @@ class Builder:
                 revisions.append(revision)
                 bodies.append(body)
                 byte_count += len(body)
-            if not number % STEP_ROWS or byte_count >= STEP_BYTES or number == len(id_keys):
+            if not number % self._step_rows or byte_count >= STEP_BYTES or number == len(id_keys):
                 writer.add(bodies)
                 bodies, byte_count = [], 0
                 self._store.check_room()

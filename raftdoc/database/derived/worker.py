@@ -94,9 +94,11 @@ class DerivedWorker:
         store: SegmentStore | None,
         background_tasks: BackgroundTasks,
         bytes_max: int,
+        step_rows: int,
     ) -> None:
         """`bytes_max` bounds the memory of all jobs together."""
         self._job_bytes_max = bytes_max // JOBS_MAX
+        self._step_rows = step_rows
         self._node = node
         self._now_ns = node.clock.now_ns
         self._libraries = libraries
@@ -186,7 +188,9 @@ class DerivedWorker:
             return None
         index.failure = ""
         replica = self._node.replicas.get(found.group)
-        builder = Builder(index, found.stored, found.folder_name, library, self._store, self._job_bytes_max)
+        builder = Builder(
+            index, found.stored, found.folder_name, library, self._store, self._job_bytes_max, self._step_rows
+        )
         self._building[index] = Building(builder, Index(0) if replica is None else replica.core.last_index)
         return self._building[index]
 

@@ -13,6 +13,8 @@ from typing import Final
 from raftdoc.query.indexes.definition import IndexDefinition
 
 FILE: Final = "documents"
+STEP_ROWS: Final = 64
+"""The rows of one step of a build. With so few, a flush or a merge has several steps, and jobs overlap."""
 TORN_SHARE: Final = 0.1
 
 

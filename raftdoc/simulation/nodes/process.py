@@ -23,7 +23,7 @@ from raftdoc.node.snapshot_receiver import Stage
 from raftdoc.raft.invariants import require
 from raftdoc.raft.messages import Entry
 from raftdoc.simulation.nodes.clock import MachineClock
-from raftdoc.simulation.nodes.copies import CopyLibrary
+from raftdoc.simulation.nodes.copies import STEP_ROWS, CopyLibrary
 from raftdoc.simulation.nodes.disk import Disk, SimulatedWriter
 from raftdoc.simulation.nodes.event_loop import VirtualLoop
 from raftdoc.simulation.nodes.machines import watched_machines
@@ -196,6 +196,7 @@ class Process:
             ),
             flush_bytes=plan.flush_bytes,
             replica_count=REPLICAS,
+            search_step_rows=STEP_ROWS,
         )
         self._assembly = Assembly(platform, settings)
         self.node = self._assembly.node

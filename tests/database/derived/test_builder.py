@@ -88,7 +88,6 @@ class CopyWriter:
 @pytest.fixture(autouse=True)
 def _small_steps(monkeypatch):
     monkeypatch.setattr(kinds, "KINDS", (CopyKind(), *kinds.KINDS))
-    monkeypatch.setattr(builder_module, "STEP_ROWS", 2)
     monkeypatch.setattr(builder_module, "SEGMENT_ROWS_MAX", 12)
     monkeypatch.setattr(generation, "REPAIR_STEP_ROWS", 11)
 
@@ -113,7 +112,13 @@ class World:
         (collection,) = self.runner.machine.derived_collections()
         (self.index,), self.name = collection.derived.indexes.values(), collection.name
         self.builder = Builder(
-            self.index, collection.indexes[0], "i", self.library, SegmentStore(self.folder), self.job_bytes_max
+            self.index,
+            collection.indexes[0],
+            "i",
+            self.library,
+            SegmentStore(self.folder),
+            self.job_bytes_max,
+            step_rows=2,
         )
 
     def body(self, id_):
