@@ -29,7 +29,7 @@ from raftdoc.document.tagged import date_value, long_value
 from raftdoc.tags import DATE_TAG, OBJECT_ID_TAG
 
 BATCH_ROWS: Final = 256
-"""So many values become Python objects at a time."""
+"""The number of values that become Python objects at a time."""
 REPEATED_ELEMENTS_MAX: Final = 1 << 22
 REPEATS_MAX: Final = 8
 """More elements than that are flattened only if each comes at most so often, on average."""
@@ -183,7 +183,7 @@ class Column:
         return self if mask.all() else self.take(np.flatnonzero(mask))
 
     def repeated(self, count: int) -> Column:
-        """Return its only value in so many rows."""
+        """Return its only value, repeated for each row."""
         kinds, data = np.full(count, self.kinds[0]), np.full(count, self.data[0])
         members = {name: member.repeated(count) for name, member in self.members().items()}
         return Column(kinds, data, self.texts, members, self.elements, is_whole=self.is_whole)

@@ -32,7 +32,7 @@ from raftdoc.query.stages.stage import Stage
 FOUND_MAX: Final = 200_000
 """The documents that an index finds for columns which are not kept."""
 FOUND_SHARE: Final = 8
-"""Such columns may take one part in so many of the budget."""
+"""Such columns may take the budget divided by this."""
 _NOWHERE: Final = Position("p", 0, b"", b"")
 
 

@@ -50,7 +50,7 @@ OF_OPERANDS: Final = frozenset(
 BRANCHES_MAX: Final = 64
 """The ordinary code has an index for more."""
 RESULT_BYTES: Final = 1 * MIB
-"""So many bytes of strings wait to become a column."""
+"""The bytes of strings that may wait to become a column."""
 
 
 def at_path(column: Column, path: Path) -> Column:

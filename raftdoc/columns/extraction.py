@@ -32,12 +32,12 @@ BATCH_BYTES: Final = 96 * KIB
 """The documents of one call of the decoder, which holds the interpreter's lock: half a millisecond."""
 CHUNK_ROWS: Final = 4096
 CHUNK_BYTES: Final = 2 * MIB
-"""So many documents become columns at a time."""
+"""The number of documents that become columns at a time."""
 MEMBERS_BYTES_MAX: Final = 512 * KIB
 """The needed members of one document. Larger ones would hold the interpreter's lock for too long."""
 COMPARED_ROWS_MAX: Final = 256
 IDS_AT_ONCE: Final = 4096
-"""So many ids are sorted or copied while the interpreter's lock is held."""
+"""The number of ids that are sorted or copied while the interpreter's lock is held."""
 ID_END: Final = b"\1"
 """numpy drops the zeros at the end of a string. No id key begins another one, so this byte keeps their order."""
 

@@ -20,7 +20,7 @@ from raftdoc.threads import finished
 log = logging.getLogger("raftdoc.database")
 
 MEMORY_SHARE: Final = 4
-"""Columns take at most one part in so many of the memory of the process."""
+"""Columns take at most the memory of the process divided by this."""
 LOOK_INTERVAL_S: Final = 1.0
 LOOK_INTERVAL_S_PER_REPLICA: Final = 0.01
 """A node with thousands of replicas looks less often."""
