@@ -21,8 +21,8 @@ from raftdoc.statemachine.changes.retention import end_of
 from raftdoc.statemachine.commands import ChangesAction
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.resharding.export import Step
-from raftdoc.statemachine.resharding.filling import OUTDATED, UNSHAPED
-from raftdoc.statemachine.resharding.state import Cursor, Stage
+from raftdoc.statemachine.resharding.filling import UNSHAPED
+from raftdoc.statemachine.resharding.state import OUTDATED, Cursor, Stage
 from raftdoc.statemachine.resharding.survey import Survey, failed_indexes
 
 STEP_MS: Final = 20_000

@@ -41,7 +41,7 @@ def take_claims(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def list_claims(target: DatabaseSlice, ref: TableRef, holdings: Iterable[Holding]) -> None:
-    """Do what `commands.list_claims` does, within another command. The keys have to be those of this shard."""
+    """List copied documents, which have their keys already. The claims of these keys must belong to this shard."""
     _, _, table = _find(target, ref)
     for key, owner in holdings:
         target.staged.spend(INDEX_ENTRY)

@@ -61,7 +61,7 @@ from raftdoc.statemachine.commands.catalog import (
     set_node_state,
     settle_group,
 )
-from raftdoc.statemachine.commands.claims import fail_index, list_claims, permitted, revoke, take_claims
+from raftdoc.statemachine.commands.claims import fail_index, permitted, revoke, take_claims
 from raftdoc.statemachine.commands.collections import (
     build_index,
     copy_capped,
@@ -217,7 +217,6 @@ __all__ = [
     "is_known",
     "keep_leader",
     "leased",
-    "list_claims",
     "modify",
     "note_backup",
     "note_restore",

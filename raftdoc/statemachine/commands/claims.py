@@ -8,7 +8,7 @@ from typing import NamedTuple, TypeAlias
 
 import msgpack
 
-from raftdoc.statemachine.claims.table import CLAIM_KEY_BYTES, NO_TICKET, Entry
+from raftdoc.statemachine.claims.table import CLAIM_KEY_BYTES, Entry
 from raftdoc.statemachine.commands.envelope import encode
 from raftdoc.statemachine.commands.inspection import request_of
 from raftdoc.statemachine.commands.ops import Op
@@ -90,11 +90,6 @@ def take_claims(table: TableRef, ticket: bytes, takes: Sequence[Take], *, is_sha
     Outcome: ok, data = [[position of a take, [each `Listed` that is in its way]]]; moved.
     """
     return encode(Op.TAKE_CLAIMS, None, *table, ticket, takes, is_shared)
-
-
-def list_claims(table: TableRef, holdings: Iterable[Holding]) -> bytes:
-    """List documents that have their keys already, as when they are copied. Outcome: as of `take_claims`."""
-    return take_claims(table, NO_TICKET, [Take(key, owner) for key, owner in holdings], is_shared=True)
 
 
 def revoke(table: TableRef, entries: Sequence[tuple[bytes, bytes, bytes]]) -> bytes:

@@ -21,12 +21,10 @@ from raftdoc.statemachine.indexes.batches import add_together
 from raftdoc.statemachine.indexes.handlers import remove_index
 from raftdoc.statemachine.indexes.maintenance import maintain
 from raftdoc.statemachine.outcome import OK, Outcome
-from raftdoc.statemachine.resharding.state import UNINVOLVED, Cursor, Participation, Retirement, Stage
+from raftdoc.statemachine.resharding.state import OUTDATED, UNINVOLVED, Cursor, Participation, Retirement, Stage
 from raftdoc.statemachine.shards.handlers import align_collection
 from raftdoc.statemachine.shards.service import Service, distribution_of
 
-OUTDATED: Final = "outdated"
-"""The code for a command that does not fit how far the shard is. Its sender has to look again."""
 UNSHAPED: Final = "unshaped"
 """The code for a step that was read with other collections or unique indexes than the shard knows."""
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 import orjson
 
 from raftdoc.query.collections.options import as_whole
@@ -15,11 +13,9 @@ from raftdoc.statemachine.fencing.output_leases import epochs_of
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import LOCKED, Undecided
 from raftdoc.statemachine.resharding.inventory import encode_inventory, inventory_name
-from raftdoc.statemachine.resharding.state import Retirement, Stage, hide_remains, stays_whole
+from raftdoc.statemachine.resharding.state import OUTDATED, Retirement, Stage, hide_remains, stays_whole
 from raftdoc.statemachine.shards.service import MOVED, RESHARDED, Service, distribution_of
 from raftdoc.statemachine.transactions.locks import BUSY
-
-TOO_LATE: Final = "outdated"
 
 
 def freeze(target: DatabaseSlice, command: Command) -> Outcome:
@@ -27,7 +23,7 @@ def freeze(target: DatabaseSlice, command: Command) -> Outcome:
     if own.stage != Stage.RETIRED and ticket > own.ticket:
         target.set_participation(own := own._replace(stage=Stage.FROZEN, ticket=ticket))
     is_frozen = own.stage == Stage.FROZEN and own.ticket == ticket
-    return Outcome(OK if is_frozen else TOO_LATE, time_ms=target.staged.time_ms)
+    return Outcome(OK if is_frozen else OUTDATED, time_ms=target.staged.time_ms)
 
 
 def thaw(target: DatabaseSlice, command: Command) -> Outcome:
@@ -66,7 +62,7 @@ def retire(target: DatabaseSlice, command: Command) -> Outcome:
         target.writer = writer
         target.set_participation(own)
     if own.layout != layout:
-        return Outcome(TOO_LATE, time_ms=staged.time_ms)
+        return Outcome(OUTDATED, time_ms=staged.time_ms)
     assert own.retirement is not None, own
     return Outcome(OK, data=(tuple(own.retirement), staged.revisions_above, epochs_of(target)), time_ms=staged.time_ms)
 

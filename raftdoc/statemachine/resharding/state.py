@@ -24,6 +24,8 @@ NO_DOCUMENTS: Final = 0
 """No collection has this id, so no key has its prefix."""
 ALL_SCANNED: Final = b"\xff"
 """The watermark above all collection ids."""
+OUTDATED: Final = "outdated"
+"""The code for a command that does not match the progress of its group. The coordinator has to look again."""
 
 _FILES, _, _UPKEEP = FILE_COLLECTIONS
 
