@@ -7,7 +7,11 @@ from raftdoc.client.options import CallOptions
 from raftdoc.levels import CLAIMS_SINCE, LEVEL_MIN
 
 
+async def cluster_version(client: AsyncClient, options: CallOptions) -> int:
+    level: int = (await client.call("GET", "/v1/cluster", options)).object().get("level", LEVEL_MIN)
+    return level
+
+
 async def lacks_claims(client: AsyncClient, options: CallOptions) -> bool:
     """Return whether only a `whole` collection of a sharded database can have a unique index."""
-    level: int = (await client.call("GET", "/v1/cluster", options)).object().get("level", LEVEL_MIN)
-    return level < CLAIMS_SINCE
+    return await cluster_version(client, options) < CLAIMS_SINCE

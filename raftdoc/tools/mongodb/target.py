@@ -13,8 +13,8 @@ from raftdoc.client.client import AsyncClient
 from raftdoc.client.options import CallOptions
 from raftdoc.document import encode_json
 from raftdoc.document.later_types import TYPES_LEVEL
-from raftdoc.levels import LEVEL_MIN
 from raftdoc.query.collections.options import first_options
+from raftdoc.tools.backup.cluster_version import cluster_version
 from raftdoc.tools.backup.manifest import ArchiveFault, StoredCollection
 from raftdoc.tools.backup.new_database import PAUSE_S, NewDatabase
 from raftdoc.tools.backup.records import Record
@@ -38,7 +38,7 @@ class Target:
             ArchiveFault: the cluster cannot take MongoDB's types yet, or other work has begun a database of this name.
             Conflict: the database exists.
         """
-        level = (await self._client.call("GET", "/v1/cluster", _OPTIONS)).object().get("level", LEVEL_MIN)
+        level = await cluster_version(self._client, _OPTIONS)
         if level < TYPES_LEVEL:
             raise ArchiveFault(
                 f"MongoDB's types need cluster version {TYPES_LEVEL}, not {level}: run `raftdoc cluster finish-upgrade`"
