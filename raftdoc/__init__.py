@@ -46,7 +46,7 @@ __all__ = [
     "__version__",
     "open_async",
 ]
-"""Without `open`: `from raftdoc import *` would hide the one of Python."""
+"""Without `open`: `from raftdoc import *` would hide Python's built-in function."""
 _OPERATIONS: Final = "raftdoc.client.operations"
 
 _HOMES: Final = {

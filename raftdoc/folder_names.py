@@ -6,7 +6,7 @@ from typing import Final
 
 HTTP_SOCKET: Final = "http.sock"
 MONGO_SOCKET: Final = "mongo.sock"
-"""Drivers take only a path that ends like this for a socket."""
+"""Drivers treat a path as a socket only if it ends in `.sock`."""
 PROGRAMS_SOCKET: Final = "programs.sock"
 DRIVERS_REQUEST: Final = b"mongo\n"
 URL: Final = "http://localhost"

@@ -1,6 +1,6 @@
 """Documents as Arrow columns, and back. The HTTP API, the client and the Parquet files share this mapping of types.
 
-A column has one type, and documents have none in common. So they are read twice:
+A column has one type, but a field can have another type in each document. So the documents are read twice:
 
     kind = merged(kind, common_kind(page))      for each page: a later one may change the type
     batch_of(page, kind)                        for each page again

@@ -19,7 +19,7 @@ def nanoseconds_of(content: Any) -> int:
     """Return the time since 1970 for the content of a `$date`.
 
     Raises:
-        ValueError: Python does not read this text.
+        ValueError: Python cannot parse the date.
     """
     if not isinstance(content, str):
         return int(content[LONG_TAG]) * 1_000_000

@@ -1,6 +1,6 @@
 """The types of columns, as they follow from all documents.
 
-A field that has values of several types, or objects with ever other names, becomes text with JSON in it.
+A field that has values of several types, or objects with too many different member names, becomes text with JSON in it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from raftdoc.arrow.dates import digits_of, is_usual, nanoseconds_of
 from raftdoc.tags import BINARY_TAG, DATE_TAG, DECIMAL_TAG, DOUBLE_TAG, LONG_TAG, OBJECT_ID_TAG, TAGS
 
 NAMES_MAX: Final = 1000
-"""The most names in one object. With more, they are values and not fields."""
+"""The maximum number of names in one object. With more, the names are data, and the object becomes JSON text."""
 EXACT_INTEGER_MAX: Final = 2**53
 """Above it a double loses digits."""
 DECIMAL_DIGITS_MAX: Final = 38
@@ -84,7 +84,7 @@ def kind_of(value: Any) -> Kind:
 
 
 def _tagged(tag: str, content: Any) -> Kind:
-    """Return the type of a tagged scalar. It is JSON if Arrow has none."""
+    """Return the type of a tagged scalar. It is JSON if Arrow has no matching type."""
     try:
         if tag == DATE_TAG and is_usual(content):
             return _USUAL_DATE
@@ -133,7 +133,7 @@ def merged(one: Kind, other: Kind, *, is_in_id: bool = False) -> Kind:
     for name, kind in added.items():
         members[name] = merged(members.get(name, NULL), kind, is_in_id=is_in_id or name == "_id")
     if is_in_id and [name for name in members if name in added] != [*added]:
-        # Columns have one order, and in another order the members make another id.
+        # All rows share one order of columns, but the order of members is part of an id.
         names = _interleaved([name for name, _ in one.members], [*added])
         if [name for name in names if name in added] != [*added]:
             return JSON

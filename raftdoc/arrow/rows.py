@@ -22,7 +22,7 @@ NOT_A_TIME: Final = -(2**63)
 
 
 class Unreadable(ValueError):
-    """Documents cannot hold the rows of a schema."""
+    """The rows of a schema cannot be converted to documents."""
 
 
 def check_readable(schema: pyarrow.Schema, source: str) -> None:
@@ -71,7 +71,7 @@ def has_marks(field: pyarrow.Field) -> bool:
 
 
 def restored(value: Any, field: pyarrow.Field) -> Any:
-    """Return a value as the document had it from which a marked field was made.
+    """Return the value of a marked field as the original document had it.
 
     Raises:
         ValueError: a text that is marked as JSON is not JSON.
@@ -94,7 +94,7 @@ def restored(value: Any, field: pyarrow.Field) -> Any:
 def _for_python(kind: pyarrow.DataType) -> pyarrow.DataType:
     """Return a type that Python can hold: its times have microseconds, and the years 1 to 9999.
 
-    So a moment is a number, and so is a time of day, whose days the library would drop.
+    So a timestamp is read as a number. So is a time of day, because the library would drop its whole days.
 
     Raises:
         Unreadable: the library cannot convert the type.
@@ -129,7 +129,7 @@ def _for_python(kind: pyarrow.DataType) -> pyarrow.DataType:
 
 
 def _has_lossy_time(kind: pyarrow.DataType) -> bool:
-    """Return whether a type has times of day or nanoseconds, which Python gets whole only as numbers."""
+    """Return whether a type has times of day or nanoseconds, which reach Python intact only as numbers."""
     from pyarrow import types
 
     kind = getattr(kind, "storage_type", kind)
@@ -183,7 +183,7 @@ def _date(moment: datetime.datetime, nanoseconds: int = 0) -> dict[str, str]:
 
 
 def plain(value: Any, *, ignore_blanks: bool) -> Any:
-    """Return a value with the types that documents can have. What names no zone is taken for UTC."""
+    """Return a value with the types that documents can have. A time without a zone is in UTC."""
     match value:
         case dict():
             members = {name: plain(each, ignore_blanks=ignore_blanks) for name, each in value.items()}

@@ -17,7 +17,7 @@ MARK: Final = b"raftdoc:type"
 
 
 def columns_of(kind: Kind) -> tuple[tuple[str, Kind], ...]:
-    """Return the columns of documents. Readers refuse a table without any, and every document has an `_id`."""
+    """Return the columns of documents. Readers refuse a table without columns, and every document has an `_id`."""
     return kind.members or (("_id", TEXT),)
 
 
@@ -67,7 +67,7 @@ def kind_of_schema(schema: pyarrow.Schema) -> Kind:
     """Return the type of the documents that a schema holds.
 
     Raises:
-        ValueError: `schema_of` never returns one of its types.
+        ValueError: the schema has a type that `schema_of` never returns.
     """
     return Kind("object", tuple([(field.name, _kind_of_field(field)) for field in schema]))
 

@@ -27,7 +27,7 @@ From a method to a request, and back:
     typed            values that JSON lacks: dates, decimals, UUIDs
     models           dataclasses and pydantic models as documents; `model_schemas` has their schemas
     frames           the rows of a DataFrame as documents
-    empty_results    what a missing collection answers with `missing_is_empty`
+    empty_results    the results of a missing collection under `missing_is_empty`
     notebooks        documents as a table in a notebook
     copies           copies arguments that are encoded later
     generated_ids    UUIDv7, for idempotency keys and ids

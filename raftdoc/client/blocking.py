@@ -112,7 +112,10 @@ class Portal:
 
 
 class CopiedPortal(Portal):
-    """The portal of an unpickled object. Its thread ends with it: a task that gets a cursor cannot close it."""
+    """The portal of an unpickled object.
+
+    Its thread ends when it is collected, because a task that gets a cursor has no client to close.
+    """
 
     def __del__(self) -> None:
         if not sys.is_finalizing() and (thread := self._threads.get(os.getpid())) is not None:
@@ -244,7 +247,7 @@ def _at_hand(value: object) -> object:
 
 
 class Tables:
-    """A base of cursors: their documents as a table; see `AsyncTables`."""
+    """A base class that returns the documents of a cursor as a table; see `AsyncTables`."""
 
     _portal: Portal
     _inner: AsyncCursor[Any] | AsyncPipelineCursor
@@ -470,7 +473,7 @@ class Collection(PymongoNames, Generic[DocumentT]):
         return _each_page(self._portal, self._inner.aggregate_pages(pipeline, **options))
 
     def aggregate_cursor(self, /, pipeline: Sequence[Mapping[str, Any]], **options: Any) -> PipelineCursor:
-        """Return a cursor over the result of a pipeline, as for `to_pandas`. This sends no request until it is read."""
+        """Return a cursor over the result of a pipeline. No request is sent until the cursor is read."""
         return PipelineCursor(self._portal, self._inner.aggregate_cursor(pipeline, **options))
 
     def watch(

@@ -10,7 +10,7 @@ from raftdoc.client.nodes import NodeState, parse_node
 from raftdoc.ids import CATALOG_GROUP
 
 FEW_GROUPS: Final = (("Prefer", "groups=few"),)
-"""Asks for a few hundred groups at most. The responses of other databases name their leaders."""
+"""Asks for a few hundred groups at most. The client learns the other leaders from the responses to its calls."""
 
 
 class ClusterView(NamedTuple):

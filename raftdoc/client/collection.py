@@ -212,8 +212,8 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     async def insert_many(self, documents: Iterable[DocumentT] | Frame, *, atomic: bool = False) -> InsertManyResult:
         """Create documents. Each succeeds or fails separately, unless `atomic` makes it all or none.
 
-        They can be the rows of a DataFrame or an Arrow table. A large one takes several requests, each with the
-        whole timeout.
+        The documents can be the rows of a DataFrame or an Arrow table. A large table takes several requests, each with
+        the whole timeout.
 
         Raises:
             BulkWriteError: some were not created; `results` has the result of each.
@@ -251,7 +251,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     async def _insert_parts(
         self, name: str, parts: Iterable[list[bytes]], key: str
     ) -> tuple[tuple[OperationResult, ...], Response]:
-        """Send one request after the other, as a single call under a key. Return the results, and the last response."""
+        """Send the requests in order, as one call with one key. Return the results, and the last response."""
         results: list[OperationResult] = []
         for number, lines in enumerate(parts):
             details = {**BULK, "key": _key_of_request(key, number)}
@@ -760,7 +760,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         return self.aggregate_cursor(pipeline, **options).pages()
 
     def aggregate_cursor(self, /, pipeline: Sequence[Mapping[str, Any]], **options: Any) -> AsyncPipelineCursor:
-        """Return a cursor over the result of a pipeline, as for `to_pandas`. This sends no request until it is read."""
+        """Return a cursor over the result of a pipeline. No request is sent until the cursor is read."""
         body = copied({"pipeline": list_of(pipeline, "a pipeline must be a list of stages"), **options})
         return AsyncPipelineCursor(self._caller, self.database, self._path, self._options, body)
 

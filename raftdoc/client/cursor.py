@@ -120,7 +120,7 @@ class AsyncCursor(PymongoNames, AsyncTables, Generic[DocumentT]):
         self._options = options
         self._query = query
         self._kind = kind if query.projection is None else None
-        """The class of the documents. A part of a document is a dict."""
+        """The class of the documents. With a projection, they are dicts."""
         self._is_started = self._has_last_page = False
         self.stats: list[Mapping[str, Any]] = []
         """The cost of each page: `docs_examined`, `keys_examined`, `index`, `time_ms`.
@@ -186,7 +186,7 @@ class AsyncCursor(PymongoNames, AsyncTables, Generic[DocumentT]):
         body = {"pipeline": [{"$match": query.filter}, *stages], "collation": query.collation}
         sample = AsyncPipelineCursor(self._begin_read(), self._database, self._path, self._options, body)
         ids = [document.get("_id") async for page in sample._json_pages() for document in page]
-        # The sample may lack the rare ids of another type. Without a filter, these two need no scan.
+        # The sample may lack the rare ids of another type. The lowest and the highest id show that, and need no scan.
         ends = [self._with(filter={}, projection={"_id": 1}, sort={"_id": way}, limit=1, hint=None) for way in (1, -1)]
         extremes = [document.get("_id") for end in ends async for page in end._json_pages() for document in page]
         ranges = id_ranges(ids, extremes, count)
@@ -331,7 +331,7 @@ def _read_page(response: Response, page: dict[str, Any], cursor: str | None) -> 
 
 
 async def first_documents(cursor: AsyncCursor[Any] | AsyncPipelineCursor, count: int) -> list[Any]:
-    """Return the first documents of a cursor, by a read of their own."""
+    """Return the first documents of a cursor, with a separate read that leaves the cursor unread."""
     if isinstance(cursor, AsyncPipelineCursor):
         body = cursor._body | {"pipeline": [*cursor._body["pipeline"], {"$limit": count}]}
         return await AsyncPipelineCursor(

@@ -214,16 +214,16 @@ class AsyncDatabase(PymongoNames):
         )
 
     async def split(self, parts: int | Literal["auto"]) -> dict[str, Any]:
-        """Begin to give the database so many shards while it serves. With `"auto"`, it gets more when it needs them.
+        """Start to split the database into `parts` shards while it serves. With `"auto"`, it is split as it grows.
 
-        Return its description at once. `info()["split"]` shows the progress, and the end.
+        Return the description of the database at once. `info()["split"]` shows the progress and the result.
         """
         path, body = path_of("dbs", self.name), encode({"parts": parts})
         response = await self._caller.call("PATCH", path, self._options, is_write=True, database=self.name, body=body)
         return response.object()
 
     async def cancel_split(self) -> None:
-        """Give up the split that is under way. The database keeps the shards that it has."""
+        """Cancel the split that is in progress. The database keeps the shards that it has."""
         path = path_of("dbs", self.name, "split")
         await self._caller.call("DELETE", path, self._options, is_write=True, database=self.name)
 

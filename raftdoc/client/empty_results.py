@@ -1,4 +1,4 @@
-"""The option `missing_is_empty`: what a collection without documents would answer."""
+"""The option `missing_is_empty`: the responses that an empty collection would give."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ _NOTHING: Final = orjson.dumps(
 )
 """The members of the responses to all reads, updates and deletions."""
 _WITH_OWN_DOCUMENTS: Final = frozenset({"$unionWith", "$facet", "$documents", "$densify", "$collStats", "$indexStats"})
-"""These stages can return documents although they get none."""
+"""These stages can return documents although their input is empty."""
 
 
 def empty_result(error: NotFound, options: CallOptions, body: Mapping[str, Any] | None = None) -> Response:
     """Return the response that takes the place of an error. `body` is that of the request, if it may have a pipeline.
 
     Raises:
-        NotFound: the error itself, if the caller wants it, or if the result might not be empty.
+        NotFound: the error itself, if the option is off, or if the result might not be empty.
     """
     if not options.missing_is_empty or error.code != "collection_not_found":
         raise error

@@ -17,7 +17,10 @@ from raftdoc.client.options import CallOptions, ClientOptions
 
 
 class LeasingClient(AsyncClient):
-    """A client that holds a lease. Its databases, collections and cursors hold the client, and so keep the node."""
+    """A client that holds a lease.
+
+    Its databases, collections and cursors refer to it, so they keep the node running.
+    """
 
     def __init__(self, lease: Lease, folder: Path | None, options: CallOptions, credentials: Credentials) -> None:
         own = ClientOptions(unix_socket=lease.sockets / names.HTTP_SOCKET, discover=False, credentials=credentials)
@@ -72,7 +75,7 @@ class FolderClient(Client):
         self._inner.lease.close()
 
     def mongo_uri(self) -> str:
-        """Return a URI with which pymongo or another driver of MongoDB reaches the same data, while the node runs.
+        """Return a URI for pymongo or another MongoDB driver. It reaches the same data, while the node runs.
 
         Raises:
             CannotOpen: the extra `mongo` is not installed.

@@ -12,17 +12,17 @@ from raftdoc.client.tables import needed
 
 PART_ROWS_MAX: Final = 10_000
 PART_BYTES_MAX: Final = 8 * 1024 * 1024
-"""What one request has of a table. It is written well within the usual timeout."""
+"""The most rows and bytes of a table in one request. A node writes them well within the default timeout."""
 
 
 class Frame(Protocol):
-    """A table of Arrow, pandas, Polars or DuckDB."""
+    """An Arrow, pandas, Polars or DuckDB table."""
 
     def __arrow_c_stream__(self, requested_schema: Any = None) -> object: ...
 
 
 def is_frame(value: object) -> bool:
-    """Return whether a value has columns. A cursor has them too, but its documents need no conversion."""
+    """Return whether a value is a table. A cursor has the same interface, but its documents need no conversion."""
     if type(value).__module__.startswith("raftdoc."):
         return False
     return hasattr(type(value), "__arrow_c_stream__") or _is_pandas(value)

@@ -1,7 +1,7 @@
-"""A program's share in the node of a folder. The first program starts the node, and it stops after the last one.
+"""A program's lease on the node of a folder. The first program starts the node, which stops after the last one.
 
 The node holds a lock on the file `open.lock` of the folder, which names its sockets. So a program that gets this lock
-starts a node, and any other joins the one that is there. `server.embedded` is the other side.
+starts a node, and any other program joins the running node. `server.embedded` is the other side.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ OPEN_S_MAX: Final = 120.0
 """After a crash, a node first applies the end of its log again."""
 STOP_S_MAX: Final = 60.0
 TEMPORARY_BYTES_MAX: Final = 70
-"""The path of a socket has about 100 bytes."""
+"""The path of a Unix socket is limited to about 100 bytes."""
 
 
 class Lease:
-    """A connection to a node, which lives at least as long as this does. Forked processes share it."""
+    """A connection that keeps a node running while it is open. Forked processes share it."""
 
     def __init__(self, connection: socket.socket, sockets: Path) -> None:
         self.sockets = sockets
@@ -46,7 +46,10 @@ class Lease:
         self._process = os.getpid()
 
     def close(self, getpid: Callable[[], int] = os.getpid) -> None:
-        """End the lease. If it is the last one, wait until the node has left the folder. A second call does nothing."""
+        """End the lease.
+
+        If it is the last one, wait until the node has released the folder. A second call does nothing.
+        """
         # This may run while Python ends, when the names of the module are gone.
         with self._connection as connection:
             if self._process != getpid():
@@ -57,20 +60,21 @@ class Lease:
                 while connection.recv(4096):
                     pass
             except OSError:
-                # The node has ended, or will when it can.
+                # The node has ended, or it ends as soon as it sees the closed connection.
                 return
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
-        # What follows the program may copy the folder. At other times, the garbage collector must not wait.
+        # At exit, wait for the node: the next command may copy the folder. At other times, the garbage collector must
+        # not wait.
         if is_finalizing():
             self.close()
         self._connection.close()
 
     def hear(self, deadline_s: float) -> bool:
-        """Wait for a line of the node; return False if it has ended the lease.
+        """Wait for a line from the node; return False if the node has ended the lease.
 
         Raises:
-            CannotOpen: it reports an error, or is silent.
+            CannotOpen: the node reports an error, or does not answer in time.
         """
         line = b""
         while not line.endswith(b"\n"):
@@ -98,12 +102,12 @@ class Lease:
 
 
 def take_lease(folder: Path | None, timeout_s: float, meanwhile: Callable[[], object]) -> Lease:
-    """Return a lease on the node of a folder, when it is ready. None: a new node, whose data ends with it.
+    """Return a lease on the node of a folder, when it is ready. With None, start a node with temporary data.
 
     `meanwhile` is called if a node has to start first.
 
     Raises:
-        CannotOpen: says why.
+        CannotOpen: the folder cannot be used, or its node does not start in time.
     """
     deadline_s = time.monotonic() + timeout_s
     try:
@@ -148,7 +152,7 @@ def _start_or_join(folder: Path, deadline_s: float, meanwhile: Callable[[], obje
 
 
 def _stamp(lock: IO[bytes]) -> bytes:
-    """Return what tells a lock from its copy, which names the node of the original."""
+    """Return the identity of a lock file. In a copied folder, the file still names the node of the original."""
     found = os.fstat(lock.fileno())
     return b"%d:%d" % (found.st_dev, found.st_ino)
 
@@ -159,7 +163,7 @@ def _sockets_in(lock: IO[bytes]) -> Path | None:
 
 
 def _join(sockets: Path, deadline_s: float) -> Lease | None:
-    """Return a lease on the node with these sockets, or None if it takes none."""
+    """Return a lease on the node with these sockets, or None if the node accepts no lease."""
     connection = socket.socket(socket.AF_UNIX)
     lease = Lease(connection, sockets)
     try:

@@ -42,14 +42,14 @@ _WITHOUT_SCHEMA: Final = frozenset({"view_on", "time_series"})
 
 
 class ModelSchema:
-    """The class of a collection's handle. It gives the collection its schema before the handle's first write."""
+    """The document class of a collection handle. It sets the collection's schema before the handle's first write."""
 
     def __init__(self, kind: type) -> None:
         self.kind = kind
         self.is_settled = False
 
     async def settle(self, caller: Caller, database: str, path: str, options: CallOptions) -> None:
-        """Set the schema if the collection has none, or that of an earlier form of this class.
+        """Set the schema if the collection has none, or has the schema of an earlier version of this class.
 
         Raises:
             RaftdocError: its outcome is that of the write, which was not sent.
@@ -57,7 +57,7 @@ class ModelSchema:
         try:
             await self._set(caller, database, path, options.never_stale().changed({"idempotency_key": None}))
         except AccessDenied:
-            # This user may at most write documents. The schema is left to one who may set it.
+            # This user may not set schemas. The write proceeds, and a user with that right sets the schema later.
             pass
         except RaftdocError as error:
             error.outcome, error.idempotency_key = "not_applied", options.idempotency_key
@@ -83,7 +83,7 @@ class ModelSchema:
 
 
 def model_schema(kind: type | None) -> ModelSchema | None:
-    """Return what a new handle needs of a class. None: its documents are dicts, as those of a TypedDict are.
+    """Return the schema state for a new handle. None: the documents are dicts, as with a TypedDict.
 
     Raises:
         InvalidUse: the class cannot read what it writes.
@@ -143,7 +143,7 @@ def _choices(values: Any) -> Schema:
 
 
 def _of_pydantic(kind: Any) -> Schema:
-    """Return pydantic's own schema, but for the values that `models.stored` writes instead of its JSON."""
+    """Return pydantic's own schema, corrected for the values that `models.stored` does not write as pydantic's JSON."""
     generator = import_module("pydantic.json_schema").GenerateJsonSchema
 
     def ser_schema(self: Any, schema: Schema) -> Any:
@@ -160,7 +160,7 @@ def _of_pydantic(kind: Any) -> Schema:
 
 
 def _reduced(schema: Any) -> Schema:
-    """Return a schema with only those keywords that the cluster has, and judges as Python does."""
+    """Return a schema with only those keywords that the cluster supports, and evaluates as Python does."""
     if not isinstance(schema, dict):
         return {}
     kept: Schema = {}

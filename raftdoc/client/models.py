@@ -21,7 +21,7 @@ from raftdoc.client.errors import InvalidUse
 from raftdoc.client.typed import tagged_number, with_tagged_uuids
 
 CLASSES_MAX: Final = 1024
-"""How many classes are remembered with what follows from their fields."""
+"""The number of classes whose type hints and schemas are cached."""
 UNIONS: Final = (Union, UnionType)
 LISTS: Final[dict[Any, Any]] = {
     **{kind: kind for kind in (list, tuple, set, frozenset, deque)},
@@ -39,7 +39,7 @@ def is_pydantic(kind: object) -> bool:
 
 
 def is_model(kind: object) -> bool:
-    """Return whether the objects of a class stand for documents. Those of the client do not, such as `Versioned`."""
+    """Return whether the objects of a class stand for documents. The client's own, such as `Versioned`, do not."""
     return isinstance(kind, type) and _is_model_class(kind)
 
 
@@ -79,7 +79,7 @@ def check_aliases(kind: type) -> None:
     """Check that each pydantic model within a class reads its fields under the names that it writes.
 
     Raises:
-        InvalidUse: one does not. It would get its default in place of the stored value.
+        InvalidUse: a model does not. The field would get its default in place of the stored value.
     """
     hints: list[Any] = [kind]
     seen = set()
@@ -148,7 +148,7 @@ def _name(name: object) -> object:
 
 
 def _as_pydantic_writes(value: Any) -> Any:
-    """Return the JSON of a path, a URL, a duration and so on. That of a secret would be asterisks."""
+    """Return the JSON of a path, a URL, a duration and so on. A secret is unwrapped: its JSON would be asterisks."""
     if hasattr(value, "get_secret_value"):
         return stored(value.get_secret_value(), _as_pydantic_writes)
     return import_module("pydantic_core").to_jsonable_python(value, fallback=_numbers)
@@ -233,7 +233,7 @@ def _is_later(field: dataclasses.Field[Any], members: dict[str, Any]) -> bool:
 
 
 def _one_of(hints: tuple[Any, ...], value: Any) -> Any:
-    """Return a value as the hint that fits it. The first wins, but a class must not lose members that another has."""
+    """Return a value as the first hint that fits it. Classes that drop fewer of its members are tried first."""
     if type(value) in hints and not isinstance(value, dict | list):
         return value
     if isinstance(value, dict):

@@ -31,7 +31,7 @@ def as_result(documents: list[Any], options: CallOptions) -> list[Any]:
 
 
 def table_of(documents: Sequence[Any], count: int | None = None) -> str:
-    """Return the first ROWS_MAX documents as a table. `count` is the number of all, if it is known."""
+    """Return the first ROWS_MAX documents as a table. `count` is the total number, if it is known."""
     rows = [each if isinstance(each, dict) else models.document_of(each) for each in documents[:ROWS_MAX]]
     names = list(dict.fromkeys(chain.from_iterable(rows)))
     head = "".join(f"<th>{_text(name)}</th>" for name in names[:COLUMNS_MAX])
@@ -42,7 +42,7 @@ def table_of(documents: Sequence[Any], count: int | None = None) -> str:
         note = f"The first {note}" + ("" if count is None else f" of {count:,}")
     if len(names) > COLUMNS_MAX:
         note += f", with {COLUMNS_MAX} of {len(names)} fields"
-    # Jupyter would take the text between two dollar signs for a formula.
+    # Jupyter would render the text between two dollar signs as a formula.
     ignored = "tex2jax_ignore mathjax_ignore"
     return f'<table class="{ignored}"><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table><p>{note}</p>'
 

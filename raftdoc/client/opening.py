@@ -1,7 +1,7 @@
 """`raftdoc.open`: a client of the databases in a folder, with nothing to start.
 
 The node is a process of its own, the same as that of `raftdoc serve`. So the program's threads, forks and signals
-cannot hold it up, and a fault of the node does not end the program.
+cannot stall it, and a fault of the node does not end the program.
 
 Most of the time of `open` goes into imports. So this module has few, and the client is loaded while the node starts.
 """
@@ -44,7 +44,7 @@ def open(  # noqa: A001  # as in `shelve` and `gzip`
     on. A folder with users needs a login.
 
     Raises:
-        CannotOpen: `raftdoc serve` uses the folder, or it is not one of raftdoc, or its node cannot start.
+        CannotOpen: `raftdoc serve` uses the folder, or it contains other files, or its node cannot start.
     """
     arguments = _arguments(folder, (user, password, token), open_timeout_s, options)
     from raftdoc.client.folders import FolderClient, LeasingClient
@@ -61,7 +61,7 @@ def open_async(
     open_timeout_s: float = OPEN_S_MAX,
     **options: Any,
 ) -> Opening:
-    """Do as `open` does, for asyncio. Use `async with`, or `await` and later `aclose`."""
+    """Return a client as `open` does, but for asyncio. Use `async with`, or `await` and later `aclose`."""
     import asyncio
 
     def opened() -> AsyncFolderClient:
@@ -101,7 +101,7 @@ def _arguments(
     if isinstance(folder, str) and "://" in folder:
         raise InvalidUse("open takes a folder: for the URL of a cluster, use Client([url])")
     if changes or login != (None, None, None):
-        # The defaults need no check, and the node would wait for its imports.
+        # The defaults need no check, and the imports for the check would delay the start of the node.
         _checked(login, changes)
     path = None if folder is None else Path(folder).expanduser().resolve()
     lease = take_lease(path, timeout_s, lambda: import_module("raftdoc.client.folders"))

@@ -109,7 +109,7 @@ class CallOptions:
     """Whether reads, updates and deletions find nothing in a collection that does not exist. If False: NotFound."""
 
     notebook_tables: bool = False
-    """Whether lists of documents are of a subclass of list, which a notebook shows as a table."""
+    """Whether lists of documents are returned as a subclass of list that a notebook shows as a table."""
 
     def __post_init__(self) -> None:
         if self.compress is not None and not isinstance(self.compress, bool):

@@ -14,11 +14,11 @@ from typing import Any, Final
 from raftdoc.tags import BINARY_TAG, DATE_TAG, DECIMAL_TAG, DOUBLE_TAG, LONG_TAG, OBJECT_ID_TAG
 
 SAMPLES_PER_RANGE: Final = 200
-"""With these, the size of a range is off by about 7 %."""
+"""With this number of samples, the size of a range is off by about 7 %."""
 
 
 def id_ranges(sample: Sequence[Any], extremes: Sequence[Any], count: int) -> list[dict[str, Any]]:
-    """Return at most `count` filters, of which each document matches one.
+    """Return at most `count` filters. Each document matches exactly one of them.
 
     `sample` has random ids in their order. `extremes` are the lowest and the highest id of the collection.
     """
@@ -37,7 +37,10 @@ def id_ranges(sample: Sequence[Any], extremes: Sequence[Any], count: int) -> lis
 
 
 def _below(bound: Any) -> dict[str, Any]:
-    """Return an upper bound. In a view, an id can be an array, which `$not` keeps to the range of its highest value."""
+    """Return an upper bound.
+
+    In a view, an id can be an array: `$not` puts it only in the range of its highest value.
+    """
     return {"$lt": bound, "$not": {"$gte": bound}}
 
 

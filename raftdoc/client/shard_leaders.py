@@ -1,6 +1,6 @@
 """Which node leads the shard of a document, so that a request by id needs no hop. Pure.
 
-A shard is a range of the hashes of ids, and each response names the leader of the shard that gave it. So the client
+A shard is a range of the hashes of ids, and each response names the leader of the shard that served it. So the client
 learns the leader of each slice of the hashes, and follows splits, moves and elections without knowing of them. A wrong
 guess costs the hop, because every node answers every request.
 """
@@ -22,7 +22,7 @@ else:
 
 SLICE_BITS: Final = 8
 SLICES_MAX: Final = 1 << 16
-"""Of all collections together. Above it, all are learned anew."""
+"""For all collections together. Above this number, the client forgets all leaders and learns them again."""
 DIGITS_MAX: Final = 15
 """A double holds such an integer exactly."""
 _NUMBER: Final = struct.Struct(">BdB")

@@ -1,6 +1,6 @@
-"""The documents of a cursor as a table of Arrow, pandas or Polars.
+"""The documents of a cursor as an Arrow, pandas or Polars table.
 
-The client converts the pages itself. So a table needs nothing of the nodes, and a page is retried like any other.
+The client converts the pages itself. So the nodes need no library for it, and a page is retried like any other.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftdoc.client.errors import InvalidUse
 
 
 class AsyncTables:
-    """A base of cursors."""
+    """A base class that returns the documents of a cursor as a table."""
 
     def _json_pages(self) -> AsyncIterator[list[Any]]:
         """Yield the documents as they come, with their tags."""
@@ -43,7 +43,8 @@ class AsyncTables:
     async def to_pandas(self, schema: Any = None) -> Any:
         """Return the table of `to_arrow` as a `pandas.DataFrame`.
 
-        Its columns keep Arrow's types. With those of numpy, integers beside a null would become floats.
+        Its columns keep Arrow's types. With numpy's types, the integers of a column that has a null would become
+        floats.
         """
         pandas = await asyncio.to_thread(needed, "pandas")
         return (await self.to_arrow(schema)).to_pandas(types_mapper=pandas.ArrowDtype)
@@ -58,7 +59,7 @@ def needed(library: str) -> Any:
     """Return a library that raftdoc does not install.
 
     Raises:
-        InvalidUse: it is missing.
+        InvalidUse: the library cannot be imported.
     """
     try:
         return import_module(library)
@@ -67,7 +68,7 @@ def needed(library: str) -> Any:
 
 
 class _Table:
-    """Pages that wait for the last one, which may change the types. As JSON, they take a fraction of the memory."""
+    """Buffers all pages, because the last one may change the types. They are kept as JSON, which saves memory."""
 
     def __init__(self, pyarrow: Any, schema: Any) -> None:
         if schema is not None and not isinstance(schema, pyarrow.Schema):

@@ -26,7 +26,7 @@ PROBE_TIMEOUT_S = 2.0
 STRAGGLER_S = 0.25
 """How long the first call waits for the other nodes when one has described the cluster."""
 SUSPECT_INTERVAL_S = 1.0
-"""After a failure the topology is learned again, at most so often."""
+"""After a failure the topology is learned again, at most this often."""
 
 
 class Topology:

@@ -571,7 +571,7 @@ class AsyncTransactionCollection(Generic[DocumentT]):
         self._run.hold(self.name, DeleteOne(self._typed(filter)))
 
     def _typed(self, value: Any) -> Any:
-        """Return a value whose UUIDs are those that a model stores, whatever the options of the transaction are."""
+        """Return a value with its UUIDs tagged as a model stores them, whatever the options of the transaction are."""
         return value if self._model is None else with_tagged_uuids(value)
 
     def _ask(self, *, sees_writes: bool = True, is_checked: bool = True) -> AsyncCollection[DocumentT]:

@@ -9,11 +9,11 @@ from typing import Any, Final
 from raftdoc.tags import BINARY_TAG
 
 FLOATS_HEAD: Final = b"\x27\0"
-"""How a binary vector of BSON in single precision begins."""
+"""The header of a BSON binary vector of float32."""
 
 
 def _as_sent(vector: Any) -> object:
-    """Return a numpy vector in single precision as a binary one, which is a quarter as long. Others stay."""
+    """Return a float32 numpy vector as a binary vector, a quarter of its JSON. Return other values unchanged."""
     if type(vector).__module__ != "numpy" or getattr(vector, "ndim", 0) != 1 or vector.dtype.str != "<f4":
         return vector
     return {BINARY_TAG: {"base64": base64.b64encode(FLOATS_HEAD + vector.tobytes()).decode(), "subType": "09"}}

@@ -29,7 +29,7 @@ from raftdoc.http.lines import LineSplitter
 log = logging.getLogger("raftdoc.client")
 
 OUTAGE_S: Final = 30.0
-"""A watch that has failed for so long logs a warning. A failover takes far less."""
+"""A watch that has failed for this long logs a warning. A failover takes far less."""
 SILENCE_S: Final = 15.0
 """A node sends the position of a feed every 5 s. After this long without a line, the client asks another node."""
 TARGET_BYTES_MAX: Final = 8000
