@@ -4,25 +4,26 @@ A query that would examine many documents reads the paths that it needs into col
 That one first brings them to its own snapshot, with the ids that apply has noted (`query.derived.columns`). So a query
 sees one row for each document of its snapshot, in the order of their ids, and the stages need not know of writes.
 
-The answer is that of the ordinary code, by three rules:
+The *ordinary code* is `raftdoc.query`, which works document by document. A vectorised form computes a whole column, and
+leaves some rows *open* for the ordinary code. Three rules make the answers of both equal:
 
 1. A column keeps each value as it was written: its type, and the spelling of a date.
-2. A vectorised form takes only the values for which it is exact. The ordinary code gets the others, each different
-   value once. An operator without a vectorised form is run in the same way.
+2. A vectorised form takes only the values for which it is exact. The ordinary code gets the others, each distinct value
+   once. An operator without a vectorised form is run in the same way.
 3. Nothing here reports an error of a query. If the ordinary code raises one, or `Declined` is raised, the stage and all
    later ones run the ordinary way. That raises the error again, if the query really meets it.
 
 Only `installed` is imported when a node starts. All other code runs in the threads of queries.
 
     installed     whether the node has the libraries
-    engine        the `Columns` of a node: what a read asks for
+    engine        the `Columns` of a node: the entry point of reads
     stages        each stage over columns
     groups        `$group`, `$sortByCount` and `$bucket`; `accumulators` has their fields, and `sums` adds exactly
     joins         `$lookup` by equality
     filters       the rows that match a filter
     expressions   the value of an expression for each row; `arithmetic`, `dates` and `loops` have its operators
     order         comparisons, sorts and the first rows of a sort
-    numbering     gives equal values one number
+    numbering     gives equal values the same number (factorisation)
     store         which columns the node keeps, within its budget
     extraction    reads columns from documents, and applies the delta: the door to msgspec
     needs         the paths that stages read

@@ -23,7 +23,7 @@ from raftdoc.query.stages.accumulators import SORTING, Field
 from raftdoc.query.stages.stage import Meter, evaluator
 
 KEPT_VALUES_MAX: Final = 100_000
-"""To make a column of a longer array would hold the interpreter's lock for too long."""
+"""To make a column of a longer array would hold the GIL for too long."""
 SQUARE_MAX: Final = 1e150
 
 
@@ -128,7 +128,10 @@ def _deviation(column: Column, groups: Groups, *, is_sample: bool) -> Accumulate
 
 
 def _ranked(field: Field, groups: Groups, values: Evaluator) -> Steps[Accumulated]:
-    """Return `$top` or a sibling. The ordinary code gets the documents that can be among its first ones."""
+    """Return `$top`, `$bottom` or their N forms.
+
+    The ordinary code gets only the documents that can rank high enough.
+    """
     assert field.ranking is not None, field.name
     sort, wanted, is_bottom = field.ranking
     if type(wanted) is not int or groups.id_keys is not None:
@@ -155,7 +158,7 @@ def _folded(
     starts: Callable[[slice], Iterable[Any]] | None = None,
     value_of: Callable[[Any], Any] | None = None,
 ) -> Steps[Accumulated]:
-    """Return what the ordinary accumulator makes of some rows. `starts` gives the state of each group before them."""
+    """Run the ordinary accumulator over some rows. `starts` gives the initial state of each group."""
     rows, count = np.flatnonzero(is_added), groups.numbering.size
     numbers = groups.numbering.numbers[rows]
     counts = totals_by(numbers, count)

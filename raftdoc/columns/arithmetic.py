@@ -28,14 +28,14 @@ def _any_among(operands: Sequence[Column], *kinds: Kind) -> Mask:
 
 
 def _finished(operands: Sequence[Column], result: Column, is_open: Mask) -> Partial:
-    """Return a result that is null where an operand is, and open where one is neither that nor a number."""
+    """Return a result that is null where an operand is null, and open where one is neither null nor a number."""
     for each in operands:
         is_open = is_open | ~each.among(*NUMBERS, *NULLISH)
     return with_nulls(result, _any_among(operands, *NULLISH)), is_open
 
 
 def _folded(operation: Callable[[Any, Any], Any], start: int | None, operands: Sequence[Column]) -> Partial:
-    """Return what an operation makes of `start` and each operand in turn, with integers until a double comes."""
+    """Fold an operation over `start` and the operands. A row stays an integer until it meets a double."""
     terms = operands if start is None else [Column.of_kind(Kind.INT, np.full(len(operands[0]), start)), *operands]
     whole, doubles, is_double = terms[0].data, terms[0].doubles(), terms[0].among(Kind.DOUBLE)
     is_open = np.zeros(len(whole), bool)

@@ -32,7 +32,7 @@ BATCH_ROWS: Final = 256
 """The number of values that become Python objects at a time."""
 REPEATED_ELEMENTS_MAX: Final = 1 << 22
 REPEATS_MAX: Final = 8
-"""More elements than that are flattened only if each comes at most so often, on average."""
+"""More than REPEATED_ELEMENTS_MAX elements are flattened only if each is repeated at most this often, on average."""
 LENGTH_BITS: Final = 26
 LENGTH_MASK: Final = (1 << LENGTH_BITS) - 1
 
@@ -66,7 +66,7 @@ NO_MEMBERS: Final[Mapping[str, Column]] = {}
 
 
 class Column:
-    """`take` only notes the rows. So a stage pays nothing for the members that no later stage reads."""
+    """A column whose `take` is lazy. So a stage pays nothing for the members that no later stage reads."""
 
     __slots__ = ("_data", "_kinds", "_members", "_present", "_rows", "_taken", "elements", "is_whole", "texts")
 
@@ -139,7 +139,7 @@ class Column:
 
     @property
     def present(self) -> frozenset[int]:
-        """The kinds that it has."""
+        """The kinds that occur in the column."""
         if self._present is None:
             kinds = self.kinds
             if len(kinds) and kinds.min() == kinds.max():
@@ -244,7 +244,7 @@ class Column:
         return (*STRINGS, Kind.OTHER, Kind.OBJECT) if self.is_whole else (*STRINGS, Kind.OTHER)
 
     def settled(self) -> Column:
-        """Return the same values without noted rows, to be kept."""
+        """Return the same values with every lazy `take` carried out, so that the column can be cached."""
         members = {name: member.settled() for name, member in self.members().items()}
         return Column(self.kinds, self.data, self.texts, members, self.elements, is_whole=self.is_whole)
 
@@ -256,7 +256,7 @@ class Column:
     # Back to values -------------------------------------------------------------------------------
 
     def values(self) -> list[Any]:
-        """Return the value of each row. Call it for one of the `batches`: it holds the interpreter's lock."""
+        """Return the value of each row. Call it for one of the `batches`: it holds the GIL."""
         if len(self.present) == 1:
             return self._values_of(min(self.present))
         values: list[Any] = [None] * len(self)
@@ -311,7 +311,7 @@ class Column:
 
 
 def parents_of(lengths: Numbers) -> Numbers:
-    """Return for each element the number of its array. `np.repeat` would hold the interpreter's lock."""
+    """Return for each element the number of its array. `np.repeat` would hold the GIL."""
     return np.cumsum(np.bincount(np.cumsum(lengths))[:-1])
 
 
@@ -322,7 +322,7 @@ def array_data(lengths: Numbers) -> Numbers:
 
 
 def stacked(columns: Sequence[Column], members: Mapping[str, Column], elements: Column | None) -> Column:
-    """Return the rows of several columns after each other, given their members and elements in the same way."""
+    """Concatenate the rows of several columns. The caller has concatenated their members and elements."""
     row_count = sum(map(len, columns))
     texts, new_codes = Texts.joined([each.texts for each in columns], row_count)
     parts, element_count = [], 0

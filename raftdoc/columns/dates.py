@@ -18,7 +18,7 @@ from raftdoc.query.expressions.date_arithmetic import FIXED_MS
 from raftdoc.query.expressions.zones import Zone
 
 MS_MAX: Final = 1 << 60
-"""A date beyond it is left to the ordinary code, so nothing here overflows."""
+"""A date beyond this value is left to the ordinary code, so nothing here overflows."""
 OF_THE_DAY: Final = frozenset(
     {"$year", "$month", "$dayOfMonth", "$dayOfYear", "$dayOfWeek", "$isoDayOfWeek", "$week", "$isoWeek", "$isoWeekYear"}
 )
@@ -60,7 +60,7 @@ def _offsets_at(ms: Numbers, zone: Zone) -> Steps[Numbers]:
 
 
 def key_of_results(name: str, options: Mapping[str, Any], ms: Numbers, zone: Zone) -> Steps[list[Numbers]]:
-    """Return a key that is equal only for dates of which an operator makes the same. Its options are constants."""
+    """Return a key that is equal only for dates that give an operator the same result. Its options are constants."""
     unit, size = options.get("unit"), options.get("binSize", 1)
     if name == "$dateTrunc" and isinstance(unit, str) and FIXED_MS.get(unit, MS_PER_DAY) < MS_PER_DAY:
         width = FIXED_MS[unit] * (size if type(size) is int and 0 < size < MS_PER_DAY else 1)

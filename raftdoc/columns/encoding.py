@@ -1,4 +1,4 @@
-"""Makes a column of values, and one column of several. For values of one type, no Python runs for a value."""
+"""Builds a column from values, and concatenates columns. Values of one type need no Python code for each value."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def encoded(values: list[Any], need: Need = WHOLE) -> Column:
 
 
 def _by_class(values: list[Any], classes: list[Any], encode: Callable[[list[Any], Any], Column]) -> Column:
-    """Return the column of values, of which those of each class are encoded together."""
+    """Return the column of some values. The values of each class are encoded together."""
     if classes.count(classes[0]) == len(classes):
         return encode(values, classes[0])
     numbers = {each: number for number, each in enumerate(dict.fromkeys(classes))}
@@ -103,7 +103,10 @@ def _of_objects(values: list[dict[str, Any]], need: Need) -> Column:
 
 
 def attribute_of(position: int) -> str:
-    """Return where a *struct* has one of the needed members of an object. `extraction` decodes objects into structs."""
+    """Return the attribute of a msgspec struct that holds a needed member.
+
+    `extraction` decodes objects into structs.
+    """
     return f"m{position}"
 
 
@@ -136,7 +139,7 @@ def _of_counted(dates: list[dict[str, Any]]) -> Column:
 
 
 def _of_spelled(values: list[Any], contents: list[str], form: str) -> Column:
-    """Return tagged values by the strings in them. One that a kind could not spell again is kept as JSON."""
+    """Encode tagged values by their strings. A value whose spelling no kind can reproduce is kept as JSON."""
     (test, read), strings = _FORMS[form], strings_of(contents)
     is_usual = test(strings)
     try:
@@ -211,13 +214,13 @@ def _members(column: Column, name: str) -> Iterator[Any]:
 
 
 def concatenated(columns: Sequence[Column]) -> Column:
-    """Return the rows of several columns after each other."""
+    """Concatenate the rows of several columns."""
     columns = [each for each in columns if len(each)] or [Column.filled(Kind.MISSING, 0)]
     if len(columns) == 1:
         return columns[0]
     with_objects = [each for each in columns if each.has(Kind.OBJECT)]
     if len({(each.is_whole, *each.names) for each in with_objects}) > 1:
-        # Expressions have made them. Only as JSON does each object keep its own members in their order.
+        # Expressions have built objects of different shapes. Only JSON keeps the members of each in their order.
         return concatenated([_with_json(each) for each in columns])
     names = with_objects[0].names if with_objects else []
     members = {name: concatenated([member_of(each, name) for each in columns]) for name in names}
@@ -232,7 +235,7 @@ def _with_json(column: Column) -> Column:
 
 
 def merged(parts: Sequence[Part]) -> Column:
-    """Return the column of parts that have each row once."""
+    """Return one column from parts that together cover each row exactly once."""
     parts = [part for part in parts if len(part[0])]
     if len(parts) <= 1:
         return parts[0][1] if parts else Column.filled(Kind.MISSING, 0)

@@ -1,4 +1,4 @@
-"""What a read asks of the columns of its node: see `query.reads.columnar.Columns`."""
+"""The entry point of reads into the columns of a node: see `query.reads.columnar.Columns`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from raftdoc.query.stages.sort import SortStage
 from raftdoc.query.stages.stage import Stage
 
 FOUND_MAX: Final = 200_000
-"""The documents that an index finds for columns which are not kept."""
+"""The most documents that a read finds by an index, to build temporary columns of them."""
 FOUND_SHARE: Final = 8
 """Such columns may take the budget divided by this."""
 _NOWHERE: Final = Position("p", 0, b"", b"")
@@ -124,7 +124,7 @@ class _Attempt:
         self.runner = Runner(store, scan.context)
 
     def begin(self, need: Need, after: bytes = b"") -> Steps[None]:
-        """Find the matches behind an id key. Raises one of GIVEN_UP."""
+        """Find the matching documents after an id key. Raises one of GIVEN_UP."""
         scan = self._scan
         add_filter(need, scan.filter.root)
         try:
@@ -190,7 +190,9 @@ class _Attempt:
 
 
 def _narrowing(stages: Sequence[Stage]) -> Sequence[Stage]:
-    """Return the stages up to a sort with a limit. The documents behind its output give the same output again.
+    """Return the stages up to a sort with a limit.
+
+    Run again on only the source documents of their output, they give the same output.
 
     Raises:
         Declined: there are stages, but they are not of this form.

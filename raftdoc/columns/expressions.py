@@ -48,7 +48,7 @@ OF_OPERANDS: Final = frozenset(
 )  # fmt: skip
 """Operators whose result depends only on the values of a list of operands. Those are computed first."""
 BRANCHES_MAX: Final = 64
-"""The ordinary code has an index for more."""
+"""With more branches, the ordinary code is faster: it looks them up in an index."""
 RESULT_BYTES: Final = 1 * MIB
 """The bytes of strings that may wait to become a column."""
 
@@ -175,7 +175,7 @@ class Evaluator:
     # The ordinary code ----------------------------------------------------------------------------
 
     def _ordinary(self, spec: Any, documents: Column, numbering: Numbering | None = None) -> Steps[Column]:
-        """Evaluate an expression once for each number, or else for each different input."""
+        """Evaluate an expression once for each number, or else for each distinct input."""
         add_expression(need := Need(), spec)
         documents = _read_of(documents, need)
         if numbering is None:
@@ -260,7 +260,7 @@ class Evaluator:
         return merged([*parts, (left, (yield from self._value(specs[-1], documents)))])
 
     def _decided(self, specs: Sequence[Any], documents: Column, *, by: bool) -> Steps[Column]:
-        """Return `by` where an operand has this truth, and else the other one."""
+        """Return `by` where any operand has this truth value, and its opposite elsewhere."""
         results, left = np.full(len(documents), by), np.arange(len(documents))
         for spec in specs:
             is_left = (yield from self.truth(spec, documents)) != by
@@ -289,7 +289,7 @@ class Evaluator:
     # Dates ----------------------------------------------------------------------------------------
 
     def _options(self, members: Mapping[str, Any], *varying: str) -> dict[str, Any] | None:
-        """Return the values of all members but some. None: one of them is not a constant."""
+        """Return the values of all members except `varying`. None: one of them is not a constant."""
         specs = {name: spec for name, spec in members.items() if name not in varying}
         return {name: self._constant(spec) for name, spec in specs.items()} if _is_constant([*specs.values()]) else None
 

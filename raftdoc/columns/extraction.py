@@ -1,6 +1,6 @@
-"""Reads the columns of members from a snapshot, and brings them to another one.
+"""Reads columns from a snapshot, and updates them to another snapshot.
 
-msgspec decodes only the members that a struct names. The others it skips, at a quarter of the cost.
+msgspec decodes only the members that a struct names. It skips the others, at a quarter of the cost.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ _Shape: TypeAlias = tuple[tuple[str, "_Shape"], ...]
 """The names of the members that are decoded, each with its own. Without any, a value is decoded whole."""
 
 BATCH_BYTES: Final = 96 * KIB
-"""The documents of one call of the decoder, which holds the interpreter's lock: half a millisecond."""
+"""The documents of one call of the decoder, which holds the GIL: half a millisecond."""
 CHUNK_ROWS: Final = 4096
 CHUNK_BYTES: Final = 2 * MIB
 """The number of documents that become columns at a time."""
 MEMBERS_BYTES_MAX: Final = 512 * KIB
-"""The needed members of one document. Larger ones would hold the interpreter's lock for too long."""
+"""The needed members of one document. Larger ones would hold the GIL for too long."""
 COMPARED_ROWS_MAX: Final = 256
 IDS_AT_ONCE: Final = 4096
-"""The number of ids that are sorted or copied while the interpreter's lock is held."""
+"""The number of ids that are sorted or copied while the GIL is held."""
 ID_END: Final = b"\1"
-"""numpy drops the zeros at the end of a string. No id key begins another one, so this byte keeps their order."""
+"""numpy drops the zeros at the end of a string. No id key is a prefix of another, so this byte keeps their order."""
 
 
 class NotKept(Declined):
@@ -106,7 +106,7 @@ class _Extractor:
         """Add documents, of which only the last may be large.
 
         Raises:
-            TooLarge: its needed members are.
+            TooLarge: the needed members of the last document are too large.
         """
         if len(bodies[-1]) > MEMBERS_BYTES_MAX:
             members = decode_named(bodies[-1], self._needs.keys())
@@ -145,7 +145,7 @@ def _runs(id_keys: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
 
 
 def ascending(id_keys: Sequence[bytes]) -> Iterator[bytes]:
-    """Return ids in their order. One sort of all would hold the interpreter's lock."""
+    """Return ids in their order. One sort of all would hold the GIL."""
     return merge(*[sorted(run) for run in _runs(id_keys)])
 
 
@@ -159,7 +159,7 @@ def _as_ids(id_keys: Sequence[bytes]) -> Numbers:
 
 
 def _joined(parts: Sequence[Numbers]) -> Numbers:
-    """Return ids after each other. As strings, numpy would copy them under the interpreter's lock."""
+    """Concatenate ids. As strings, numpy would copy them under the GIL."""
     width, start = max([part.itemsize for part in parts]), 0
     ids = np.zeros((sum(map(len, parts)), width), np.uint8)
     for part in parts:
@@ -176,7 +176,7 @@ def extracted(reader: DocumentReader, needs: Mapping[str, Need], bytes_max: int)
     """Return the columns of some members of all documents.
 
     Raises:
-        TooLarge: they need more bytes. The first documents mostly show that.
+        TooLarge: they need more bytes. The first documents usually show that.
     """
     extractor, ids, id_bytes = _Extractor(needs), [_as_ids([])], 0
     for id_keys, bodies in reader.batches(BATCH_BYTES):
@@ -259,7 +259,7 @@ def _rows_of(ids: Numbers, wanted: Numbers) -> Numbers:
 
 
 def _order(ids: Numbers, old_rows: Numbers, new_ids: Numbers) -> Numbers:
-    """Return the rows in the order of their ids, without the old ones. The new ones are numbered behind all others."""
+    """Return the rows in the order of their ids, without the old ones. The new ones are numbered after all others."""
     positions = _positions(ids, new_ids)
     kept = np.delete(np.arange(len(ids)), old_rows)
     return np.insert(kept, positions - np.searchsorted(old_rows, positions), len(ids) + np.arange(len(new_ids)))

@@ -32,9 +32,9 @@ Leaf: TypeAlias = (
 )  # fmt: skip
 
 BRANCHES_MAX: Final = 64
-"""The ordinary code has an index for more."""
+"""With more branches, the ordinary code is faster: it looks them up in an index."""
 FEW_VALUES: Final = 4
-"""A list of so many values is compared one by one."""
+"""Up to this number of values in a list are compared one by one."""
 PATTERN_POSITIONS_MAX: Final = 4 * FEW_POSITIONS
 """The ordinary code counts the work of a larger pattern."""
 PATTERN_STRINGS: Final = 16_384
@@ -53,7 +53,7 @@ def matching(filter: Filter, documents: Column, evaluator: Evaluator) -> Steps[C
 
 class _Matcher:
     def __init__(self, evaluator: Evaluator, *, keeps_order: bool) -> None:
-        """`keeps_order`: an expression may raise an error, so it must see all rows that come to it as it is written."""
+        """`keeps_order`: an expression may raise an error, so the branches must run in their written order."""
         self._evaluator = evaluator
         self._keeps_order = keeps_order
 
@@ -83,7 +83,7 @@ class _Matcher:
         return (yield from self._reaching(node, subjects, node.path))
 
     def _any(self, children: Sequence[ast.Node], subjects: Column, *, has: bool) -> Steps[Mask]:
-        """Return where a child has a result. Each child sees only the rows that the others have left."""
+        """Return the rows for which any child gives `has`. Each child sees only the rows that the others have left."""
         if len(children) > BRANCHES_MAX:
             raise Declined(f"a filter has more than {BRANCHES_MAX} branches")
         if not self._keeps_order:

@@ -19,7 +19,7 @@ from raftdoc.query.sort import Sort, SortField
 from raftdoc.query.stages.group import Bucket, GroupStage
 
 BOUNDARIES_MAX: Final = 100
-"""The most boundaries that are compared one by one."""
+"""Up to this number of boundaries are compared one by one."""
 
 
 def grouped(stage: Grouping, documents: Column, values: Evaluator) -> Steps[Column]:

@@ -1,4 +1,4 @@
-"""`$map` and `$filter` over columns: their body runs over one document for each element, which is one of its fields."""
+"""`$map` and `$filter` over columns: the body runs over one row for each element, and reads the element as a field."""
 
 from __future__ import annotations
 

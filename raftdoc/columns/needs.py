@@ -25,7 +25,7 @@ from raftdoc.query.stages.stage import Stage
 from raftdoc.query.stages.unwind import Unwind
 
 CLOSING: Final = (GroupStage, Bucket, Count, Facet)
-"""Stages whose output has nothing of the documents but what they name."""
+"""Stages that build new documents. Later stages cannot read any other path of the collection."""
 PATHS_MAX: Final = 100
 DEPTH_MAX: Final = 16
 

@@ -1,4 +1,4 @@
-"""Gives the rows with equal values one number. Groups, joins and the ordinary code for each different value use it.
+"""Factorisation: gives rows with equal values the same number. Groups, joins and `each_different` use it.
 
 A *key* is a list of integer arrays. Two rows count as equal if they are equal in each of them.
 """
@@ -21,7 +21,7 @@ from raftdoc.query.values.order import identity_key
 RANKS: Final = np.array([0, 1, 2, 2, 2, 3, 4, 5, 7, 8, 9, 9, 9, -1], np.int8)
 """For each kind, the rank of its type in the order of values. That of OTHER is not known."""
 PIECE_ROWS: Final = 1 << 18
-"""The rows of one call of numpy that holds the interpreter's lock: about a millisecond."""
+"""The rows of one call of numpy that holds the GIL: about a millisecond."""
 _SPAN_MAX: Final = 1 << 31
 _WHOLE_MAX: Final = float(1 << 63)
 _SAMPLE_ROWS: Final = 4096
@@ -62,7 +62,7 @@ def fold_at(operation: np.ufunc, results: Numbers, numbers: Numbers, values: Num
 
 def totals_by(numbers: Numbers, count: int, doubles: Numbers | None = None) -> Numbers:
     """Return for each of `count` numbers how many rows have it, or the sum of their doubles."""
-    # Each piece makes all totals, so a shorter one would not pay.
+    # Each piece allocates all `count` totals, so shorter pieces would save no time.
     totals, size = np.zeros(count, np.int64 if doubles is None else np.float64), max(PIECE_ROWS, count)
     for start in range(0, len(numbers), size):
         piece = slice(start, start + size)
@@ -115,7 +115,7 @@ def _parts_of(column: Column) -> list[Column]:
 
 
 def written_key(column: Column) -> list[Numbers]:
-    """Return a key that is equal only for values that are written alike. For two such arrays, it may differ."""
+    """Return a key that is equal only for values that are written alike. It may differ for two equal arrays."""
     key = [] if len(column.present) == 1 else [column.kinds]
     if column.is_whole or not column.has_only(Kind.OBJECT):
         key.append(_data_key(column))
@@ -123,7 +123,7 @@ def written_key(column: Column) -> list[Numbers]:
 
 
 def each_different(column: Column, function: Callable[[Any], Any]) -> Steps[tuple[list[Any], Numbers]]:
-    """Call a function for each different value of a column. Return its results, and the one of each row."""
+    """Call a function for each distinct value of a column. Return the results, and each row's position in them."""
     numbering, results = numbered(written_key(column), len(column)), list[Any]()
     for batch in column.take(numbering.firsts).batches():
         results += map(function, batch.values())

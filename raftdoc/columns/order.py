@@ -32,7 +32,7 @@ COMPARISONS: Final[Mapping[str, tuple[Callable[[Any, Any], Any], str]]] = {
     "$lt": (operator.lt, "less"),
     "$lte": (operator.le, "less_equal"),
 }
-"""Each for numbers, and its name in Arrow."""
+"""For each comparison, its function for numbers and its name in Arrow."""
 _MANY_STRINGS: Final = 4096
 
 
@@ -77,7 +77,7 @@ def not_plain(column: Column, *, is_collated: bool) -> Mask:
 
 
 def plain_key(column: Column) -> list[Numbers]:
-    """Return arrays that are in the order of plain values. The first counts most."""
+    """Return sort keys for plain values, the most significant first."""
     data = column.data
     if column.has(Kind.DOUBLE):
         # The sum turns a negative zero into zero.
@@ -109,7 +109,7 @@ def _sorted_values(documents: Column, sort: Sort, field: SortField) -> tuple[Col
 
 
 def sort_key(documents: Column, sort: Sort) -> Steps[list[Numbers]]:
-    """Return arrays that are in the order of a sort. The first counts most."""
+    """Return the keys of a sort, the most significant first."""
     key = []
     for field in sort.fields:
         column, is_open = _sorted_values(documents, sort, field)
@@ -126,7 +126,7 @@ def sort_key(documents: Column, sort: Sort) -> Steps[list[Numbers]]:
 
 
 def sorted_rows(documents: Column, sort: Sort, count: int | None) -> Steps[Numbers]:
-    """Return the rows in the order of a sort, or so many first ones. Equal rows keep their order."""
+    """Return the rows in the order of a sort, or only the first `count`. Equal rows keep their order."""
     rows = np.arange(len(documents))
     if count is not None and count < len(documents):
         rows = _candidates(documents, sort, count)
@@ -137,7 +137,7 @@ def sorted_rows(documents: Column, sort: Sort, count: int | None) -> Steps[Numbe
 
 
 def _candidates(documents: Column, sort: Sort, count: int) -> Numbers:
-    """Return ascending rows that include the first ones of a sort: the first plain rows, and those that are not."""
+    """Return ascending rows that include the first `count` of a sort: the first plain rows, and all other rows."""
     tied, chosen = np.arange(len(documents)), []
     for field in sort.fields:
         if len(tied) <= count:
@@ -158,7 +158,7 @@ def _candidates(documents: Column, sort: Sort, count: int) -> Numbers:
 
 
 def _rough_key(column: Column, count: int, *, is_descending: bool) -> list[Numbers]:
-    """Return a key that tells at least which plain values are before, at and behind the one at a place."""
+    """Return a key that tells at least which plain values are before, equal to and after the value at place `count`."""
     if (
         len(column.present) > 1
         or not column.has(*STRINGS)

@@ -68,12 +68,12 @@ class Runner:
         self._rows_max = store.bytes_max // ROW_BYTES
         self.values = Evaluator(context, store.bytes_max // 4)
         self.is_closed = False
-        """Whether a stage has made documents of its own. They have all their members then, whose order counts."""
+        """Whether a stage has built new documents. From then on all members are present, and their order matters."""
         self.joined_count = 0
         self.names: list[str] = []
-        """Of the stages that it has done."""
+        """The names of the stages that have run."""
         self.reason: str | None = None
-        """Why it has not done the next one."""
+        """Why the next stage did not run on columns."""
 
     def run(self, stages: Sequence[Stage], documents: Column, joined: Mapping[int, Need]) -> Steps[Column]:
         """Return the output of as many stages as can run. `names` and `reason` then say how far they have come."""

@@ -1,4 +1,4 @@
-"""Work that yields None at pauses, and the way in which it gives up."""
+"""The type of work that yields None at its pauses, and the errors with which it gives up."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The columns that a node keeps. Each member at the top of a collection's documents has its own.
+"""The columns that a node keeps. Each top-level field of a collection has its own column.
 
-A query brings only those up to date that it reads. So a write costs nothing but its note until a report needs it.
+A query updates only the columns that it reads. So a write costs nothing but its note until a report needs it.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.columnar import COST_SHARE
 
 BUILD_SHARE: Final = 3
-"""To make columns of so many documents costs about as much as one document of a plan (`Plan.cost`)."""
+"""Building columns for this number of documents costs about as much as one document of a plan (`Plan.cost`)."""
 BUILDS_MAX: Final = 2
-"""At a time. Each can take the whole budget before it is known to fit."""
+"""Concurrent builds. Each can take the whole budget before it is known to fit."""
 REFUSED_QUERIES: Final = 64
-"""After columns did not fit, so many queries for the same paths do not try again."""
+"""After columns did not fit, this number of queries for the same paths do not try again."""
 REFUSALS_MAX: Final = 64
 ROW_BYTES: Final = 9
 
@@ -98,10 +98,10 @@ class ColumnStore:
             kept.refusals[key] -= 1
             raise NotKept("the columns were too large for an earlier query")
         if not self.is_forced and not self.is_worth(view, need, cost, document_count):
-            raise NotKept("the plan costs less than to make the columns")
+            raise NotKept("the plan costs less than building the columns")
 
     def is_worth(self, view: ColumnsView, need: Need, cost: float, document_count: int) -> bool:
-        """Return whether to use columns. They are made once the queries without them have cost as much as that."""
+        """Return whether to use columns. They are built once queries without them have cost as much as the build."""
         if cost * COST_SHARE < document_count:
             return False
         usable = _usable(view, need, document_count)
@@ -115,7 +115,7 @@ class ColumnStore:
         return True
 
     def _drop_outdated(self, view: ColumnsView, document_count: int) -> None:
-        """Drop the columns that no query has brought up to date for long. Each holds all marks since its own."""
+        """Drop the columns that no query has updated for a long time. Each keeps all later marks alive."""
         with self._lock:
             oldest = max(view.mark.position - lag_max(document_count), view.kept.noted_from)
             view.kept.held = {name: each for name, each in view.kept.held.items() if each.mark.position >= oldest}
@@ -144,7 +144,7 @@ class ColumnStore:
     def _completed(
         self, view: ColumnsView, reader: DocumentReader, need: Need, usable: Mapping[str, Held]
     ) -> Steps[dict[str, Held]]:
-        """Return the usable columns at the snapshot, and the others made from it."""
+        """Return the usable columns at the snapshot, and build the missing ones from it."""
         held: dict[str, Held] = {}
         for mark in dict.fromkeys([each.mark for each in usable.values()]):
             same = {name: each for name, each in usable.items() if each.mark is mark}
@@ -167,7 +167,7 @@ class ColumnStore:
     def _advanced(
         self, view: ColumnsView, reader: DocumentReader, held: Mapping[str, Held], mark: Mark
     ) -> Steps[Mapping[str, Held]]:
-        """Return columns of one mark at the snapshot. There are none if apply has just stopped its notes."""
+        """Return columns of one mark at the snapshot. There are none if apply has just stopped noting ids."""
         if not (delta := view.delta(mark)):
             return {} if delta is None else held
         before = Table(next(iter(held.values())).ids, {name: each.column for name, each in held.items()})
@@ -180,7 +180,7 @@ class ColumnStore:
         }
 
     def _keep(self, view: ColumnsView, held: Mapping[str, Held]) -> None:
-        """Leave columns for later queries, unless newer ones are there."""
+        """Cache columns for later queries, unless the cache has newer ones."""
         with self._lock:
             before = view.kept.held
             if all(before.get(name) is each for name, each in held.items()):
@@ -195,7 +195,7 @@ class ColumnStore:
             self._evict()
 
     def _evict(self) -> None:
-        """Drop the columns that were used longest ago, until the others fit."""
+        """Drop the least recently used columns, until the others fit."""
         entries = [(each, kept, name) for kept in self._collections for name, each in kept.held.items()]
         entries.sort(key=lambda entry: entry[0].used_at, reverse=True)
         seen, byte_count = set(), 0
@@ -222,7 +222,7 @@ def _bytes_of(held: list[Held]) -> int:
 
 
 def _usable(view: ColumnsView, need: Need, document_count: int) -> dict[str, Held]:
-    """Return the kept columns that have the needed paths, and that cost less to bring up to date than to make."""
+    """Return the kept columns that have the needed paths, and that cost less to update than to rebuild."""
     usable, all_held = {}, view.kept.held
     for name, below in need.members.items():
         held: Held | None = all_held.get(name)
@@ -234,7 +234,7 @@ def _usable(view: ColumnsView, need: Need, document_count: int) -> dict[str, Hel
 
 
 def _narrowed(column: Column, need: Need) -> Column:
-    """Return a column without what only other queries have needed, so that they do not change how this one runs."""
+    """Return a column without the paths that only other queries need. Those must not change how this query runs."""
     if need.is_whole or (not column.names and not column.is_whole and column.elements is None):
         return column
     members = {

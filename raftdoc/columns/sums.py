@@ -25,7 +25,7 @@ DOUBLE_SUM_MAX: Final = 1e300
 
 
 class Sums(NamedTuple):
-    """Each has one entry for each group."""
+    """Each array has one entry for each group."""
 
     counts: Numbers
     whole: Numbers

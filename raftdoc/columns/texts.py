@@ -17,7 +17,7 @@ Strings: TypeAlias = Any
 
 STRING: Final = pa.large_string()
 FEW: Final = 8192
-"""So many strings are made distinct again after each change."""
+"""Up to this number of strings are deduplicated after each change."""
 TAIL_SHARE: Final = 8
 REPEATED_BYTES_MAX: Final = 16 * MIB
 
@@ -27,13 +27,16 @@ def strings_of(values: Sequence[str]) -> Strings:
 
 
 def as_numpy(array: Any) -> Numbers:
-    """Return an Arrow array without nulls."""
+    """Convert an Arrow array that has no nulls."""
     numbers: Numbers = array.to_numpy(zero_copy_only=False)
     return numbers
 
 
 class Texts:
-    """It never changes. A few new strings go into the tail, so a write does not copy all the others."""
+    """An immutable dictionary of strings.
+
+    A few new strings go into the tail, so a write does not copy all the others.
+    """
 
     __slots__ = ("_head", "_tail", "is_distinct")
 
@@ -44,13 +47,13 @@ class Texts:
 
     @classmethod
     def of(cls, strings: Strings) -> tuple[Texts, Numbers]:
-        """Return the different ones of some strings, and the code of each."""
+        """Return the distinct strings, and the code of each given string."""
         encoded = strings.dictionary_encode()
         return cls(encoded.dictionary, is_distinct=True), as_numpy(encoded.indices).astype(np.int64)
 
     @classmethod
     def joined(cls, parts: Sequence[Texts], row_count: int) -> tuple[Texts, list[Numbers | int]]:
-        """Return the strings of several columns together. For each part, return its new codes, or what to add."""
+        """Return the strings of several columns together. For each part, return its new codes, or their offset."""
         used = [part for part in parts if len(part)]
         if all(part is used[0] for part in used):
             return used[0] if used else NO_TEXTS, [0] * len(parts)
@@ -103,7 +106,7 @@ class Texts:
         return self.at(np.flatnonzero(is_used)), (np.cumsum(is_used) - 1)[codes]
 
     def tested(self, codes: Numbers, test: Callable[[Strings], Any]) -> Mask:
-        """Return for each code what an Arrow function says of its string."""
+        """Return for each code the result of an Arrow predicate for its string."""
         strings, positions = self.used_by(codes)
         passed: Mask = as_numpy(test(strings))[positions]
         return passed
@@ -124,7 +127,7 @@ class Texts:
 
 
 def ranks_of(array: Any) -> Numbers:
-    """Return numbers in the order of an Arrow array. Equal elements have the same."""
+    """Return the dense rank of each element of an Arrow array. Equal elements have the same rank."""
     return as_numpy(pc.rank(array, tiebreaker="dense")).astype(np.int64)
 
 

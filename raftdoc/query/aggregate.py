@@ -98,7 +98,7 @@ OTHER_STAGES: Final = WRITING | _ELSEWHERE | {"$search", "$vectorSearch", RANK_F
 """Every stage of MongoDB that raftdoc does not have."""
 
 _SHAPES_MAX: Final = 128
-"""The shapes of vector searches that stay parsed."""
+"""The number of parsed shapes of vector searches in the cache."""
 _SHORT: Final = 8
 """The number of stages that a document of any size passes without a pause."""
 _STAGES_IN_ONE_GO: Final = 4

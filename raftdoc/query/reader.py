@@ -101,7 +101,7 @@ class DocumentReader(Estimates, Protocol):
         ...
 
     def batches(self, bytes_min: int) -> Iterator[tuple[list[bytes], list[bytes]]]:
-        """Yield the id keys and the normal JSON of all documents. A batch ends when it has about so many bytes."""
+        """Yield the id keys and the normal JSON of all documents. A batch ends when it has about `bytes_min` bytes."""
         ...
 
     def versions(self, id_keys: Iterable[bytes]) -> Iterator[tuple[bytes, int, bytes | None]]:

@@ -11,7 +11,7 @@ Only `installed` is imported when a node starts. It loads a library when the nod
     typos         similar words: the door to rapidfuzz
     words         the words of a text, and their terms
     stems         stems and stop words: the door to tantivy
-    stop_words    those in which MongoDB differs
+    stop_words    the stop words in which MongoDB differs from tantivy
     postings      the rows that have each term
     vector_index  the segments of vector indexes, and `$vectorSearch` over them
     similarity    the vectors of documents, and their scores

@@ -69,7 +69,10 @@ class Graph:
             return self._search(vector, count)
 
     def candidates_at_once(self, vector: Array, count: int) -> Array | None:
-        """Return the same. None: it would have to wait for another thread, or probably for the disk."""
+        """Return the `candidates` without blocking.
+
+        None: it would have to wait for another thread, or probably for the disk.
+        """
         if not self._is_in_memory or not self._lock.acquire(blocking=False):
             return None
         try:

@@ -23,7 +23,7 @@ KEY_BYTES: Final = 32
 """The key of a word is its bytes, zeros, and the number of its language. A longer word is analysed each time."""
 SLOT_BITS: Final = 19
 PROBES_MAX: Final = 8
-"""So words that were chosen to collide cannot make a look-up long."""
+"""With this bound, words that were chosen to collide cannot make a lookup slow."""
 ENTRIES_MAX: Final = 1 << 17
 LETTERS_MAX: Final = 4 * MIB
 """With more words or letters, the lexicon begins anew. So it takes some tens of MiB at most."""
@@ -44,7 +44,7 @@ class Forms(NamedTuple):
     """Words as they are written, folded."""
 
     text: Array
-    """The bytes of all, each with SEPARATOR behind it."""
+    """The bytes of all forms, each followed by SEPARATOR."""
     terms: Array
     hashes: Array
     """Of each form together with its term."""

@@ -38,7 +38,7 @@ SATURATION: Final = 1.2
 LENGTH_SHARE: Final = 0.75
 """BM25's k1 and b."""
 COMPARED_TERMS: Final = 8192
-"""So many are compared with a word between two pauses."""
+"""This number of terms are compared with a word between two pauses."""
 ABOVE_ALL: Final = b"\xff"
 """No UTF-8 has this byte."""
 _SENTENCE: Final = re.compile(r"(?<=[.!?])\s+")

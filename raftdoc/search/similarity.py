@@ -51,7 +51,7 @@ def prepared(matrix: Array, field: VectorField) -> Array:
 
 
 def prepared_query(elements: array[float], field: VectorField) -> Array:
-    """Return the same for one valid vector, in fewer steps."""
+    """Return one valid query vector as `prepared` does, but faster."""
     vector = np.frombuffer(elements, np.float32)
     if field.similarity != "cosine":
         return vector

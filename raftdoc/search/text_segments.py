@@ -223,7 +223,7 @@ class TextSegment:
 
     @property
     def joining_bytes(self) -> int:
-        """The memory that it adds to `write_joined`."""
+        """The memory that this segment adds to `write_joined`."""
         return _joining_bytes(len(self._rows), len(self._terms), [self.forms])
 
     def as_part(self, new_rows: Array) -> Part:

@@ -166,7 +166,7 @@ class _Vectors:
         """The last argument of `findable`, and its result. Threads replace both at once."""
 
     def findable(self, live: bytes) -> _Flagged:
-        """Return the live rows that have a vector. Searches share the result until a row dies, so none changes it."""
+        """Return the live rows that have a vector. Searches share the result, so no caller may change it."""
         if (last := self._last) is None or last[0] is not live:
             last = self._last = live, _Flagged.of(np.frombuffer(live, bool) & self._is_valid)
         return last[1]

@@ -144,7 +144,7 @@ class Words:
         return terms
 
     def analysed(self, word: str) -> str:
-        """Return what `term_of` does, and do not keep it."""
+        """Return the term of a word as `term_of` does, without caching it."""
         lower = folded(
             word.translate(_TURKISH_CAPITALS) if self._language == "turkish" else word, keeps_diacritics=True
         )

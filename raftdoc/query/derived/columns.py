@@ -1,4 +1,4 @@
-"""The columns that a node keeps of a collection, and the marks that keep them true. `raftdoc.columns` makes them.
+"""The columns that a node keeps of a collection, and the marks that keep them current. `raftdoc.columns` makes them.
 
 Columns have no definition, so apply cannot know of them in advance. A query asks for notes, from any thread, and apply
 notes the written ids from then on. It stops when many were written and no query has asked again.
@@ -14,9 +14,9 @@ from raftdoc.query.derived.marks import Mark
 
 LAG_MIN: Final = 1000
 LAG_MAX: Final = 50_000
-"""The loop frees the marks of so many ids at once."""
+"""The event loop may have to free the marks of this number of ids at once."""
 LAG_SHARE: Final = 4
-"""To read one in so many documents by their ids takes as long as to make the columns again."""
+"""Reading 1/LAG_SHARE of the documents by their ids takes as long as rebuilding the columns."""
 
 
 def lag_max(document_count: int) -> int:
@@ -35,13 +35,13 @@ class KeptColumns:
     noted_until: int = 0
     """Apply notes ids while the position of the newest mark is below this one."""
     missed_cost: float = 0.0
-    """What the queries have cost that columns would have served, since columns were last used."""
+    """The total cost of the queries that columns could have served, since columns were last used."""
     refusals: dict[str, int] = field(default_factory=dict)
     """Paths whose columns did not fit, and how many more queries do not try them."""
 
 
 class ColumnNotes(NamedTuple):
-    """One state of a collection. Nothing of it is replicated or stored."""
+    """One state of a collection. It is neither replicated nor stored."""
 
     kept: KeptColumns
     mark: Mark
@@ -55,7 +55,7 @@ class ColumnNotes(NamedTuple):
         kept, mark = self
         if mark.position < kept.noted_until:
             return ColumnNotes(kept, mark.after([key[len(prefix) :] for key in written_keys if key.startswith(prefix)]))
-        # Safety: a reader must learn of the gap before it can get the mark behind it.
+        # Safety: a reader must learn of the gap before it can get the mark after the gap.
         kept.noted_from = mark.position + 1
         if kept.held:
             kept.held = {}
@@ -71,7 +71,7 @@ class ColumnsView(NamedTuple):
     """The ids whose documents a transaction, or the return to an earlier state, has changed over the snapshot."""
 
     def ask_for_notes(self, document_count: int) -> None:
-        """Make apply note the next writes. One that it has missed meanwhile costs the next query a new build."""
+        """Make apply note the next writes. If apply has missed one meanwhile, the next query rebuilds the columns."""
         self.kept.noted_until = max(self.kept.noted_until, self.mark.position + lag_max(document_count))
 
     def lag(self, mark: Mark) -> int | None:

@@ -50,7 +50,7 @@ class CombiningLibrary(Library, Protocol):
         """Return about the most memory that `combine` takes for the segments of these searchers."""
 
     def combine(self, sources: Sequence[tuple[object, Sequence[int]]], folder: str) -> Iterator[None]:
-        """Write one segment of several into an empty folder. Yield pauses.
+        """Merge several segments into a new one in an empty folder. Yield pauses.
 
         A source is a searcher, and the new number of each of its rows. These ascend; -1 leaves a row out.
         """

@@ -112,7 +112,7 @@ _CENTURY_TURN: Final = 70
 
 @cache
 def _pieces() -> tuple[re.Pattern[str], ...]:
-    """Return the forms as patterns. They take 10 ms to compile, which the start of a node does without."""
+    """Return the forms as patterns. They are compiled on first use, which saves 10 ms at the start of a node."""
     return tuple(re.compile(form, re.ASCII) for form in _FORMS)
 
 

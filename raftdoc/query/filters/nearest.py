@@ -64,13 +64,13 @@ def _count(spec: dict[str, Any], name: str, least: int, pointer: str) -> int:
 
 
 def parse_query_vector(spec: dict[str, Any], pointer: str) -> array[float]:
-    """Return the vector of the same object. Raises InvalidQuery if it is not valid."""
+    """Return the `queryVector` of a `$vectorSearch`. Raises InvalidQuery if it is not valid."""
     value, pointer = spec["queryVector"], f"{pointer}/queryVector"
     vector = floats_of(value)
     if vector is None:
         detail = f"queryVector must be an array of numbers or a binary vector, not {shown(value)}"
         raise fault(detail, pointer, TYPE_MISMATCH)
-    # No comparison with NaN holds. No element is larger than the length, which is much quicker to get.
+    # No comparison with NaN holds. No element exceeds the vector's norm, which is much faster to compute.
     if not hypot(*vector) < ELEMENT_MAX and not all(map(ELEMENT_MAX.__gt__, map(abs, vector))):
         wrong = next(each for each in vector if not abs(each) < ELEMENT_MAX)
         detail = f"the elements of queryVector must be between -{ELEMENT_MAX:g} and {ELEMENT_MAX:g}, not {wrong:g}"

@@ -40,7 +40,7 @@ POLYGON_VERTICES_MAX: Final = 20_000
 """The vertices of all polygons that one document has in one index. To check them takes about 0.5 s at apply."""
 STEP_US: Final = 1
 POINT_US: Final = 3
-"""The time of one step in the check of a polygon, and that to read a point of another shape."""
+"""The time of one step in the check of a polygon, and the time to read a point of any other shape."""
 
 INVALID_OPTIONS: Final = 72
 OUT_OF_BOUNDS: Final = 13027

@@ -53,7 +53,7 @@ class DocumentWork:
     ) -> None:
         """Begin with a document of this size. None: there is no limit, except those of an old cluster version."""
         self.take_time = take_time
-        """Gets the microseconds of work that the size of a document does not foretell. It may raise to end the work."""
+        """Gets the microseconds of work that the size of a document does not predict. It may raise to end the work."""
         self._is_large = level >= LARGE_LEVEL
         if byte_count is None:
             self._left = self._share = self._values_left = self._bytes_left = UNBOUNDED

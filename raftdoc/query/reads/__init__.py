@@ -4,7 +4,7 @@
     prepared      a request as plain values, for another node
     answers       the work of each request
     selection     the documents that a request selects
-    columnar      where a read that would examine many documents turns to columns
+    columnar      whether a read that would examine many documents uses columns
     derived_search  how a request reads from a derived index; `text_search` does so for `$text`
     ranked_search   does so for `$search`
     vector_search   does so for `$vectorSearch`

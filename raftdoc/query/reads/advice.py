@@ -28,7 +28,7 @@ from raftdoc.query.reader import DocumentReader
 
 SAMPLE: Final = 1024
 SAMPLE_STARTS: Final = 16
-"""A sample is taken from so many positions of a collection: documents that came together are alike."""
+"""A sample is taken from this number of places in a collection: documents that were written together are alike."""
 SAMPLE_BYTES_MAX: Final = 8 * MIB
 PASSED_OVER_MAX: Final = 32
 """Behind each position, this many documents more are passed over than behind the one before: values may repeat with the

@@ -1,4 +1,4 @@
-"""Where a read that would examine many documents turns to columns. `raftdoc.columns` implements `Columns`.
+"""Decides whether a read that would examine many documents uses columns. `raftdoc.columns` implements `Columns`.
 
 Each attempt can return None. The read then takes its plan, as if there were no columns.
 """
@@ -22,13 +22,13 @@ from raftdoc.query.stages.sort import SortStage
 from raftdoc.query.stages.stage import Stage
 
 COST_SHARE: Final = 50
-"""A pass over the columns of so many documents costs about as much as one document that is read and tested."""
+"""A pass over the columns of this number of documents costs about as much as reading and testing one document."""
 COST_MIN: Final = 500
-"""To begin a read over columns costs about as much."""
+"""The fixed cost of a read over columns, in the units of `Plan.cost`."""
 PROBE_DOCUMENTS: Final = 256
-"""A scan tests so many documents before it judges how many match."""
+"""A scan tests this number of documents before it estimates the share that matches."""
 MATCH_SHARE: Final = 3
-"""If more than one in so many documents match, a scan is faster than to fetch them."""
+"""If more than 1/MATCH_SHARE of the documents match, scanning is faster than fetching the matches by id."""
 
 
 class Computed(NamedTuple):
@@ -58,12 +58,12 @@ class Columns(Protocol):
         """Return batches that have each of the `elements_at` a path of the matches at least once."""
 
     def chosen(self, scan: Scan, stages: Sequence[Stage], after: bytes = b"") -> Generator[None, None, Rows | None]:
-        """Return matches behind an id key, in the order of their ids: at least those that the stages need."""
+        """Return matches after an id key, in the order of their ids: at least those that the stages need."""
 
     def computed(
         self, scan: Scan, stages: Sequence[Stage], *, is_shard: bool = False
     ) -> Generator[None, None, Computed | None]:
-        """Do the first stages, if one of the stages groups or counts. That is the last one if it `is_shard`."""
+        """Run the first stages, if one of the stages groups or counts. With `is_shard`, that is the last stage."""
 
 
 class Scan(NamedTuple):

@@ -51,7 +51,7 @@ class Head:
 
     @property
     def stages(self) -> tuple[Stage, ...]:
-        """All stages behind the filter."""
+        """All stages after the filter."""
         row_count = None if self.limit is None else min(self.skip + self.limit, INTEGER_MAX)
         return (
             *([] if self.sort is None else [SortStage(self.sort, "/sort", row_count)]),
@@ -189,7 +189,7 @@ class HeadRun:
         return self._output_of_columns(scan), Pipeline(())
 
     def scan(self) -> Scan | None:
-        """Return the read for columns. None: it keeps to its plan."""
+        """Return the read for columns. None: the read uses its plan."""
         if self._ends is not None or (self.wanted.row_count is not None and self.plans.chosen.sort != "memory"):
             return None
         return scan_for(self.plans, self._query, self._reader, self._context, self.counters)

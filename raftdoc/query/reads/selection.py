@@ -110,7 +110,7 @@ def plans_for(
 def scan_for(
     plans: Plans, query: Selection, reader: DocumentReader, context: Context, counters: Counters
 ) -> Scan | None:
-    """Return the read for columns. None: it keeps to its plan."""
+    """Return the read for columns. None: the read uses its plan."""
     if plans.search is not None or query.hint is not None or query.require_index:
         return None
     return scan_of(plans.chosen, query.filter, reader, context, counters)

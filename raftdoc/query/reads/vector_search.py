@@ -101,7 +101,7 @@ class VectorRead:
     def _begun(
         self, neighbours: Iterator[Neighbour | None], budget: Budget
     ) -> Generator[None, None, Iterator[Neighbour]]:
-        """Return the neighbours. On the event loop, take at once as many as a search needs if they all match."""
+        """Return the neighbours. On the event loop, fetch the first `limit` of them at once."""
         first: list[Neighbour] = []
         for each in neighbours if budget.on_loop else ():
             if each is None:
@@ -147,11 +147,11 @@ def _rows_of_keys(nearest: list[Neighbour], counters: Counters) -> Rows:
 
 
 def without_vector(name: str, body: bytes) -> Document:
-    """Return a document that has a vector in a member. An empty array may take its place, which is much quicker."""
+    """Decode a document without the vector in a member, which is much faster. The member may be an empty array."""
     opening = encode_json(name) + b":["
     if (start := body.find(opening)) >= 0:
         start += len(opening)
-        # The first member with this name may be an inner one. Then the text is no JSON, or still has the vector.
+        # The first member with this name may be an inner one. Then the text is not valid JSON, or still has the vector.
         with suppress(orjson.JSONDecodeError):
             document: Document = orjson.loads(body[:start] + body[body.find(b"]", start) :])
             if document.get(name) == []:

@@ -310,7 +310,7 @@ def _number(run: HeadRun) -> Iterator[Row | None]:
 
 
 def _with_lowest_keys(sample: Rows, document_count: int, context: Context) -> Iterator[Row | None]:
-    """Yield a sample with the merge keys that the lowest ones of `_sampled` would have, among so many documents."""
+    """Yield a sample with the merge keys that the lowest ones of `_sampled` would have, among `document_count` rows."""
     log_above = 0.0
     for row in sample:
         if row is None:

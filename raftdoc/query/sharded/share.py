@@ -55,7 +55,7 @@ class ShareAnswer(NamedTuple):
     more: Rest | Bookmark | None = None
     """The chunks after `chunks`, instead of documents. The merge needs them on its own node."""
     epoch: int = 0
-    """Tells the collection from others that have had its name. 0 below cluster version 3."""
+    """Distinguishes the collection from others that have had its name. 0 below cluster version 3."""
 
 
 def plain_answer(answer: ShareAnswer) -> Sequence[Any]:

@@ -210,7 +210,7 @@ def rested(documents: Iterable[Document | None]) -> Items:
 
 
 def is_large(document: Document) -> bool:
-    """Return whether a document has so many values that going through them counts as work."""
+    """Return whether a document has enough values that going through them counts as work."""
     left = PAUSE_VALUES
     waiting: list[Value] = [document]
     for value in waiting:

@@ -95,7 +95,7 @@ def with_arguments(stages: Sequence[Stage], specs: Sequence[Value], setting: Set
 
 
 def before_stages(stage: Stage, later: Sequence[Value]) -> Stage:
-    """Return the first stage of a `$vectorSearch`, with what the specifications of the later ones tell about it."""
+    """Return the first stage of a `$vectorSearch`, annotated with the fields that the later stages need."""
     match = cast(Match, stage)
     nearest, own = cast(And, match.filter.root).children
     search = cast(Nearest, nearest).search
@@ -105,7 +105,10 @@ def before_stages(stage: Stage, later: Sequence[Value]) -> Stage:
 
 
 def _needs(specs: Sequence[Value], name: str) -> Needs:
-    """Return what valid stages need, as far as they surely drop the rest, and read only metadata until then."""
+    """Return what the later stages need.
+
+    It is "all" unless they read only metadata before a `$project` drops the rest.
+    """
     for spec in specs:
         ((stage, members),) = spec.items()
         if stage not in ("$project", "$set", "$addFields") or any(path.startswith(f"{name}.") for path in members):
