@@ -11,7 +11,7 @@
     rpc_handlers           the table that says which code does which RPC
     components             builds the objects of the folders below
     backups                schedules and restores
-    resharding             gives a database other shards while it serves
+    resharding             splits a database into new shards while it serves
     catalog                creates, renames and drops databases
     shards                 operations that need several shards
     operations             the progress of long operations

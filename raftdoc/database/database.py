@@ -141,7 +141,7 @@ class Database(Store):
         return self.components.status.readiness()
 
     def node_readiness(self) -> list[str]:
-        """Return why this process, or else another of its node, is not ready. A rolling restart has to wait for all."""
+        """Return why this process, or another process of its node, is not ready. A rolling restart waits for all."""
         return self.readiness() or [f"process {id} is not ready" for id in self.components.status.unready_processes]
 
     def cursor_key(self) -> CursorKey:

@@ -44,7 +44,7 @@ class SplitInfo(NamedTuple):
     parts: int | None
     """The number of new shards. None: it was cancelled."""
     detail: str
-    """Why it began by itself, what it waits for, or why it was cancelled."""
+    """Why it began automatically, what it waits for, or why it was cancelled."""
     done: int | None = None
     """The documents that the new shards have, of `total`. None: nothing is being copied, or a group does not answer."""
     total: int | None = None
@@ -63,9 +63,9 @@ class DatabaseInfo(NamedTuple):
     split: SplitInfo | None = None
     """None: it was never split."""
     layout: int = 0
-    """How often it was split."""
+    """The number of splits so far."""
     is_auto: bool = False
-    """Whether it gets more shards by itself."""
+    """Whether it is split automatically as it grows."""
 
 
 class IndexStatus(NamedTuple):

@@ -66,7 +66,7 @@ class RequestStatuses:
     async def get(self, request: Request, database: str | None, key: str, next_layout: int = 0) -> RequestStatus:
         """Return the outcome of the write with this idempotency key; without a database, of a write to the catalog.
 
-        With `next_layout`, only what the group did before that layout began is asked for.
+        With `next_layout`, report only what the group did before that layout began.
 
         Only the sender of the write gets it, and callers that may read everything.
 

@@ -313,7 +313,7 @@ class Store:
         try:
             feed_batch = await self._dispatcher.do(FOLLOW, request, database, scope, since, wait_ms)
         except (DatabaseReplaced, InvalidRequest):
-            # The token or the end may be of a database that got the name, or other shards, while this node was away.
+            # The token or the end may be of a database that was renamed or split while this node was away.
             now = await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
             if known is not None and (now.group, now.layout) == (known.group, known.layout):
                 raise

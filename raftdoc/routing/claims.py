@@ -47,7 +47,7 @@ class Want(NamedTuple):
 
 
 class Shards(NamedTuple):
-    """The way to the shards of one database."""
+    """How to reach the shards of one database."""
 
     locate: Callable[[int], GroupId]
     """Returns the shard of a hash."""
@@ -61,7 +61,10 @@ class NotNow(Exception):
 
 
 def wants_of(group: GroupId, refusal: Outcome, positions: Sequence[int] = (0,)) -> list[Want]:
-    """Return what a command lacks that was refused as `unclaimed`. `positions` are those of the writes of a PREPARE."""
+    """Return the keys for which a command was refused as `unclaimed`.
+
+    `positions` are those of the writes of a PREPARE.
+    """
     return [
         Want(group, table, key, owner, is_shared, positions[step])
         for fields, is_shared, step, holdings in refusal.data["needs"]
@@ -83,7 +86,7 @@ class Claimer:
         """By claim key. Invariant: those of all shards but one are in `handed_over`."""
         self._was_refused = False
         self._now_ms = 0
-        """The log time that updates take for the present. 0: that of their entry, as long as the permits suffice."""
+        """The log time that updates use as the current time. 0: that of their entry, as long as the permits suffice."""
         self.handed_over: set[Holding] = set()
         """Safety: a transaction may commit only if its votes say that documents give up these keys."""
 
@@ -93,7 +96,7 @@ class Claimer:
         return commands.permitted(command, self._ticket, granted, taken, self._now_ms) if granted or taken else command
 
     def forget_duplicates(self) -> None:
-        """Have them looked for again, because time has passed."""
+        """Forget the duplicates that were found, because their documents may have changed since."""
         self._taken.clear()
         self._was_refused, self._now_ms = False, 0
 
@@ -119,7 +122,7 @@ class Claimer:
         `given_up` has the keys that other writes of the same transaction free, with the positions of these writes.
 
         Raises:
-            NotNow: see there.
+            NotNow: the ticket has ended, a shard lacks the index, or another write is taking a key.
         """
         for refusal in refusals:
             if refusal.data["is_over"]:
@@ -184,7 +187,7 @@ class Claimer:
         return Take(want.key, want.owner, cleared, beside)
 
     async def _take(self, takes: Mapping[Want, Take]) -> dict[Want, list[Listed]]:
-        """Have documents listed. Return those that are not, with the entries that are in their way."""
+        """List documents in their claims. Return the refused ones, with the entries that are in their way."""
         self._ticket = self._ticket or self._new_ticket(0)
         blocked: dict[Want, list[Listed]] = {}
         by_shard: dict[tuple[GroupId, TableRef, bool], list[Want]] = {}
@@ -237,7 +240,7 @@ async def _in_chunks(items: Mapping[S, Sequence[T]], act: Callable[[S, Sequence[
 
 
 def _chunks(items: Mapping[S, Sequence[T]]) -> Iterator[tuple[S, Sequence[T]]]:
-    """Yield the first chunk of each scope, then the second one, and so on: so all shards work at once."""
+    """Yield the first chunk of each scope, then the second one, and so on. So all shards work at once."""
     for start in range(0, max(map(len, items.values()), default=0), KEYS_PER_COMMAND):
         for scope, some in items.items():
             if start < len(some):

@@ -44,7 +44,7 @@ class Directory:
         self.layouts: dict[GroupId, int] = {}
         """Of the shards that a split has made: the number of their layout."""
         self.resharded: frozenset[str] = frozenset()
-        """The names of the databases that are being split, or were, or may be by themselves."""
+        """The names of the databases that are being split, were split, or have automatic splits on."""
         self.is_current = False
         """Whether the catalog of this process was ever as new as the cluster's. Before that, a restart may have
         taken it back in time, and nothing may be dropped because of it."""
@@ -93,11 +93,11 @@ class Directory:
         return replica.core.configuration.is_voter(self._node.node) or self._node.level < CALLS_SINCE
 
     def refresh(self, changed: Collection[GroupId]) -> None:
-        """Update what depends on the catalog and on the hosted groups, of which only these have changed."""
+        """Update what depends on the catalog and on the hosted groups. Only the `changed` groups differ."""
         # A new node does not know yet what the others do.
         self.access_number = self.catalog.access.number
         self.is_open = not self.catalog.access.users and (self.is_current or self.catalog.cluster_id is not None)
-        # First all that is outdated: a name may have passed from one group to another.
+        # Remove all outdated records first: a name may have passed from one group to another.
         for group in changed:
             if (before := self._records.pop(group, None)) is not None:
                 self._routes.pop(before.name, None)
@@ -155,7 +155,7 @@ class Directory:
 
         Raises:
             NotFound: the request is bound to another database.
-            Resharded: an earlier attempt under its key may have been done in the shards before this one.
+            Resharded: an earlier attempt under its key may have been applied in the shards of an earlier layout.
         """
         if request.bound_to is not None:
             # The request may have been bound before a split made the group.

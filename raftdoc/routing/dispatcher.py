@@ -322,7 +322,7 @@ class RpcDispatcher:
                 self._leaders.learn(group, request.leader)
 
     def _is_divided(self, request: Request, database: str) -> bool:
-        """Return whether a request goes by the shards of a database that had one group once."""
+        """Return whether a request is routed by the shards of a database that began as one group."""
         if request.shard is None or request.is_undivided or database not in self._directory.resharded:
             return False
         record = self._directory.database(database)

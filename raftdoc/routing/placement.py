@@ -183,7 +183,7 @@ class Placements:
         return record
 
     async def in_newest(self, request: Request, database: str, act: Callable[[], Awaitable[T]]) -> T:
-        """Do an operation. Do it again if its database has other shards, or is gone and another one has the name.
+        """Do an operation. Repeat it if its database was split, or is gone and another one has the name.
 
         This node may have been away while the database was deleted and created again.
         """
@@ -217,7 +217,7 @@ class Placements:
         return known is not None and now is not None and now.group == known.group and now.layout > known.layout
 
     async def after_split(self, database: str, known: DatabaseRecord | None, deadline_ns: int) -> DatabaseRecord:
-        """Return the record of a database, after a group has refused what went by the record `known`.
+        """Return the record of a database, after a group has refused a request that was routed by `known`.
 
         Raises:
             NotFound: there is no such database any more.

@@ -98,7 +98,7 @@ class Request:
     layout: int | None = None
     """The layout in which its key was looked for: no command of it may go to the shards of a later one. None: any."""
     is_undivided: bool = False
-    """Another node has sent it to `shard` as to the only group of the database."""
+    """Another node has sent it to `shard`, believing that this is the only group of the database."""
     attempt: str | None = None
     """The attempt at a restore that must have the database, or nothing is written: see `statemachine.fencing`."""
     lease: tuple[str, int] | None = None

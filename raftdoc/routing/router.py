@@ -62,7 +62,7 @@ TICKET_MS = 2 * TRANSACTION_MS
 """How long permits last: as long as the largest transaction may take."""
 
 Gone: TypeAlias = Callable[[GroupId, RaftdocError], Awaitable[Outcome]]
-"""Finishes a write to a group whose database does not exist any more, or has other shards now."""
+"""Finishes a write to a group whose database does not exist any more, or has been split."""
 Beginning: TypeAlias = RaftdocError | Outcome | list[Want]
 """How a write has begun: with an error, with a refusal for lack of permits, or with the keys to claim ahead."""
 
@@ -82,7 +82,7 @@ async def _claim(claimer: Claimer, group: GroupId, lack: Outcome | list[Want]) -
 
 
 def is_gone(error: RaftdocError) -> bool:
-    """Return whether an error may say that a request went by an outdated record of its database."""
+    """Return whether an error may say that a request was routed by an outdated record of its database."""
     return isinstance(error, Resharded | Moved) or (isinstance(error, NotFound) and error.what == "database")
 
 
@@ -342,7 +342,7 @@ class Router:
         return Claimer(self.shards_of(group, deadline_ns), self._new_ticket)
 
     def shards_of(self, group: GroupId, deadline_ns: int) -> Shards:
-        """Return the way to the claims in the database of a group."""
+        """Return how to reach the claims in the database of a group."""
 
         def locate(id_hash: int) -> GroupId:
             record = self._directory.owner_of(group)

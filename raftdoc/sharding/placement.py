@@ -47,7 +47,7 @@ def choose_all(
 ) -> list[tuple[tuple[NodeId, ...], NodeId]]:
     """Return where each of several new groups belongs, and which node is to lead it; nothing, if no node is alive.
 
-    `present` are the nodes that have the data now. If too few others are up, those that are down keep their part.
+    `present` are the nodes that have the data now. If too few others are up, those that are down still get replicas.
     """
     chosen = []
     loads, led = view.loads(), Counter([group.leader for group in view.groups])

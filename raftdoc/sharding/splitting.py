@@ -15,7 +15,7 @@ CORE = 1_000_000
 def need_of_shards(view: View, shards: Collection[GroupId]) -> tuple[int, str] | None:
     """Return how many shards a database should have in the place of these, and why. None: it has enough.
 
-    A busy shard is split only while some nodes lead none of them. So one hot document cannot double them for ever.
+    A busy shard is split only while there are fewer shards than nodes. So one hot document cannot double them for ever.
     """
     count, wanted = len(shards), min(2 * len(shards), SHARDS_MAX)
     groups = [group for group in view.groups if group.group in shards]

@@ -14,7 +14,7 @@ same, then it is removed. removed: for good, ids are never used again."""
 
 
 ROOM: Final = 3
-"""A replica only goes where so many times its bytes are free."""
+"""A replica only goes to a node whose free space is at least this multiple of its size."""
 
 
 class Load(NamedTuple):

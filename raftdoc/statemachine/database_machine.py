@@ -585,7 +585,7 @@ class DatabaseMachine:
         return stored
 
     def nears(self) -> dict[str, str]:
-        """Return the option `near` of each collection that has one; in a retired shard, that had one."""
+        """Return the option `near` of each collection that has one; in a retired shard, as it was at the switch."""
         own = self.participation
         if own.stage == Stage.RETIRED:
             infos = [each.info for each in decode_inventory(self.inventory(own.layout - 1))]
@@ -595,7 +595,7 @@ class DatabaseMachine:
     def export(self, position: int) -> Export | None:
         """Return the current state, for the copy of a split. The caller has to close it.
 
-        None: the change log lacks changes behind this position.
+        None: the change log lacks changes after this position.
         """
         if self._log is None or position < self._log.first:
             return None

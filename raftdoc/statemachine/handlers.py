@@ -84,7 +84,7 @@ def _refuse(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def _staging(handler: DatabaseHandler) -> DatabaseHandler:
-    """Wrap the handler of a command that changes the locks or the stage, so the next one finds the right ones."""
+    """Wrap the handler of a command that changes the locks or the stage, so that the next gets the right handlers."""
 
     def handle(target: DatabaseSlice, command: Command) -> Outcome:
         try:
@@ -286,6 +286,6 @@ _FROZEN_SHARD: Final = _only(_IN_EVERY_STAGE | _WITH_LOCKS_ELSEWHERE, _SHARD, re
     Op.PREPARE: retiring.refuse_to_prepare
 }
 _TAKEN_OVER: Final = DEFINING_OPS | {Op.TAKE_LEASE, Op.SET_CHANGES}
-"""What changes that which new shards get from the primary shard."""
+"""The ops that change the state which new shards copy from the primary shard."""
 _FROZEN_PRIMARY: Final = _only(_PRIMARY.keys() - _TAKEN_OVER, _PRIMARY, retiring.refuse_frozen)
 _RETIRED: Final = _only(_IN_EVERY_STAGE, _SHARD, retiring.refuse_retired)

@@ -4,7 +4,7 @@
     META "piece N"  -> bytes of the command
 
 A group keeps the pieces of one command. They are replicated state, so they survive restarts and are in snapshots. They
-have no effect until an ASSEMBLE follows, which is applied as the command that they spell, under that one's idempotency
+have no effect until an ASSEMBLE follows, which is applied as the reassembled command, under that command's idempotency
 key. If none follows, the next large command removes them, or a SWEEP does.
 
 A copy of the whole command takes tens of milliseconds, and a write waits for all entries before it. So the work is
@@ -61,7 +61,10 @@ def add(staged: Staged, number: int, piece: bytes, command_bytes: int) -> None:
 
 
 def assembled(staged: Staged, assemble: Command) -> Command:
-    """Remove the pieces, and return their command at the version of an ASSEMBLE. If some lack, return the ASSEMBLE."""
+    """Remove the pieces, and return their command at the version of an ASSEMBLE.
+
+    If some are missing, return ASSEMBLE.
+    """
     _, level, _, byte_count = assemble
     kept = _summary(staged, staged.keys)
     if kept.byte_count != byte_count:

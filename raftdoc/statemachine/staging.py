@@ -52,7 +52,7 @@ LONG_KEYS_BYTES_MAX: Final = MIB
 
 _CHECK_BYTES: Final = 8
 _COPIED_BYTES_MAX: Final = 64 * KIB
-"""A longer value is not copied behind its key for the digest. The copy would take several times as long as the hash."""
+"""A longer value is not appended to its key for the digest. The copy would take several times as long as the hash."""
 
 
 @dataclass(slots=True)

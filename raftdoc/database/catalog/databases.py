@@ -25,7 +25,7 @@ from raftdoc.statemachine.outcome import Outcome
 
 GROUPS_PER_SPARE: Final = 128
 SPARE_NS: Final = 5 * NS_PER_S
-"""For so many groups of the cluster, one more place is chosen ahead; and for how long that choice holds."""
+"""One spare placement is chosen ahead for every GROUPS_PER_SPARE groups of the cluster. It is valid for SPARE_NS."""
 
 
 class Catalog:
@@ -49,7 +49,7 @@ class Catalog:
         self._spare: list[tuple[tuple[NodeId, ...], NodeId]] = []
         self._spare_nodes: list[NodeView] = []
         self._spare_ns = 0
-        """Places for the next groups, the state of the nodes for which they were chosen, and when that was."""
+        """Placements for the next groups, the state of the nodes for which they were chosen, and when that was."""
 
     async def create(self, request: Request, name: str, options: dict[str, object]) -> tuple[Outcome, DatabaseInfo]:
         """Create a database and wait until it accepts writes. The result is not `created` if it existed with the same
@@ -122,7 +122,7 @@ class Catalog:
         return self._choose(group_count)
 
     def _choose(self, group_count: int) -> list[tuple[tuple[NodeId, ...], NodeId]]:
-        """Return the places of new groups. A choice looks at every group, so a large cluster makes some ahead."""
+        """Return the placements of new groups. Choosing scans all groups, so a large cluster chooses spares too."""
         nodes = [node._replace(free_bytes=node.free_bytes and 1) for node in self._views.nodes().values()]
         now_ns = self._node.clock.now_ns() if len(self._directory.catalog.groups) >= GROUPS_PER_SPARE else 0
         if len(self._spare) < group_count or nodes != self._spare_nodes or not 0 <= now_ns - self._spare_ns < SPARE_NS:

@@ -277,7 +277,7 @@ class Janitor:
 
 
 def _led(replicas: list[Replica]) -> Iterator[tuple[Replica, DatabaseMachine]]:
-    """Yield the groups of databases that this node leads by the time that each is reached."""
+    """Yield the groups of databases that this node leads. Leadership is checked just before each is yielded."""
     for replica in replicas:
         if replica.is_leader and isinstance(replica.machine, DatabaseMachine):
             yield replica, replica.machine

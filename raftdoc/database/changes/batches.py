@@ -170,7 +170,8 @@ def read_batch(
 ) -> Generator[Batch | None, None, None]:
     """Yield None at pauses, then what follows `start`: nothing where there is no more yet.
 
-    `documents` are needed within a snapshot. It leaves out those of `head_start`, and reports their changes.
+    `documents` are needed within a snapshot. The snapshot leaves out the documents of `head_start`, and reports their
+    changes.
 
     Raises:
         Compacted: what follows is no longer there.
@@ -306,7 +307,7 @@ class _Writer:
             Compacted: the documents would be missing under the new name, and the snapshot is past it.
         """
         old, new, reached = change.collection, change.new_name, watermark[0]
-        # Each shard has a watermark of its own, so no one event would be right for all.
+        # Each shard has a watermark of its own, so no single event would be right for all shards.
         operation, is_alone = None, not self._scope.subject.shard_count
         if is_alone and (self._scope.collection == old or (old < reached and new < reached)):
             operation = "rename"

@@ -70,7 +70,7 @@ def _lacks(replica: Replica, reached: Reached) -> bool:
 
 
 def _check_serves(request: Request, replica: Replica, *, drains: bool) -> None:
-    """Keep a feed from waiting for changes, or from ending its snapshot, where the documents are no longer."""
+    """Keep a feed from waiting, or from ending its snapshot, in a group that has lost its documents to a split."""
     if not drains:
         check_layout(request, replica)
 
@@ -129,7 +129,7 @@ class Feeds:
     ) -> FeedBatch:
         """Return what comes next in a feed: nothing, if nothing comes within the time.
 
-        `drains`: the caller knows that the group has retired, and where.
+        `drains`: the caller knows that the group has retired, and at which entry.
 
         Raises:
             Compacted: it is no longer kept, or does not show what the reader may see of it.
@@ -389,8 +389,8 @@ class Feeds:
     async def _change_log(self, replica: Replica, scope: Scope, deadline_ns: int) -> ChangeLog:
         """Return how the change log is now, with all that the feed needs.
 
-        It is switched on where it is off or only a split has it, with old documents for a feed that has a filter; and
-        once a day it is marked as used.
+        Turn the log on if it is off, or is on only for a split. A feed with a filter also needs old documents in it.
+        Once a day, mark the log as used.
         """
         while True:
             log = database_machine(replica).change_log

@@ -35,7 +35,7 @@ def _mark_at(marks: Marks, id_hash: int) -> Watermark | None:
 
 
 class HeadStart:
-    """The documents of one shard that were reported before it had them."""
+    """The documents of a new shard that the snapshot had already reported from the old shards."""
 
     def __init__(self, marks: Marks, span: HashRange, nears: Mapping[str, str]) -> None:
         """`nears` has the option `near` of the collections that have one."""

@@ -9,8 +9,8 @@ shard that it has followed. So the order is:
     3. the changes of the shard after it has followed
 
 So a `drop` waits until every shard has reported its changes of the collection, and a shard's changes of the next
-collection of that name wait for the `drop`. So it is with a `rename`. Everything else comes as soon as it is known,
-the oldest first.
+collection of that name wait for the `drop`. The same holds for a `rename`. Everything else comes as soon as it is
+known, the oldest first.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ def join(
         assert isinstance(event.reached, Reached)
         reached[number] = event.reached
         now = joint(number)
-        # The primary shard alone reports these, and the last group that is through with its documents says `ready`.
+        # The primary shard alone reports these, and the last group to finish its documents says `ready`.
         is_for_primary = event.operation in OF_THE_PRIMARY and groups[number] is not primary
         if event.operation != ALIGN and not is_for_primary and (event.operation != "ready" or now.watermark is None):
             events.append(event._replace(reached=now))

@@ -53,4 +53,4 @@ FOLLOW: Final[Kind[FeedBatch]] = Kind(
     is_patient=True,
 )
 DRAIN: Final[Kind[FeedBatch]] = replace(FOLLOW, name="drain", is_patient=False)
-"""The same for what a group did before a split."""
+"""FOLLOW for the changes that a group logged before a split."""

@@ -43,14 +43,14 @@ class Subject(NamedTuple):
     with_old: bool = False
     """Whether events carry the old document, where that is kept."""
     shard_count: int = 0
-    """For one group of a database with so many shards: the feed also reports where the shard followed the primary
+    """For one group of a sharded database: its shard count. The feed also reports where the shard followed the primary
     shard. 0: one group has everything."""
     until: tuple[tuple[GroupId, Index], ...] = ()
     """The state with which the feed ends: the indexes of an answer. None: it continues."""
     is_put_off: bool = False
     """The documents of this group come later, after those of others."""
     marks: Marks = ()
-    """What the snapshot had reported before the shards served."""
+    """What the snapshot had reported before the last split."""
 
 
 class Scope:

@@ -59,7 +59,7 @@ class Joint(NamedTuple):
     groups: tuple[Reached, ...]
     """The position in the primary shard, then in each shard."""
     marks: Marks = ()
-    """What the snapshot had reported before these shards served."""
+    """What the snapshot had reported before the last split."""
 
 
 class Holder(NamedTuple):
@@ -149,7 +149,7 @@ def joint_epoch_of(group: GroupId, created_ms: int, epochs: Iterable[bytes], lay
 
 
 def layout_of(record: DatabaseRecord, epoch: bytes) -> int:
-    """Return the layout of a database that an epoch is of; the present one if it is of none."""
+    """Return the layout of a database that an epoch belongs to, or else the present layout."""
     earlier = (
         each for each in range(record.layout) if epoch.startswith(epoch_of(record.group, record.created_ms, 0, each))
     )

@@ -34,7 +34,7 @@ HOLD_MS: Final = 250
 HOLD_MS_MAX: Final = 1000
 """It doubles with each try that fails, up to this."""
 HOLD_ROUNDS: Final = 10
-"""Where nodes have too much to do, a hold may last as long as so many rounds over the groups. It needs about four."""
+"""On overloaded nodes, a hold may last this number of round trips to the groups. A snapshot needs about four."""
 BUSY_HOLD_MS_MAX: Final = 4000
 PAUSE_S: Final = 0.1
 """The pause between two snapshots of a database, so that writes and transactions make progress. It doubles with each
@@ -75,7 +75,7 @@ class _Line:
         self.reason = "others were waiting"
         """Why the last try failed."""
         self.round_ms = 0
-        """How long it has lately taken to ask the leaders of all groups, with a read barrier in each."""
+        """How long it has recently taken to ask the leaders of all groups, with a read barrier in each."""
 
     @property
     def hold_ms(self) -> int:

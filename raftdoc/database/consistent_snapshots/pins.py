@@ -48,7 +48,7 @@ class Pins:
         return sum(map(len, self._kept.values()))
 
     def keep(self, pin: Pin, replica: Replica, keep_ms: int) -> None:
-        """Keep the present state, at most for some time."""
+        """Keep the present state for at most `keep_ms`."""
         machine = database_machine(replica)
         source, unused = machine.draft_source()
         unused.close()
@@ -78,7 +78,7 @@ class Pins:
                 kept.reader.close()
 
     def draft(self, request: Request, group: GroupId) -> Draft:
-        """Return a draft of the state that `reading` has given out. It ends with that."""
+        """Return a draft of the state that `reading` has given out. It is valid until that context ends."""
         assert request.snapshot is not None, request
         kept = self._kept.get(request.snapshot.pin, {}).get(group)
         assert kept is not None, group

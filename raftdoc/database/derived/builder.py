@@ -31,8 +31,10 @@ Steps: TypeAlias = Generator[None, None, None]
 FORMAT: Final = 2
 """The version of `SegmentRows`."""
 FLUSH_ROWS: Final = 64
-"""A read of such a delta costs about as much as its flush. Without reads, a flush waits for DELTA_MAX rows, because a
-row costs less in a larger segment."""
+"""Reading a delta of this size costs about as much as flushing it.
+
+Without reads, a flush waits for DELTA_MAX rows, because a row costs less in a larger segment.
+"""
 FLUSH_AFTER_NS: Final = 500 * NS_PER_MS
 """A shorter delta becomes a segment after this time."""
 IDLE_AFTER_NS: Final = 2000 * NS_PER_MS
@@ -149,7 +151,7 @@ class Builder:
     def _combine(
         self, folder: str, sources: Sequence[LiveSegment], id_keys: Sequence[bytes]
     ) -> Generator[None, None, tuple[bytes, int] | None]:
-        """Write a segment of others, and return as `_write` does. None: it has to be made of the documents."""
+        """Merge segments into a new one, and return as `_write` does. None: it has to be built from the documents."""
         library, searchers = self._library, [each.segment.searcher for each in sources]
         if not sources or not isinstance(library, CombiningLibrary):
             return None

@@ -37,7 +37,7 @@ MERGES_MAX: Final = 2
 """Of the unfinished jobs of a node. Merges take long, and must leave room for flushes."""
 REST_NS_MAX: Final = 500 * NS_PER_MS
 LOOK_NS: Final = 25 * NS_PER_MS
-"""How often a builder that rests looks whether a read has begun to wait for it."""
+"""How often a pausing builder checks whether a read has begun to wait for it."""
 RETRY_AFTER_NS: Final = 5 * NS_PER_S
 REPLAY_NS: Final = 60 * NS_PER_S
 """After a start, unknown files stay this long: their index may be in the part of the log that is applied again."""

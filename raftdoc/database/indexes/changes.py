@@ -122,7 +122,7 @@ class IndexChanges:
         with applied():
             status = index_of(await self._after(request, database, collection), name)
             while changes.get("prepare_unique") and status.info.definition.state == "building":
-                # Shards claim the keys of their documents first. Until then, they let some duplicates in.
+                # Shards claim the keys of their documents first. Until then, they may accept duplicates.
                 await self._wait(request, name)
                 status = index_of(await self._after(request, database, collection), name)
             if "suspended" in changes:

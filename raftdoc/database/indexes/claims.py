@@ -1,8 +1,8 @@
 """The background work of a shard's leader for unique indexes over shards: see `statemachine.claims`.
 
-It builds them, reports a failed one to the primary shard, and removes the entries of claims whose documents have lost
-their keys. Nothing depends on that removal but space. It begins when a shard has many more claims than its share of the
-index's entries, so it costs a few reads for each delete, and nothing in a collection that only grows.
+The leader builds these indexes, and reports a failed one to the primary shard. It also removes the entries of claims
+whose documents have lost their keys. That removal only frees space. It begins when a shard has many more claims than
+its share of the index's entries, so it costs a few reads for each delete, and nothing in a collection that only grows.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ LOOK_INTERVAL_NS: Final = 30 * NS_PER_S
 SURPLUS_MIN: Final = 256
 """The claims that a shard keeps beyond one and a half times its share."""
 BATCHES_PER_ROUND: Final = 8
-"""Then the builds and the expiry of the shard have their turn."""
+"""After this number of batches, the builds and the expiry of the shard have their turn."""
 
 
 @dataclass(slots=True)
@@ -45,7 +45,7 @@ class _Collecting:
 
     next_look_ns: int
     counts: dict[TableRef, int] = field(default_factory=dict)
-    """The numbers of claims that were last found to be in order."""
+    """For each table, its claims minus its index entries at the last check that found no surplus."""
     passes: dict[TableRef, bytes] = field(default_factory=dict)
     """The claim key after which each running pass continues."""
 
@@ -76,7 +76,7 @@ class ClaimKeeper:
         return bool(collecting.passes or view.failed()) or self._node.clock.now_ns() >= collecting.next_look_ns
 
     async def build(self, replica: Replica, machine: DatabaseMachine, build: Build) -> None:
-        """Do the next step of a build. Each one waits for its claims, so they cannot follow each other in the log."""
+        """Do the next step of a build. Each step waits for its claims, so the steps cannot be pipelined."""
         stop = machine.next_stop(build, documents_max=INDEX_STEP_DOCUMENTS_MAX, bytes_max=INDEX_STEP_BYTES_MAX)
         command = commands.build_index(*build.ref, build.built_to, stop)
         await self._router.write(replica.group, command, self._deadline_ns(), has_key=True)
@@ -98,7 +98,7 @@ class ClaimKeeper:
             await self._go_on(collecting, replica, machine, ref)
 
     async def _look(self, collecting: _Collecting, machine: DatabaseMachine, database: str, shard_count: int) -> None:
-        """Begin a pass over each table that has a surplus. One that has not changed needs no question."""
+        """Begin a pass over each table that has a surplus. An unchanged table needs no RPC."""
         view = machine.claims
         tables = [] if view is None else view.tables()
         known = collecting.counts = {each.ref: collecting.counts.get(each.ref, 0) for each in tables}

@@ -116,7 +116,7 @@ class Merging:
         """The number of documents to read next. It doubles while they are small."""
         self._collation = None if output.is_by_id else output.collation
         self._doubts = Counter[bytes]()
-        """How often a unique index over shards has refused each document."""
+        """For each document, how many times a unique index over shards has refused it."""
         self.index: str | None = None
         """The unique index by which documents are found; None: they are found by their ids."""
 

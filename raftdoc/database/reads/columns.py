@@ -36,7 +36,7 @@ class ColumnsLoader:
         )
         self._documents_min = settings.column_documents_min
         self.columns: Columns | None = None
-        """None: queries take the ordinary way."""
+        """None: queries run document by document."""
 
     def byte_count(self) -> int:
         """Return the memory of all columns."""

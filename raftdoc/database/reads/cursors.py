@@ -44,7 +44,7 @@ class CursorKey:
 
     @cached_property
     def _cipher(self) -> AESSIV:
-        # The library takes 10 ms to load, which the start of a node does without.
+        # Imported here, because the library would add 10 ms to the start of a node.
         from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
         return AESSIV(hmac.digest(self._secret, _PURPOSE, "sha512"))

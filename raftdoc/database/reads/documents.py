@@ -61,7 +61,7 @@ class Page(NamedTuple):
 
 
 def check_layout(request: Request, replica: Replica) -> None:
-    """Make sure that a replica has what the node that chose it expects there.
+    """Check that a replica still has the documents that the routing node expects.
 
     Raises:
         Resharded: its group has given its documents to new shards.
@@ -419,7 +419,7 @@ class Reads:
             replica.served_us += spent_ns // NS_PER_US
 
     async def _renew_age(self, request: Request, replica: Replica) -> None:
-        """Wake a quiescent group: nobody tells its replicas how old their state is. A read waits only if it has to.
+        """Wake a quiescent group, because only heartbeats renew a replica's age. Wait only if the age is too high.
 
         A replica that has been awake for an election timeout is old for another reason, and refuses at once.
         """

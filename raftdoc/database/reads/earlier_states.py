@@ -3,6 +3,8 @@
 A read undoes the changes between its snapshot and the state from which it begins. From the present state, each read of
 a transaction would undo all that others have written meanwhile. So a node keeps a state whenever a snapshot is taken or
 read. These states only save work: a read that finds none begins from the present, and gives the same answer.
+
+Unlike this cache, `consistent_snapshots.pins` keeps the one exact state that a request needs, and fails without it.
 """
 
 from __future__ import annotations
@@ -25,7 +27,10 @@ from raftdoc.storage.overlay import LentSnapshot
 
 IDLE_S: Final = 10
 KEPT_S_MAX: Final = 60
-"""A state is kept this long after its last read, and in all. It holds the write buffers of its moment in memory."""
+"""A state is kept for IDLE_S after its last read, and at most this long.
+
+It holds the write buffers of its moment in memory.
+"""
 STATES_MAX: Final = 64
 """For each replica."""
 
@@ -117,10 +122,10 @@ class EarlierStates:
 
 
 def least_useful(states: Sequence[tuple[int, int]]) -> int:
-    """Return the position of the state to forget. Each has its entry, and the time for which it was not used.
+    """Return the position of the state to forget. `states` has the log index and the idle time of each.
 
-    That is the one with the nearest neighbours, in proportion to this time. So many short transactions do not displace
-    the state of a long one that still reads. The newest state goes only if it is alone.
+    That is the state with the smallest gap between its neighbours, relative to its idle time. So a stream of short
+    transactions does not displace the state of a long one that still reads. The newest state goes only if it is alone.
     """
     indexes = [index for index, _ in states]
     gaps = [after - before for before, after in zip([indexes[0], *indexes], indexes[1:], strict=False)]

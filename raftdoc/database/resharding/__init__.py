@@ -1,4 +1,4 @@
-"""Gives a database other shards while it serves: a *split*. New shards replace all but the primary shard.
+"""Changes the number of shards of a database while it serves: a *split*. Only the primary shard is not replaced.
 
     splits        begins and cancels a split, and reports its progress
     coordinator   drives every split, on the node that leads the catalog
@@ -6,20 +6,20 @@
     reports       what a node answers about a group that takes part
     rpcs          the RPCs for that
     layouts       describes the state at the end of each earlier layout
-    cut_bulks     continues a bulk that the switch has cut in two
+    cut_bulks     continues a bulk that the switch has interrupted
     cut_changes   the same for a change by filter
 
 What the commands do is in `statemachine.resharding` and `statemachine.catalog.splits`. The steps:
 
 1. The catalog gets the new groups. They are FILLING: no request is routed to them.
 2. The coordinator copies the documents as they are stored, with their revisions, and follows the change logs of the old
-   groups. Each new shard stores how far it is, so any node can continue.
-3. When little is left, the old groups are FROZEN: writes wait, reads go on, and prepared transactions end. The rest is
-   copied, and the digests of old and new are compared. If anything fails or takes long, the writes go on, and so does
-   step 2.
+   groups. Each new shard stores its progress, so any node can continue.
+3. When little is left, the old groups are FROZEN: writes wait, reads continue, and prepared transactions end. The rest
+   is copied, and the digests of old and new are compared. If anything fails or takes long, writes resume, and the split
+   returns to step 2.
 4. The catalog commits the switch. Until here the split can be cancelled; from here on it is always finished.
-5. The old groups retire, and refuse reads and writes from then on. Only then the new ones open, and the catalog
-   routes requests to them. So at no time do two groups serve one document.
+5. The old groups retire, and refuse reads and writes from then on. Only then do the new shards open, and the catalog
+   routes requests to them. So two groups never serve one document at the same time.
 
 Retired groups stay until their idempotency records and their changes have expired. A retry finds its answer there
 (`writes.predecessors`), and a feed reads them to their end (`shards.earlier_feeds`).
@@ -28,5 +28,5 @@ Where it is decided:
 
 - whether a request begins again in the new shards: `routing.placement.Placements.is_resharded`
 - whether the switch may happen: `coordinator.SplitCoordinator._verify`
-- when a database gets more shards by itself, and whether there is room: `sharding.splitting`
+- when a database is split automatically, and whether there is room: `sharding.splitting`
 """

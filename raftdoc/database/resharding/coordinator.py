@@ -36,11 +36,11 @@ from raftdoc.statemachine.resharding.survey import Survey, differing_collection,
 log = logging.getLogger("raftdoc.database")
 
 FREEZE_MS: Final = 1000
-"""How long writes may wait for the rest of the copy and its proof. Then they go on, and the switch is tried again."""
+"""How long writes may wait for the rest of the copy and its check. Then they resume, and the switch is retried."""
 FREEZE_MS_MAX: Final = 4000
-"""It doubles with each try that takes too long, up to this: nodes may have too much to do."""
+"""FREEZE_MS doubles after each try that times out, up to this value: the nodes may be overloaded."""
 PAUSE_S: Final = 0.1
-"""The pause after a failure. After a try at the switch it doubles, so that writes get on."""
+"""The pause after a failure. It doubles after each failed switch, so that writes make progress."""
 PAUSE_S_MAX: Final = 10.0
 LOCKS_PAUSE_S: Final = 0.005
 CHORES_EVERY_NS: Final = 10 * NS_PER_S
@@ -118,7 +118,7 @@ class SplitCoordinator:
                 await asyncio.sleep(PAUSE_S)
 
     async def _copy(self, copy: Copy, failed_count: int) -> bool:
-        """Copy, and then try the switch. Return whether writes had to wait for nothing."""
+        """Copy, and then try the switch. Return whether the switch was tried and failed, which delayed writes."""
         record, ticket = copy.record, copy.record.resharding.ticket
         is_wanted = partial(self._is_in, "copying", record.group, ticket)
         await copy.tell(copy.old, commands.thaw(ticket))
@@ -158,7 +158,7 @@ class SplitCoordinator:
         return not obstacle
 
     async def _verify(self, copy: Copy, ticket: int) -> str:
-        """Make the new shards equal to the old groups, and prove it. Return what is in the way, or "".
+        """Make the new shards equal to the old groups, and prove it. Return the obstacle to the switch, or "".
 
         Raises:
             Hopeless: they differ.

@@ -1,4 +1,4 @@
-"""The copy of one split, as one coordinator does it. All its state is in the groups: this only caches their cursors."""
+"""The copy of one split, as one coordinator runs it. The groups hold all its state; `Copy` caches their cursors."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ STEP_MS: Final = 20_000
 FEW_CHANGES: Final = 256
 """The writes wait for about one step. So the switch begins after a step that had no more changes than this."""
 CHASES_MAX: Final = 8
-"""Or after so many steps that reached the end of the log: the writers are as fast as these steps."""
+"""The switch also begins after this number of steps that reached the end of the log: the copy gains no more."""
 REST_SHARE: Final = 1.0
-"""While the database is written, the scan rests so much of the time that it works."""
+"""While the database is written, the scan pauses after each step for this multiple of the step's duration."""
 REST_S_MAX: Final = 0.5
 
 
 class LookAgain(Unavailable):
-    """A group is not as the coordinator thought. Another coordinator may be at work."""
+    """A group is not in the state that the coordinator expects. Another coordinator may be at work."""
 
 
 class Hopeless(Exception):
@@ -75,7 +75,7 @@ class Copy:
         self._cursors: list[Cursor] = []
 
     async def begin(self) -> None:
-        """Have the old groups log their changes, and the new ones take copies."""
+        """Make the old groups log their changes, and the new shards accept copies."""
         logging = await self.tell(self.sources, commands.set_changes(ChangesAction.BORROW))
         positions = [end_of(outcome.entry_index) for outcome in logging]
         await fan_out(map(self._write, self.new, [commands.fill(span, positions) for span in spans(len(self.new))]))

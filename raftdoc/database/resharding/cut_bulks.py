@@ -1,7 +1,7 @@
 """Bulks across the switch of a split: the old groups have done some chunks, and the new shards do the rest.
 
 A retry has to find the same rest. So a bulk with a key first goes to the old groups again, divided as it was then. They
-repeat what they have done, and refuse the rest for good. That rest is a bulk of its own, under a derived key.
+replay the results of what they have done, and always refuse the rest. That rest is a new bulk with a derived key.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ PASSING: Final = frozenset([code for code, error in CATALOGUE.items() if error.r
 
 class _Done(NamedTuple, Generic[R]):
     results: list[R]
-    """An ordered bulk has none for the lines behind the chunk at which it stopped."""
+    """An ordered bulk has no results for the lines after the chunk at which it stopped."""
     replayed: bool = False
     time_ms: int = 0
 
@@ -58,12 +58,12 @@ class _Job(NamedTuple, Generic[R]):
     anywhere: Callable[[Request, Sequence[int]], Awaitable[_Done[R]]]
     in_group: Callable[[Request, Sequence[int]], Awaitable[_Done[R]]]
     as_decided: Callable[[Request, Sequence[int]], Awaitable[_Done[R]]]
-    """Does them as transactions, which the primary shard decides whatever the shards are."""
+    """Runs the lines as transactions. The primary shard decides those in every layout."""
     failed: Callable[[RaftdocError, int], list[R]]
 
 
 class CutBulks:
-    """The bulks of all databases. One that no split concerns goes to `ShardedBulks` as it is."""
+    """The bulks of all databases. A bulk that no split affects goes to `ShardedBulks` unchanged."""
 
     def __init__(
         self,
@@ -206,7 +206,7 @@ class CutBulks:
                 return await self._in_group(job, request, group, [lines[number] for number in numbers])
             except RaftdocError as error:
                 if group in earlier.statuses:
-                    # Safety: it has done some lines, and a result of this error could say that it has not.
+                    # Safety: the group has applied some lines, so this error must not say `not_applied`.
                     error.outcome = "unknown" if error.retryable else error.outcome
                 return _Done(job.failed(error, len(numbers)), replayed=True)
 
@@ -229,7 +229,7 @@ class CutBulks:
     async def _pieces(
         self, job: _Job[R], request: Request, lines: Sequence[int], shards: Sequence[GroupId]
     ) -> dict[GroupId, list[int]]:
-        """Return which of the lines each of the old shards has got."""
+        """Return the lines that each old shard received."""
         info = await self._primary.learn(request, job.database, job.collection, creates=False)
         near = None if info is None else info.options.get("near")
         pieces: dict[GroupId, list[int]] = {}

@@ -1,8 +1,9 @@
 """Updates and deletions by filter across the switch of a split.
 
-Each old group goes through its documents in the order of their ids. So a `Resume` of each says which documents are done
-with. The new shards do the same change, and pass over those. Without a key, the error that ends the change in the old
-groups has that progress. With a key, their records have it, also for a retry; the rest then has a derived key.
+Each old group goes through its documents in the order of their ids. So the `Resume` of each group says which documents
+it has handled. The new shards run the same change, and skip those documents. Without an idempotency key, the error that
+ends the change in the old groups carries that progress. With a key, their records hold it, so a retry finds it too. The
+rest then runs under a derived key.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from raftdoc.statemachine.outcome import OK, Outcome
 
 
 class CutChanges:
-    """The changes by filter of all databases. One that no split concerns goes to the RPC `CHANGE` as it is."""
+    """The changes by filter of all databases. A change that no split affects goes to the RPC `CHANGE` unchanged."""
 
     def __init__(
         self,
@@ -113,7 +114,10 @@ class CutChanges:
     async def _recall(
         self, request: Request, database: str, collection: str, spec: UpdateSpec, earlier: Earlier
     ) -> Changed:
-        """Return what an earlier attempt has done to one document. Only the log answers with a large document."""
+        """Return what an earlier attempt has done to one document.
+
+        A large document is only returned through the log.
+        """
         assert request.idempotency is not None
         plan, step = await self._updates.plan(request, database, collection, spec), request.in_shard(earlier.group)
         try:
@@ -183,7 +187,10 @@ def _has_only_inserted(spec: UpdateSpec, earlier: Earlier) -> bool:
 
 
 def _behind(outcome: Outcome, changed: Changed) -> Resume:
-    """Return how far a change is behind a recorded chunk. `keys` are the documents that have to be looked at again."""
+    """Return the progress of a change after a recorded chunk.
+
+    `keys` are the documents that have to be looked at again.
+    """
     resume, results = resume_of(outcome), decode_results(outcome.data["results"])
     changed.note(outcome._replace(replayed=True))
     matched, modified, refused, refusal = resume.matched or 0, resume.modified, resume.refused, resume.refusal

@@ -32,7 +32,7 @@ class GroupReports:
     async def export(
         self, request: Request, database: str, layout: int, since: Sequence[Any], shard_count: int
     ) -> Step | None:
-        """Return the step of the copy behind a cursor. None: the change log has lost what follows it.
+        """Return the step of the copy after a cursor. None: the change log has lost what follows it.
 
         Raises:
             Resharded: the group has retired from this layout.

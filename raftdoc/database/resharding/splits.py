@@ -27,7 +27,7 @@ from raftdoc.statemachine.outcome import Outcome
 
 AUTO: Final = "auto"
 SETTLING_MS: Final = 10 * 60 * 1000
-"""After a split, or one that was cancelled, the next does not begin by itself for so long: loads have to settle."""
+"""After a split ends or is cancelled, no automatic split begins for this time: the loads have to settle."""
 
 
 class Splits:
@@ -50,10 +50,10 @@ class Splits:
         self._node_groups_max = node_groups_max
 
     async def set_parts(self, request: Request, database: str, parts: object) -> Outcome:
-        """Begin to give a database so many shards, or with "auto" let it get more by itself. A number ends "auto".
+        """Start a split into `parts` shards. "auto" turns automatic splits on, and a number turns them off.
 
         Raises:
-            InvalidRequest: the number is not possible.
+            InvalidRequest: the number is not valid.
             Conflict: the database is being restored, or split into another number of shards.
             LimitReached: a node has no room, or would have too many groups.
             Unavailable: too few nodes are up.
@@ -73,7 +73,7 @@ class Splits:
         return await self._write(request, database, command)
 
     async def cancel(self, request: Request, database: str) -> Outcome:
-        """Give up the split of a database. It keeps the shards that it has.
+        """Cancel the split of a database, which keeps the shards that it has.
 
         Raises:
             Conflict: there is no split, or it has reached its switch.
@@ -94,7 +94,7 @@ class Splits:
                 await self._write(request, record.name, self._beginning(request, record, *need))
 
     async def progress(self, request: Request, database: str, split: SplitInfo | None) -> SplitInfo | None:
-        """Return the description of a split with the number of copied documents, if all groups tell it soon."""
+        """Return the description of a split with the number of copied documents, if all groups answer in time."""
         record = self._directory.database(database)
         if split is None or split.state != "copying" or record is None or record.resharding.split is None:
             return split

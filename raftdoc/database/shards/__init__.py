@@ -5,7 +5,7 @@
     pending      divides the uncommitted writes that a read is to see among the shards
     bulks        sends each shard its documents
     turns        which shard of a bulk goes first, if two of its documents have one unique key
-    capping      makes a capped collection of one that spans shards
+    capping      converts a collection that spans shards to a capped one
     feeds        merges the change feeds of all shards
     earlier_feeds   reads the feeds of the groups that a split has retired
     sizes        estimates the size of documents

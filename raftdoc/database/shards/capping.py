@@ -1,7 +1,8 @@
-"""Makes a capped collection of one that spans shards. A capped one is in the primary shard, so the documents move.
+"""Converts a collection that spans shards to a capped one. That is in the primary shard, so the documents move.
 
 They are copied into a temporary collection, which then gets the name. If that replaces the source, the source is
-compared again while it is closed, so no write is lost. No shard knows the order of all inserts: the ids stand for it.
+compared again while it is closed, so no write is lost. No shard knows the order of all inserts, so the order of the ids
+is used.
 """
 
 from __future__ import annotations
@@ -114,7 +115,7 @@ class ShardedCapping:
         return read_count
 
     async def _newest(self, own: Request, database: str, name: str, bytes_max: int) -> tuple[list[bytes], int]:
-        """Return the documents with the highest ids that fit into a cap, the lowest first; and the number of all."""
+        """Return the documents with the highest ids that fit into a cap, the lowest first, and the total count."""
         read, kept, count = parse_find(NEWEST_FIRST), list[bytes](), 0
         while True:
             page = await self._dispatcher.do(rpcs.QUERY, own, database, name, PreparedRead.of(read, find_work), None)

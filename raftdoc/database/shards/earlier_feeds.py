@@ -115,7 +115,7 @@ def _checked_epoch(record: DatabaseRecord, number: int, epoch: bytes | None, ans
 
 
 def _up_to(answer: FeedBatch, start: Reached, end: int) -> FeedBatch:
-    """Return what a group reports up to a position. The primary shard goes on behind it, in the next layout."""
+    """Return what a group reports up to a position. The primary shard continues after it, in the next layout."""
     batch = answer.batch
     if batch.reached.position < end:
         return answer
@@ -125,7 +125,7 @@ def _up_to(answer: FeedBatch, start: Reached, end: int) -> FeedBatch:
 
 
 def joint_of(groups: tuple[Reached, ...], marks: Marks = ()) -> Joint:
-    """Return the position of a feed that is so far in each group."""
+    """Return the position of a feed, given its position in each group."""
     return Joint(groups[0].position, None, None, groups, marks)
 
 

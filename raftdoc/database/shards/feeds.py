@@ -152,7 +152,7 @@ class ShardedFeeds:
     ) -> FeedBatch | Joint | None:
         """Return what a feed has to report from before the last split, or else where it is in the present shards.
 
-        None: it begins in these.
+        None: the feed begins in the present shards.
         """
         epoch, number, reached = None, record.layout, None
         if isinstance(since, bytes):

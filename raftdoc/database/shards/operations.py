@@ -455,9 +455,9 @@ def _built(on_primary: IndexStatus, in_shards: Sequence[IndexStatus | None]) -> 
 
 
 def _as_reported(built: list[IndexStatus], on_primary: Sequence[IndexStatus]) -> list[IndexStatus]:
-    """Show failures only when the primary shard knows those of unique indexes. Until then it cannot create them again.
+    """Hide the failure of a unique index until the primary shard knows it. Before that, it cannot be created again.
 
-    An index that was created together with one fails for its reason, so it waits too.
+    An index that was created together with the unique one fails with it, so its failure is hidden too.
     """
     failed = {each.info.definition.name for each in built if each.info.definition.state == "failed"}
     unknown = [each.info.definition for each in on_primary if each.info.definition.state != "failed"]
@@ -473,7 +473,7 @@ def _as_reported(built: list[IndexStatus], on_primary: Sequence[IndexStatus]) ->
 
 
 def _progress_of(answer: Changed | BaseException) -> Resume:
-    """Return how far a shard has come that is done with its share, or has retired before."""
+    """Return the progress of a shard that has finished its share, or has retired before the end."""
     if isinstance(answer, Resharded):
         return decode_progress(answer.progress)[0] if answer.progress else Resume()
     assert isinstance(answer, Changed), answer
@@ -503,7 +503,7 @@ def together_changed(
             raise answer
     modified = sum(changed.modified for changed in done)
     if errors:
-        # Unless the split has ended all shares that are not done, that is not what the request has to deal with.
+        # Any other error takes precedence: the request continues in the new shards only if the split alone stopped it.
         others = [each for each in errors if not isinstance(each, Resharded)]
         error = error_of_all(others) if others else Resharded(encode_progress(map(_progress_of, answers)))
         error.changed_before = modified + sum(each.changed_before for each in errors)

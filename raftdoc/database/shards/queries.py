@@ -565,7 +565,7 @@ class ShardedQueries:
     async def _in_pinned(
         self, request: Request, own: Request, database: str, share: Sequence[Any] | None
     ) -> AsyncIterator[DatabaseReader]:
-        """Give out the state of one group in a consistent snapshot, after its pending writes. `own` names the group."""
+        """Yield the state of one group in a consistent snapshot, after its pending writes. `own` names the group."""
         assert own.shard is not None, database
         pins = self._snapshots.pins
         with pins.reading(own, own.shard) as pinned:

@@ -22,7 +22,7 @@ def turns_of(
     ids: Sequence[DocumentId],
     bodies: Sequence[bytes],
 ) -> list[Sequence[GroupId]]:
-    """Return the shards in lists that follow each other. `bodies` is empty at each line that is no insert."""
+    """Return the shards in rounds, which run one after the other. `bodies` is empty for lines that do not insert."""
     view = next((view for view in map(directory.claims, pieces) if view and collection in view.names), None)
     if view is None or len(pieces) < 2 or sum(map(len, bodies)) > FORESEEN_BYTES_MAX:
         return [[*pieces]]

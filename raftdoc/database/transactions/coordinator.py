@@ -224,7 +224,7 @@ class Coordinator:
     async def _claim(
         self, id: bytes, work: Work, claimer: Claimer, votes: dict[GroupId, Outcome], deadline_ns: int
     ) -> dict[GroupId, Outcome]:
-        """Get the permits that groups lack, and prepare these again. Return all votes.
+        """Get the permits that groups lack, and prepare those groups again. Return all votes.
 
         Raises:
             _Lost: it would have to wait for another write. The next attempt has the permits that this one has got.

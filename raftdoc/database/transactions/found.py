@@ -158,7 +158,7 @@ class FoundChanges:
         try:
             if not changed.matched:
                 return await self.change(step, database, collection, replace(spec, multi=False))
-            # The records of the shards do not show that no insert is due. So `status` needs one of this step.
+            # The records of the shards do not show that no insert is due. So this step leaves a record for `status`.
             await self._transactions.commit(step, database, [], [], bytes_max=spec.bytes_max, answer=None)
             return changed
         finally:
@@ -216,7 +216,7 @@ class FoundChanges:
     ) -> Outcome:
         """Return the outcome for the document that matches now. With a code of MISSED, nothing is decided.
 
-        `forestalled` collects the refusals of upserts by unique indexes: the filter may match the other document.
+        `forestalled` collects the upserts that a unique index has refused: the filter may match the other document.
         """
         spec, commit = plan.spec, partial(self._transactions.commit, request, database, [])
         spec.check_not_refused()

@@ -20,7 +20,7 @@ from raftdoc.statemachine.outcome import Outcome
 
 
 def wants_ahead(directory: Directory, participants: Mapping[GroupId, ParticipantShare]) -> list[Want]:
-    """Return the keys of a small transaction that only inserts, in its order. Only the shards know those of others."""
+    """Return the keys of a small transaction that only inserts, in its order. Other transactions get none."""
     views = [directory.claims(group) for group in participants]
     writes = [write for share in participants.values() for write in share.writes] if all(views) else []
     documents = [*inserted(writes)]
@@ -38,7 +38,7 @@ def wants_ahead(directory: Directory, participants: Mapping[GroupId, Participant
 async def satisfy_votes(
     claimer: Claimer, participants: Mapping[GroupId, ParticipantShare], votes: Mapping[GroupId, Outcome]
 ) -> None:
-    """Get what the shards lack that have voted `unclaimed`. Raises as `Claimer.satisfy` does."""
+    """Get the permits for the shards that have voted `unclaimed`. Raises as `Claimer.satisfy` does."""
     lacking = {group: vote for group, vote in votes.items() if vote.code == UNCLAIMED}
     wants = [want for group, vote in lacking.items() for want in wants_of(group, vote, participants[group].numbers[1])]
     wants.sort(key=lambda want: want.position)

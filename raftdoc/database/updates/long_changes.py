@@ -60,7 +60,7 @@ class Modification(NamedTuple):
 
 
 class _Seen(NamedTuple):
-    """A document as this node had it. To read a large one again would hold up the event loop once more."""
+    """A document as this node has read it. Reading a large one again would block the event loop a second time."""
 
     stored: StoredDocument
     version: object
@@ -82,7 +82,7 @@ class LongChanges:
             return self._propose(request, database, modification)
         if seen.byte_count > AT_ONCE_BYTES_MAX:
             request.allow_time_for(seen.byte_count)
-            # The change whose turn it is outdates the document, and each that waits would keep a copy.
+            # The running change outdates the document, and each waiting change would hold its own copy of it.
             is_behind = self._turns.is_taken((database, modification.collection, modification.step[1]))
             return self._modify_in_turn(request, database, modification, None if is_behind else seen)
         return self._modify_long(request, database, modification, seen)

@@ -102,7 +102,7 @@ class UpdateSpec:
     collation: JsonValue = None
     """None: that of the collection."""
     covered: tuple[Covered, ...] = ()
-    """With several documents: those that it passes over, because it has met them before a split."""
+    """For a change of many documents: those that it skips, because it has handled them before a split."""
 
     @property
     def is_collated(self) -> bool:

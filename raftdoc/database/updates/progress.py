@@ -62,7 +62,7 @@ class Resume(NamedTuple):
 
 
 class Covered(NamedTuple):
-    """The documents of an old group that a change was done with when a split came."""
+    """The documents of an old group that a change had handled before a split."""
 
     first_hash: int
     last_hash: int

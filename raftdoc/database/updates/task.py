@@ -75,7 +75,7 @@ CHUNK_RESULT_BYTES: Final = 2 * MIB
 CHUNK_KEY_BYTES: Final = 16 * 1024
 CHUNK_SEARCH_NS: Final = 5 * NS_PER_S
 """A busy database forgets a key within a minute, and takes the next one only as long as it knows the last. So a chunk
-is sent even if nothing was found for so long."""
+is sent even if nothing was found for this long."""
 CHUNK_DELETED_ENTRIES: Final = 8192
 """A full chunk has this many with 64 indexes, so only arrays make chunks smaller."""
 CHUNK: Final = Bounds(STEPS_MAX, CHUNK_BYTES, CHUNK_KEY_BYTES, CHUNK_SEARCH_NS, CHUNK_DELETED_ENTRIES)

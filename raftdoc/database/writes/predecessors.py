@@ -1,7 +1,7 @@
 """Looks for an idempotency key in the groups that had a database's documents before a split.
 
-New shards begin without idempotency records. The old groups keep theirs, and write no document any more. So what they
-say of a key is final: either they have done the request, or a share of it, or they never will.
+New shards begin without idempotency records. The old groups keep theirs, and write no more documents. So their answer
+about a key is final: they have applied the request or a part of it, or they never will.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Earlier(NamedTuple):
     groups: tuple[GroupId, ...]
     """The shards of that layout; or only the primary shard, if that has done the request or decided about it."""
     statuses: dict[GroupId, RequestStatus]
-    """Of those that know the key. There is at least one."""
+    """Of the groups that know the key. There is at least one."""
     is_on_primary: bool = False
 
     @property
@@ -68,10 +68,10 @@ class Predecessors:
         return record is not None and bool(self._layouts_of(record, key))
 
     async def run(self, request: Request, database: str, act: Callable[[Earlier | None], Awaitable[T]]) -> T:
-        """Return the result of a write. `act` gets where an earlier attempt was; None: the present shards do it.
+        """Return the result of a write. `act` gets the records of an earlier attempt, or None if there are none.
 
         Raises:
-            Resharded: a split came between the look and the write. `Placements.in_newest` begins again.
+            Resharded: a split came between the lookup and the write. `Placements.in_newest` begins again.
             KeyReused, KeyExpired: the old groups refuse the key.
         """
         key = request.idempotency

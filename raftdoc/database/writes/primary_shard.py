@@ -53,7 +53,7 @@ OPENING_MS: Final = 1000
 """How long a request that could not drop a collection tries to have it opened again."""
 CAPPING_PREFIX: Final = "tmp-capped-"
 CAPPING_BYTES: Final = 8
-"""With so many random bytes in hex, that is the name of the copy that `shards.capping` fills."""
+"""The copy that `shards.capping` fills is named CAPPING_PREFIX plus this number of random bytes in hex."""
 CREATED_AT_ONCE: Final = 16
 """New collections of one transaction. They share an entry in each shard."""
 
@@ -403,8 +403,10 @@ class PrimaryShard:
         collections: Sequence[str],
         drop: Callable[[], Awaitable[Outcome]],
     ) -> Outcome:
-        """Drop or rename a collection. `drop` sends the command to the primary shard, which refuses it until no shard
-        takes documents for `collections` any more: one that cannot follow would drop them later, with the others.
+        """Drop or rename a collection.
+
+        `drop` sends the command to the primary shard, which refuses it until all shards have closed `collections`.
+        Otherwise a lagging shard would accept documents, and drop them later.
 
         Raises:
             NoLeader, DeadlineExceeded: a shard cannot be reached. Nothing was dropped.
@@ -441,7 +443,7 @@ class PrimaryShard:
             await self.settle(record, deadline_ns)
 
     async def _open(self, record: DatabaseRecord, collections: Sequence[str]) -> None:
-        """Have the primary shard take back that collections are about to be dropped. Its janitor tells the shards."""
+        """Make the primary shard reopen collections that were closed for a drop. Its janitor tells the shards."""
         deadline_ns = self._now_ns() + OPENING_MS * NS_PER_MS
         try:
             for name in collections:
@@ -493,7 +495,7 @@ class PrimaryShard:
     async def _settle_some(self, record: DatabaseRecord, deadline_ns: int) -> bool:
         """Make some collections alike; return whether there may be more."""
         own = self._dispatcher.own_request(deadline_ns)
-        # Nodes below cluster version 3 take no layout, and no database has another one than 0 there.
+        # Nodes below cluster version 3 accept no layout. At that version, every database has layout 0.
         layout = [record.layout] if record.layout else []
         as_of, collections, epoch = await self._dispatcher.do_in(record.group, UNSETTLED, own, record.name, *layout)
         if not collections:

@@ -150,9 +150,9 @@ class Writes:
         return await self._send(request, record.group, command, names)
 
     def _undivided(self, request: Request, command: bytes) -> bytes:
-        """Return a change of collections that is refused if the database has got shards: they would not follow it.
+        """Return a change of collections that is refused if the database has been split: shards would miss it.
 
-        Safety: this node need not have heard of the split. Only a database that is being restored has none.
+        Safety: this node need not have heard of the split. Only a database under restore cannot be split.
         """
         return commands.undivided(command) if self.level >= SPLITS_SINCE and request.attempt is None else command
 

@@ -13,7 +13,7 @@ from raftdoc.statemachine.operation_time import operation_time
 
 class EventTimes:
     def __init__(self, record: DatabaseRecord, epoch: bytes) -> None:
-        """Take the events of the batches of an epoch. Each split begins another one."""
+        """Serve the events of one epoch. Each split begins a new epoch."""
         self.epoch, shards = epoch, shards_of(record, layout_of(record, epoch))
         first_hashes = [span.lo for span in spans(len(shards))] if shards else []
         self._groups: dict[int | None, GroupId] = {None: record.group}

@@ -36,7 +36,7 @@ def membership(index: IndexDefinition, filter_: JsonValue) -> JsonValue:
 
 
 def with_shape(index: IndexDefinition) -> JsonValue:
-    """Return the condition of the documents that have a shape in an index. None: it is no index of shapes."""
+    """Return the condition of the documents that have a shape in an index. None: it is not an index of shapes."""
     low, high = plane_bounds(index.options)
     everywhere: JsonValue = {"$box": [[low, low], [high, high]]} if index.kind is PLANE else WHOLE_SPHERE
     within: list[JsonValue] = [{".".join(path): {"$geoWithin": everywhere}} for path in shape_fields(index)]

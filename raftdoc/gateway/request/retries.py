@@ -24,7 +24,7 @@ from raftdoc.statemachine.idempotency.records import SESSION_PREFIX
 from raftdoc.statemachine.outcome import Idempotency
 
 RETENTION_MS: Final = 30 * 60 * 1000
-"""Drivers forget a session that was idle for so long, and send a command again at once or never."""
+"""Drivers forget a session that was idle for this long, and send a command again at once or never."""
 UUID_BYTES: Final = 16
 VALUES_AT_ONCE_MAX: Final = 10_000
 """The loop makes the fingerprint of a statement with this many values."""

@@ -40,7 +40,7 @@ class UniqueValues:
         self._indexes = {index.name: index for index in indexes}
 
     def duplicate(self, value: bytes, text: bytes) -> DuplicateKey:
-        """Return the error for a document that has a value of another one."""
+        """Return the error for a document that duplicates a value of another document."""
         name, value_key = index_key_of(value)
         index, document = self._indexes[name], decode_json(text)
         maker = index.key_maker()

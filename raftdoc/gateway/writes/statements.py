@@ -222,7 +222,7 @@ class Statements:
     async def _hinted(self, command: Command, collection: str, wanted: UpdateSpec, hint: object) -> UpdateSpec:
         """Return a write that takes its first match in the order of a hint. It chooses its index itself.
 
-        It spares the documents that a sparse or partial index lacks, or one of shapes.
+        It spares the documents that a sparse, partial or geospatial index lacks.
 
         Raises:
             UnusableIndex: the hint names no index, or one that only a search can read.
@@ -371,5 +371,5 @@ def as_error_of_each(command: Command, error: RaftdocError, count: int, *, has_o
 
 
 def _narrowed(wanted: UpdateSpec, condition: JsonValue) -> UpdateSpec:
-    # Negated twice, it gives nothing to an upserted document.
+    # The condition is negated twice, so that an upsert copies none of its fields.
     return replace(wanted, filter=with_condition(wanted.filter, {"$nor": [condition]}, "$nor"))

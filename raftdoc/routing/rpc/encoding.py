@@ -74,7 +74,7 @@ class Call(NamedTuple):
     sender: tuple[Identity, int] | None = None
     """The caller, and the newest change of access that its node knows; None: see `Request.caller`."""
     is_divided: bool = False
-    """The database had one group once, and the sender knows its shards."""
+    """The database began as one group, and the sender knows its shards."""
 
 
 def encode_call(

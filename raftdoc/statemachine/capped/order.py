@@ -51,7 +51,7 @@ class Order:
         return Order(self.prefix, self.bytes_max, self.documents_max, self.last, self.evicted, self.digest)
 
     def is_exceeded(self, document_count: int, byte_count: int) -> bool:
-        """Return whether so many documents are more than the cap. One document never is."""
+        """Return whether this number and size of documents exceed the cap. A single document never does."""
         is_too_many = self.documents_max is not None and document_count > self.documents_max
         return document_count > 1 and (is_too_many or byte_count > self.bytes_max)
 

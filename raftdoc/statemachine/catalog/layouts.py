@@ -18,7 +18,7 @@ class Split(NamedTuple):
     state: SplitState
     begun_ms: int
     reason: str
-    """Why it began by itself. Empty: a user has asked for it."""
+    """Why it began automatically. Empty: a user has asked for it."""
 
 
 class Layout(NamedTuple):
@@ -40,16 +40,16 @@ class Layout(NamedTuple):
 
 class Resharding(NamedTuple):
     is_auto: bool = False
-    """The database gets more shards by itself."""
+    """The database is split automatically as it grows."""
     ticket: int = 0
     """Rises with each split, and with each attempt at its switch."""
     split: Split | None = None
     layouts: tuple[Layout, ...] = ()
     """The earlier layouts, by their numbers."""
     note: str = ""
-    """What the split waits for. After its end: why it was given up, or why it began by itself."""
+    """What the split waits for. After its end: why it was given up, or why it began automatically."""
     ended_ms: int = 0
-    """When the last split ended, in either way."""
+    """When the last split ended, whether it was done or cancelled."""
     has_failed: bool = False
     """Whether it was cancelled."""
 

@@ -100,7 +100,7 @@ class DatabaseRecord(NamedTuple):
 
     @property
     def layout(self) -> int:
-        """The number of its present layout: how often it was split."""
+        """The number of its present layout: the number of splits so far."""
         return len(self.resharding.layouts)
 
     @property

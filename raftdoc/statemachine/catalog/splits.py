@@ -59,7 +59,7 @@ def begin_split(target: CatalogSlice, known: DatabaseRecord, command: Command) -
             return Outcome(OK)
         return _conflict(f"{known.name} is being split into {len(running.parts)} shards: wait, or cancel that first")
     if layout != known.layout:
-        return _conflict(f"{known.name} has just got other shards: look at it, and ask again if they are too few")
+        return _conflict(f"{known.name} has just been split: check its shards, and ask again if you need more")
     if group_count(target) + len(placements) > GROUPS_MAX:
         return Outcome("limit_reached")
     if crowd := crowd_of(target, [nodes for nodes, _ in placements], groups_max):

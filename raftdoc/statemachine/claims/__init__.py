@@ -7,12 +7,12 @@ Invariant: a document that has a key, stored or prepared, or can still get it, i
 
 1. A command that gives a document a new key needs a *permit*. Without one it does nothing, and answers `unclaimed`.
 2. Its proposer has the document listed (TAKE_CLAIMS), and sends the command again with the permits (PERMITTED).
-3. If the claim lists another document, the proposer first asks the shard of that one (REVOKE). The shard ends the
-   ticket, and says whether the document has the key. If it has, the command is told so, and apply refuses the write
-   like any duplicate. If it has not, it never gets the key under that ticket, and its entry is removed.
+3. If the claim lists another document, the proposer first asks that document's shard (REVOKE). The shard ends the
+   ticket, and says whether the document has the key. If so, the command is told so, and apply refuses the write like
+   any duplicate. If not, the document never gets the key under that ticket, and its entry is removed.
 
-So an entry too many does no harm, and a proposer may die at any step. Deletes, expiry and failed writes leave their
-entries behind; the next writer of the key removes them as in step 3, or else a background task.
+So a stale entry does no harm, and a proposer may die at any step. Deletes, expiry and failed writes leave their
+entries behind; the next writer of the key removes them as in step 3, or else a background task does.
 
     table      the stored claims of one index in one shard
     keys       the claims that a document needs

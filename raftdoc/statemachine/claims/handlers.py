@@ -56,7 +56,7 @@ def _take(staged: Staged, table: ClaimTable, ticket: bytes, take: Take, *, is_sh
     new = [entry for entry in old if entry not in cleared]
     if take.owner is not None and (take.owner, ticket) not in new:
         if not is_shared:
-            # The proposer answers for the entries of its own ticket.
+            # The proposer is responsible for the entries of its own ticket.
             in_the_way = [entry for entry in new if entry[1] != ticket and entry not in take.beside]
             if in_the_way:
                 return in_the_way
@@ -119,7 +119,7 @@ def fail_index(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def _find(target: DatabaseSlice, ref: TableRef) -> tuple[Collection, CollectionIndex, ClaimTable]:
-    """Raises: Undecided: this shard does not have the index yet, or not any more."""
+    """Return the claims that a reference names. Raises Undecided if this shard does not have the index."""
     collection = target.collection(ref.collection)
     if collection is not None and collection.id == ref.collection_id:
         for index in collection.indexes:

@@ -47,7 +47,7 @@ def claims_of(collection: Collection, documents: Sequence[tuple[bytes, bytes]]) 
 
 
 def whole_documents(command: Command) -> Iterator[tuple[str, bytes, bytes]]:
-    """Yield the collection, id key and body of the documents that a command brings to create them, or to put them."""
+    """Yield the collection, id key and body of each whole document that a command creates or puts."""
     op = command[0]
     if op == Op.GUARDED:
         yield from whole_documents(command[4])

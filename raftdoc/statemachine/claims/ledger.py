@@ -24,7 +24,7 @@ class Permits(NamedTuple):
     taken: Mapping[bytes, bytes] = MappingProxyType({})
     """By claim key: the id key of a document in another shard that has the key."""
     now_ms: int = 0
-    """The time of the attempt that asked for the keys, which updates take for the present. 0: that of the entry."""
+    """The time of the attempt that asked for the keys, which updates use as the current time. 0: that of the entry."""
     is_over: bool = False
     """Whether the ticket has ended. Then nothing is granted."""
 
@@ -106,7 +106,7 @@ class Ledger:
             self.check()
 
     def check(self) -> None:
-        """Raises: Undecided: a document gets a key without a permit."""
+        """Raise Undecided if a document gets a key without a permit."""
         granted, lacking = self._permits.granted, dict[_Need, list[Holding]]()
         for holding, need in self._gained.items():
             if holding not in granted:

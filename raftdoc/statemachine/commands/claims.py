@@ -85,7 +85,7 @@ def permitted(
 
 
 def take_claims(table: TableRef, ticket: bytes, takes: Sequence[Take], *, is_shared: bool = False) -> bytes:
-    """List documents in claims, each unless other entries are in the way. With `is_shared`, only very many are.
+    """List documents in claims, unless other entries are in the way. With `is_shared`, only a full claim is.
 
     Outcome: ok, data = [[position of a take, [each `Listed` that is in its way]]]; moved.
     """

@@ -14,6 +14,6 @@ def piece(number: int, content: bytes | memoryview, command_bytes: int) -> bytes
 def assemble(command_bytes: int) -> bytes:
     """Do the command of this size whose pieces are kept. It must be the only command of its entry.
 
-    Outcome: that of the command; locked, if pieces lack.
+    Outcome: that of the command; locked, if pieces are missing.
     """
     return encode(Op.ASSEMBLE, None, command_bytes)

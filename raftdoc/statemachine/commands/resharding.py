@@ -1,4 +1,4 @@
-"""Encodes the commands that give a database other shards: see `database.resharding`. All may be applied twice."""
+"""Encodes the commands of a split: see `database.resharding`. All may be applied twice."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftdoc.statemachine.outcome import Idempotency
 
 
 def fill(span: HashRange, positions: Sequence[int]) -> bytes:
-    """Have a new group take copies for a range of hashes, from these positions of the old groups' change logs on."""
+    """Make a new group accept copies for a range of hashes, starting at these positions of the old change logs."""
     return encode(Op.FILL, None, span.lo, span.hi - 1, tuple(positions))
 
 
@@ -37,7 +37,7 @@ def copy_in(source: int, since: Sequence[Any], until: Sequence[Any], share: byte
 
 
 def open_shard(retirements: Sequence[Sequence[Any]], epoch: int, leases: Sequence[tuple[str, int]]) -> bytes:
-    """Have a new shard serve. The primary shard's retirement comes first. Outcome: ok, data = its first index."""
+    """Make a new shard serve. The primary shard's retirement comes first. Outcome: ok, data = its first index."""
     return encode(Op.OPEN_SHARD, None, tuple(retirements), epoch, tuple(leases))
 
 
@@ -45,17 +45,20 @@ def open_shard(retirements: Sequence[Sequence[Any]], epoch: int, leases: Sequenc
 
 
 def freeze(ticket: int) -> bytes:
-    """Have writes wait. Outcome: ok; outdated (the ticket was given up)."""
+    """Make writes wait. Outcome: ok; outdated (the ticket was given up)."""
     return encode(Op.FREEZE, None, ticket)
 
 
 def thaw(ticket: int, *, is_cancelled: bool = False) -> bytes:
-    """Give up a ticket, and all before it. If the split is cancelled, it needs the change log no more."""
+    """Give up a ticket, and all before it.
+
+    If the split is cancelled, also return the change log that it has borrowed.
+    """
     return encode(Op.THAW, None, ticket, is_cancelled)
 
 
 def retire(ticket: int, layout: int) -> bytes:
-    """Give the documents up to the shards of a layout.
+    """Hand the documents over to the shards of a layout.
 
     Outcome: ok, data = [retirement, epoch, the epochs of its leases]; outdated (a later layout has begun).
     """
@@ -108,7 +111,7 @@ def end_split(
 
 
 def set_auto_split(group: GroupId, *, is_auto: bool, idempotency: Idempotency | None = None) -> bytes:
-    """Say whether a database gets more shards by itself. Outcome: ok; database_not_found."""
+    """Turn automatic splits of a database on or off. Outcome: ok; database_not_found."""
     return encode(Op.SET_AUTO_SPLIT, idempotency, group, is_auto)
 
 

@@ -1,4 +1,4 @@
-"""What the groups of a database do while it gets other shards. `database.resharding` has the protocol.
+"""What the groups of a database do while it is split. `database.resharding` has the protocol.
 
     state      the stored record of a group's part in a split
     export     reads the next step of the copy from an old group

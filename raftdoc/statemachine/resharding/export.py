@@ -1,6 +1,6 @@
 """Reads the next step of a split's copy from one state of an old group.
 
-A step has documents as they are stored now: those that the change log names behind a cursor, then the next ones above
+A step has documents as they are stored now: those that the change log names after a cursor, then the next ones above
 its watermark. The log gives only ids. So a step may be applied twice, or after a later one was lost.
 """
 
@@ -28,7 +28,7 @@ from raftdoc.storage.keyspace import COLLECTION_ID_BYTES, HEAD_BYTES, GroupKeys,
 STEP_BYTES: Final = 256 * KIB
 """The size of the documents that a step scans. It ends with the one that reaches this."""
 CHANGED_BYTES_MAX: Final = MIB
-"""The same of the changed documents."""
+"""The same bound for the changed documents."""
 CHANGES_MAX: Final = 4096
 """How many changes a step reads."""
 SHARE_BYTES_MAX: Final = DOCUMENT_BYTES_CEILING + 512 * KIB
@@ -88,7 +88,7 @@ class Export:
         self._moving = {each.id: each for each in collections.values() if not stays_whole(each, is_sharded=is_sharded)}
 
     def step(self, since: Cursor, shard_count: int) -> Step:
-        """Return what follows a cursor. The change log must have all changes behind it."""
+        """Return what follows a cursor. The change log must have all changes after it."""
         found = _Found()
         position, change_count = self._follow(since, found)
         # The scan waits for the log, so that the copy is one state of the documents as often as possible.
@@ -112,7 +112,7 @@ class Export:
         """Read the next changes. Return the position of the last one of each document, in their order; the position
         that was reached; and the number of changes.
 
-        So a document is copied once for many changes. Else writers of large documents would outrun the copy.
+        So a document is copied once for many changes. Otherwise writers of large documents would outrun the copy.
         """
         keys, changed, count = self._keys, dict[tuple[int, bytes], int](), 0
         for key, record in self._snapshot.scan(keys.change(after + 1), keys.kind_range(KeyKind.CHANGE)[1]):

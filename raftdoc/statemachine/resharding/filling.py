@@ -88,7 +88,7 @@ def _shape(target: DatabaseSlice, name: str, described: Described, failed: dict[
         for index in known.indexes:
             remove_index(target, known, index)
     for index in () if known is None else known.indexes:
-        # It has met versions of documents that never existed together. It is added again, and built.
+        # The index has failed on versions of documents that never existed together. So it is added again, and rebuilt.
         if known is not None and index.definition.state == "failed" and (id_, index.definition.name) not in failed:
             remove_index(target, known, index)
     align_collection(target, name, described)
@@ -163,7 +163,7 @@ def open_shard(target: DatabaseSlice, command: Command) -> Outcome:
     if target.participation.stage == Stage.FILLING:
         assert service is not None
         primary, *_ = old = [Retirement(*each) for each in retirements]
-        # Safety: no ETag may come again, and the time of a document must not go back.
+        # Safety: no ETag may be used twice, and the time of a document must not go back.
         staged.revisions_begin = max(staged.revisions_begin, *[each.revisions for each in old])
         staged.put_meta(staged.keys.meta(REVISIONS_BEGIN_NAME), b"%d" % staged.revisions_begin)
         staged.progress.log_time_ms = staged.time_ms = max(staged.time_ms, *[each.time_ms + 1 for each in old])

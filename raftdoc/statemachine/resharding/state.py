@@ -78,7 +78,7 @@ class Participation(NamedTuple):
     retirement: Retirement | None = None
     """Of that RETIRE."""
     was_undivided: bool = False
-    """This primary shard was the only group of its database once."""
+    """This primary shard began as the only group of its database."""
     cursors: tuple[Cursor, ...] = ()
     """While it is filled: one for each old group with documents."""
     shaped: tuple[int, int] = (0, 0)
@@ -116,7 +116,7 @@ def stays_whole(collection: Collection, *, is_sharded: bool) -> bool:
 
 
 def hide_remains(keys: GroupKeys, collection: Collection) -> None:
-    """Keep readers from what a primary shard has given away. A sweep removes it by and by."""
+    """Hide the documents that a primary shard has handed over to new shards. A sweep removes them gradually."""
     if not distribution_of(collection.options).is_whole:
         collection.prefix = keys.document_prefix(NO_DOCUMENTS)
         for index in collection.indexes:

@@ -69,7 +69,7 @@ MOVED: Final = "moved"
 
 
 RESHARDED: Final = "resharded"
-"""The data of such a refusal: the sender goes by shards that the database does not have any more."""
+"""The data of such a refusal: the sender has routed by shards that the database does not have any more."""
 NONE: Final[Mapping[str, Index]] = MappingProxyType({})
 
 
