@@ -39,7 +39,7 @@ class Reconciler:
         self._addresses: dict[NodeId, str] = {}
         self._access = AccessState()
         self._seen: tuple[CatalogMachine, bool] | None = None
-        """The catalog of the last run, and whether it was current. A snapshot brings another one."""
+        """The catalog of the last run, and whether it was current. Installing a snapshot replaces it."""
 
     def run(self) -> None:
         """Create missing replicas, remove those of groups that are gone, and use new addresses of peers."""
@@ -49,7 +49,7 @@ class Reconciler:
         if catalog.access.may_revoke(self._access):
             self._node.access_index = catalog.applied_index
         self._access = catalog.access
-        # With thousands of databases, a look at each one after every change would take most of the node's time.
+        # With thousands of databases, checking each one after every change would take most of the node's time.
         changed = catalog.take_changed_groups()
         if self._seen != (catalog, self._directory.is_current):
             self._seen = catalog, self._directory.is_current

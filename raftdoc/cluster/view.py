@@ -15,7 +15,7 @@ from raftdoc.statemachine.catalog.machine import GroupRecord
 
 
 def node_groups_max_at(level: int, setting: int) -> int:
-    """Return how many groups a node may have. A setting that only quiescence allows does not count without it."""
+    """Return how many groups a node may have. Before quiescence, a setting above the earlier limit is ignored."""
     return setting if level >= QUIESCENT_SINCE or setting <= EARLIER_GROUPS_MAX else EARLIER_NODE_GROUPS_MAX
 
 

@@ -44,7 +44,7 @@ class Verdict(NamedTuple):
 
     @property
     def has_news(self) -> bool:
-        """Return whether it reports an event, which no later verdict repeats."""
+        """Return whether this verdict reports an event. No later verdict repeats the event."""
         return self.is_clock_suspect or self.stall_changed is not None or self.full_changed is not None
 
 

@@ -28,7 +28,7 @@ class Sending:
 
     command: bytes
     waiter: object
-    """It tells the proposal from others with the same command."""
+    """Distinguishes the proposal from others with the same command."""
     term: Term
     """Safety: another leader may replace the pieces, so they only count in this term."""
     piece_bytes: int
@@ -45,7 +45,7 @@ class Sending:
         return self.piece_count * self.piece_bytes >= len(self.command)
 
     def applied(self, index: Index) -> None:
-        """Note up to where the log is applied."""
+        """Note the applied index."""
         while self._in_flight and self._in_flight[0] <= index:
             self._in_flight.popleft()
 

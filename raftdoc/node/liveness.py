@@ -12,7 +12,7 @@ from raftdoc.ids import NodeId
 from raftdoc.limits import HEARTBEAT_INTERVAL_MS, NS_PER_MS
 
 TIMEOUT_NS_MIN: Final = 4 * HEARTBEAT_INTERVAL_MS * NS_PER_MS
-"""`Alive` does not come more often if the election timeout is short."""
+"""The interval of `Alive` is fixed, so a short election timeout must not shorten this timeout further."""
 
 
 class Liveness:
@@ -31,7 +31,8 @@ class Liveness:
     def look(self, now_ns: int) -> bool:
         """Update `live`, and return whether it has changed.
 
-        A pause of this node, or a jump of its clock, hardly counts: else it would wake all its groups for nothing.
+        A pause of this node, or a jump of its clock, hardly counts. Otherwise the node would wake all its groups
+        needlessly.
         """
         pause_ns = max(0, now_ns - self._looked_ns - self._timeout_ns // 4)
         self._looked_ns = now_ns

@@ -20,7 +20,10 @@ REPORTED_SINCE: Final = 2
 """The cluster version from which nodes report their loads."""
 INTERVAL_NS: Final = 2 * NS_PER_S
 CALM_INTERVAL_NS: Final = 20 * NS_PER_S
-"""A report has a row for each replica. While all of many are quiescent, the same report is repeated only this often."""
+"""A report has a row for each replica.
+
+While a node's many replicas are all quiescent, it repeats its report only this often.
+"""
 MEAN_S: Final = 30
 IDLE_LOAD: Final = 100
 """A smaller load of a quiescent replica counts as none, so that its report stays the same."""

@@ -140,7 +140,7 @@ class Node:
         self.access_index = Index(0)
         """The catalog index of the newest known change of access that may have revoked a right."""
         self.flushes_wanted = 0
-        """So many flushes follow each other, although none is due. They shorten the log."""
+        """This number of flushes run in a row, although none is due. They shorten the log."""
         self.renamed_at: dict[GroupId, Index] = {}
         """For the groups of renamed databases, the catalog index of the rename."""
         self._now_ns = clock.now_ns
@@ -886,7 +886,7 @@ class Node:
             replica.prepare()
 
     def _place(self, replica: Replica, now_ns: int) -> None:
-        """Park a replica, or end that. The log of a group that has become quiescent can be truncated."""
+        """Park or unpark a replica. The log of a group that has become quiescent can be truncated."""
         # A follower can be quiescent before its own catalog has the cluster version.
         may_park = self.level >= QUIESCENT_SINCE or replica.is_parked or replica.core.is_quiescent
         if may_park and self.quiescent.place(replica, now_ns):

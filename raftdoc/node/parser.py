@@ -70,7 +70,7 @@ class Parser:
         *,
         at_once_bytes: int = PARSED_AT_ONCE_BYTES_MAX,
     ) -> T:
-        """Return the result of work that goes through so many bytes. All else is as with `parse`."""
+        """Return the result of work that goes through `byte_count` bytes. All else is as with `parse`."""
         if byte_count <= at_once_bytes:
             return work()
         if self._waiting_bytes and self._waiting_bytes + byte_count > PARSE_QUEUE_BYTES_MAX:

@@ -13,11 +13,11 @@ from raftdoc.ids import GroupId
 from raftdoc.node.replica import Replica
 
 QUIESCENT_PER_ROUND: Final = 128
-"""A node with no more quiescent replicas than this has all of them in each round. A Ping has as many in turn."""
+"""A node with no more quiescent replicas than this has all of them in each round. A Ping names this number."""
 TIMED_PER_ROUND: Final = 32
 """How many have their turn in a round of work that becomes due by time alone."""
 UNTIMED_PER_ROUND: Final = 4
-"""The same for work that only entries cause. Such a task keeps the replicas that have work, so this is a safety net."""
+"""The same for work that only new entries cause. Its task calls `keep` while work is left, so this is a safety net."""
 
 
 class Patrol:
@@ -34,7 +34,7 @@ class Patrol:
         """The groups that have not had their turn yet."""
 
     def keep(self, replica: Replica) -> None:
-        """Include a replica in the next round, also if it is quiescent."""
+        """Include a replica in the next round, even if it is quiescent."""
         self._kept[replica.group] = None
 
     def round(self) -> list[Replica]:

@@ -149,7 +149,7 @@ class Proposals:
         self.is_due = bool(self.queued)
 
     def refuse_large(self, sending: Sending, error: RaftdocError) -> None:
-        """Fail the command of which the core has refused a piece."""
+        """Fail a command because the core has refused one of its pieces."""
         self._refuse_queued(next(each for each in self.queued if each.waiter is sending.waiter), error)
 
     def commands_of(self, proposals: list[Proposal]) -> list[bytes]:
@@ -242,8 +242,8 @@ class Proposals:
     def _is_large(self, command: bytes) -> bool:
         if len(command) <= WHOLE_PIECES_MAX * self.piece_bytes:
             return False
-        # Each hold answers the prepares that are queued, so one that stayed for long might never pass. To look into a
-        # fenced command would copy it.
+        # A PREPARE is never cut into pieces: each hold turns the queued ones away, so a slow one might never pass. A
+        # fenced command counts as large, because looking into it would copy it.
         return command[1] == Op.FENCED or op_of(command) != Op.PREPARE
 
     def _refuse_queued(self, proposal: Proposal, error: RaftdocError) -> None:

@@ -1,11 +1,11 @@
 """Decides when the groups of a node become quiescent, and keeps them out of its periodic work until they wake.
 
 `raftdoc.raft.quiescence` has the protocol. This is the host's part of it: which groups are idle, which peers are live,
-and how fast groups wake that no request waits for.
+and how fast to wake the groups that no request waits for.
 
-A replica is *parked* while the node does not tick it. That is so for a quiescent one. After a failure or a restart,
+A replica is *parked* while the node does not tick it. Every quiescent replica is parked. After a failure or a restart,
 thousands of replicas wait for an election, and their ticks and Pings would take the time that the elections need. So on
-a crowded node these are parked too, and each tick takes out those whose timeout has passed first.
+a crowded node these are parked too, and each tick unparks a few, the earliest timeout first.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from raftdoc.raft import NEVER_DUE_NS
 CROWD_COUNT: Final = 128
 """A node with more awake and leaderless replicas than this is crowded."""
 CROWDED_IDLE_NS: Final = 50 * NS_PER_MS
-"""On a crowded node, a group is idle after this time: it cannot afford seconds of heartbeats for each that wakes."""
+"""On a crowded node, a group is idle after this time: the node cannot afford seconds of heartbeats after each wake."""
 BACKLOG_COUNT: Final = 256
 BACKLOG_WAKES_PER_TICK: Final = 4
-"""With more awake replicas than BACKLOG_COUNT, fewer wake: the node or a peer has not got through the earlier ones."""
+"""With more awake replicas than BACKLOG_COUNT, fewer wake: the node or a peer is still busy with earlier ones."""
 
 
 class QuiescentGroups:
@@ -86,7 +86,7 @@ class QuiescentGroups:
         self.leaderless.pop(group, None)
 
     def place(self, replica: Replica, now_ns: int) -> bool:
-        """Park a replica or end that, after a turn has touched it. Return whether it has just become quiescent."""
+        """Park or unpark a replica, after a turn has touched it. Return whether it has just become quiescent."""
         core, group = replica.core, replica.group
         was_quiescent = replica.is_parked and group not in self.leaderless
         if replica.due_ns == NEVER_DUE_NS and core.is_quiescent:
@@ -159,7 +159,7 @@ class QuiescentGroups:
             if replica.is_parked:
                 replica.take_news(verdict, now_ns)
         if verdict.is_clock_suspect:
-            # Their timeouts were of another clock.
+            # Their timeouts were computed before the clock jumped.
             for group in self.leaderless:
                 self._touch(self._replicas[group])
 
@@ -192,7 +192,7 @@ class QuiescentGroups:
             patrol.keep(replica)
 
     def _follow(self, replica: Replica) -> None:
-        """Act on what the core of a replica has made of an event."""
+        """Schedule a replica if an event has changed the quiescence of its core."""
         core = replica.core
         if core.should_wake:
             self._to_wake[replica.group] = None

@@ -245,7 +245,7 @@ class Replica:
         return Unavailable(FULL_AND_BEHIND, retry_after_ms=100)
 
     def take_news(self, verdict: Verdict, now_ns: int) -> None:
-        """Tell the core what has happened to the clock and the disk. This does not wake it."""
+        """Tell the core what has happened to the clock and the disk. This does not wake the replica."""
         core = self.core
         if verdict.is_clock_suspect:
             core.on_clock_suspect(now_ns)

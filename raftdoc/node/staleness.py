@@ -46,7 +46,7 @@ class Staleness:
         """The same for both kinds of peers, against the clock that stands still while this machine sleeps."""
         self._applied: dict[NodeId, dict[GroupId, Index]] = {}
         self._named: dict[NodeId, tuple[int, dict[GroupId, Index]]] = {}
-        """What each peer has reported since some time. It replaces the above now and then, which drops old groups."""
+        """What each peer has reported since some time. It replaces `_applied` periodically, to drop old groups."""
         self._lacked: dict[GroupId, tuple[Index, int]] = {}
         """An index that a voter had applied before this node, and when it said so."""
         self._leads: dict[NodeId, frozenset[GroupId]] = {}

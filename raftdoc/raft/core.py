@@ -246,7 +246,7 @@ class Raft:
         state.is_quiescing = state.is_quiescent = False
 
     def on_liveness(self, live: frozenset[NodeId], now_ns: int) -> None:
-        """Take the peers whose nodes were heard within about W. Look at `should_wake` afterwards."""
+        """Note the peers whose nodes were heard within about W. Look at `should_wake` afterwards."""
         state = self._state
         state.live = live
         if self._leader is not None or not state.is_quiescing:
@@ -258,7 +258,7 @@ class Raft:
             self._miss_leader(now_ns)
 
     def on_restart(self, peer: NodeId, now_ns: int) -> None:
-        """Take that the node of a peer has restarted. Look at `should_wake` afterwards."""
+        """Note that the node of a peer has restarted. Look at `should_wake` afterwards."""
         if self._leader is not None:
             self._leader.quiescence.on_restart(peer)
         elif self._state.leader == peer:
@@ -564,7 +564,7 @@ class Raft:
             self._state.commit(index)
 
     def _leads_by_lease(self, now_ns: int) -> bool:
-        """L6: a leader does not vote inside its own lease. Nor does it while it is quiescent, and needs none."""
+        """L6: a leader does not vote inside its own lease. Nor does it vote while quiescent, when it needs no lease."""
         if self._leader is not None and self._state.is_quiescing:
             return True
         return self._leader is not None and self._leader.lease.covers(now_ns)

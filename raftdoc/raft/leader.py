@@ -72,7 +72,7 @@ class Leader:
         self._quorum_deadline_ns = now_ns + settings.election_timeout_ns
         self._stalled_at = state.commit_index
         self._stalled_checks = 0
-        """So many checks of the quorum in a row have found entries that wait behind the commit index `_stalled_at`."""
+        """The number of quorum checks in a row that have found entries waiting after the commit index `_stalled_at`."""
         self._append(EntryKind.NOOP, b"", self._last_time_ms, now_ns)
 
     # What the host asks ---------------------------------------------------------------------------
@@ -288,7 +288,7 @@ class Leader:
     # Inside ---------------------------------------------------------------------------------------
 
     def _plan_heartbeat(self, now_ns: int) -> None:
-        # All groups of a node beat at the same times, so that what they say leaves together.
+        # All groups of a node beat at the same times, so that their messages are batched.
         interval_ns = self._state.settings.heartbeat_interval_ns
         self._next_heartbeat_ns = now_ns - now_ns % interval_ns + interval_ns
 

@@ -3,8 +3,8 @@
 The leader sends `Quiesce` in place of its heartbeats, until every live peer has answered with `Quiesced`. From then on,
 no replica of the group needs a tick.
 
-Safety does not depend on any of this. Quiescence neither extends a lease nor shortens a promise: nobody renews the
-lease, so it runs out within W, and a later read needs a round. A replica that is quiescent by mistake only fails to
+Safety does not depend on any of this. Quiescence neither extends a lease nor shortens a promise: no heartbeat renews
+the lease, so it expires within W, and a later read needs a round. A replica that is quiescent by mistake only fails to
 campaign, and refuses votes.
 
 For liveness, a replica wakes:
@@ -35,7 +35,7 @@ from raftdoc.raft.state import State
 FIRST_TURN: Final = 0.125
 TURN: Final = 0.625
 SPREAD: Final = 0.25
-"""In election timeouts: when the first follower may campaign, how much later each next one, and the random part."""
+"""In election timeouts: the delay of the first follower's campaign, the gap to each next follower, and the jitter."""
 
 
 class Quiescence:
@@ -133,7 +133,7 @@ def wakes(state: State, sender: NodeId, message: Message) -> bool:
     """Return whether a message ends quiescence (Q2, Q4). A later term does so by the change of role."""
     if state.role is Role.LEADER:
         if isinstance(message, VoteRequest) and sender not in state.live:
-            # It is only refused. A node that hears nobody asks again and again, in all its groups.
+            # Refuse the vote without waking: a node that hears no peer asks again and again, in all its groups.
             return False
         return not isinstance(message, HeartbeatResponse | Quiesced)
     return sender == state.leader

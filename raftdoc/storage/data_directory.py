@@ -16,7 +16,7 @@
       state/                RocksDB
         owner.json          the identity again
       derived/              search indexes, which the node builds again if they are missing (`segments`)
-      cores/                the directories of the later processes of a node with several cores (`server.cores`)
+      cores/                the directories of the additional processes of a node with several cores (`server.cores`)
 
 `store` is drawn when the directory is made. It tells a node that lost its data from the one that it was: such a
 node must not vote again under its old name.

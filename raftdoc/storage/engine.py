@@ -27,7 +27,7 @@ LARGE_VALUE_BYTES: Final = 2 * MIB
 
 
 def is_large(value: bytes | None) -> bool:
-    """Return whether a value is so long that each copy of it counts. `seal` saves one."""
+    """Return whether a value is so long that each copy of it takes noticeable time. `seal` avoids one copy."""
     return value is not None and len(value) >= LARGE_VALUE_BYTES
 
 

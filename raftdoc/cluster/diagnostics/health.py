@@ -49,7 +49,7 @@ class ClusterHealth:
         self.fault: Callable[[NodeId], str | None] = lambda _node: None
         """Why this node has no link to another; the server sets it too."""
         self.lacks_columns: Callable[[], bool] = lambda: False
-        """See `Report`; the database sets it."""
+        """Returns `Report.lacks_columns`. The database sets it."""
         self._background_tasks = background_tasks
 
     def report_here(self, _request: Request) -> dict[str, Any]:

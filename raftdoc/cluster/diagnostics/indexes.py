@@ -23,7 +23,7 @@ from raftdoc.threads import finished
 INDEXES: Final = "indexes"
 STATES: Final = ("failed", "building", "ready")
 ENTRIES_WEIGHED: Final = 64
-"""The size of an index follows from that of so many entries."""
+"""The size of an index is estimated from this number of its entries."""
 
 Row = dict[str, Any]
 
@@ -84,7 +84,7 @@ class IndexOverview:
                     continue
                 machine = database_machine(replica)
                 if machine.is_closed or machine.participation.stage == Stage.RETIRED:
-                    # The database is being dropped, or has got other shards a moment ago.
+                    # The database is being dropped, or has just been split.
                     continue
                 applied_index = machine.applied_index
                 with closing(machine.reader()) as reader:

@@ -79,7 +79,7 @@ class Report(Vitals):
     derived: Sequence[tuple[GroupId, int, str]] = ()
     """Derived indexes that are behind, or that this node cannot build: the group, the lag and the failure."""
     lacks_columns: bool = False
-    """It has a collection that would get columns, but not their library."""
+    """Whether the node has a collection that would get columns, but lacks their libraries."""
 
 
 def report(

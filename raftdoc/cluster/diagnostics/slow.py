@@ -60,7 +60,7 @@ class SlowLog:
         self._kept: deque[Slow] = deque(maxlen=KEPT)
         self._gate = RepeatGate(LOG_AGAIN_NS)
         self.after_ns = NEVER_NS
-        """A request that takes at least so long is slow."""
+        """A request that takes at least this long is slow."""
 
     @property
     def after_ms(self) -> int:
@@ -68,7 +68,7 @@ class SlowLog:
         return 0 if self.after_ns == NEVER_NS else self.after_ns // NS_PER_MS
 
     def begin(self, after_ms: int) -> None:
-        """Note requests that take at least so long from now on; 0: none."""
+        """Note requests that take at least this long from now on; 0: none."""
         self.after_ns = after_ms * NS_PER_MS if after_ms else NEVER_NS
 
     def note(

@@ -3,7 +3,7 @@
     membership          what an operator asks for: a node joins, leaves or is drained
     replica_scheduler   carries that out, one step of a Raft group at a time
     rebalancing         passes that even out replicas and leaderships
-    planner             works out the plans of a large cluster in a thread
+    planner             computes the plans of a large cluster in a thread
     status              the cluster as this node sees it
     upgrade             raises the cluster version, once every node runs the new release
 

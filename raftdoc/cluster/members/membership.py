@@ -91,7 +91,8 @@ class Membership:
 
         Raises:
             OtherCluster, NodeTooOld, NodeIdUsed, NodeUnreachable, ChangePending, LimitReached: it is not let in.
-            UpgradeUnfinished: it is a later process of a node, which older releases would take for a node.
+            UpgradeUnfinished: it is an additional process of a node, which older releases would treat as a separate
+                node.
         """
         cluster_id = self._status.cluster_id
         if joining.cluster_id != cluster_id:
@@ -130,7 +131,7 @@ class Membership:
 
         Raises:
             NotFound: there is no such node.
-            InvalidRequest: it has later processes, which cannot run without it.
+            InvalidRequest: it has additional processes, which cannot run without it.
             QuorumAtRisk: a group would be left without a living majority.
             ChangePending: another node joins or leaves.
             NoLeader: a group that would be changed has no leader now.

@@ -1,4 +1,4 @@
-"""Works out a plan of `sharding` without holding up requests. With 5,000 groups, one takes about 100 ms."""
+"""Computes a plan of `sharding` without delaying requests. With 5,000 groups, a plan takes about 100 ms."""
 
 from __future__ import annotations
 

@@ -35,10 +35,13 @@ HANDOVER_PATIENCE_NS: Final = 3 * NS_PER_S
 """A leadership that has not moved after this time stays where it is."""
 LOOK_INTERVAL_NS: Final = 5 * NS_PER_S
 LOOKS_MIN: Final = 4
-"""Leaderships are evened out when they were uneven so many times in a row. So nothing returns to a node that stops."""
+"""Leaderships are evened out after this number of uneven checks in a row. So none returns to a stopping node."""
 HANDOVERS_PER_LOOK: Final = 2
 GROUPS_PER_HANDOVER: Final = 100
-"""A cluster with many groups has one more hand-over for every so many. Else a restart would take hours to even out."""
+"""Each check hands over one more leadership for this number of groups.
+
+Otherwise a large cluster would need hours to rebalance after a restart.
+"""
 STEPS_LEFT: Final = "; steps left: "
 """Precedes the count at the end of a note. The catalog has no field for the count."""
 
@@ -186,7 +189,7 @@ class LeadershipCare:
         self._planner = Planner(leaderships, executors)
         self._next_look_ns = 0
         self._looks = 0
-        """So many times in a row, leaderships were uneven."""
+        """The number of checks in a row that found the leaderships uneven."""
 
     @property
     def is_uneven(self) -> bool:

@@ -56,7 +56,7 @@ BUSY_S_PER_GROUP: Final = 0.000_05
 GROUPS_PER_SKIP: Final = 500
 """A round looks at every group. With thousands of them, rounds are further apart."""
 CALM_SKIPS_FACTOR: Final = 6
-"""They are this many times further apart again while nothing happens: see `_situation`."""
+"""While nothing happens, the interval between rounds grows by this factor: see `_situation`."""
 MOVES_MAX: Final = 4
 """Maximum number of groups that move at the same time."""
 ALIVE_GRACE_NS: Final = 3 * NS_PER_S
@@ -137,7 +137,7 @@ class ReplicaScheduler:
             self._calm_skips_left = 0 if self._leaderships.is_uneven else self._skips_left * CALM_SKIPS_FACTOR
 
     def _situation(self) -> tuple[object, ...]:
-        """Return what changes when the catalog does, a node comes, goes or becomes unfit, or a group wakes here."""
+        """Return a value that changes with the catalog, the health of any node, or the number of quiescent groups."""
         node = self._node
         fitness = [(self._is_alive(id), node.can_lead(id)) for id in self._directory.nodes()]
         return self._directory.catalog.applied_index, fitness, node.quiescent.quiescent_count

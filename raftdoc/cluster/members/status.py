@@ -104,7 +104,7 @@ class Status:
         )
 
     def cluster(self, *, is_brief: bool = False) -> ClusterStatus:
-        """Return the status. `is_brief`: of the catalog and BRIEF_GROUPS_MAX other groups, awake ones first."""
+        """Return the status. `is_brief`: only the catalog and BRIEF_GROUPS_MAX other groups, awake ones first."""
         records, level = self._directory.catalog.groups, self._directory.level
         ids = dict.fromkeys(chain([CATALOG_GROUP], self._node.awake, self._node.replicas, records))
         groups = tuple(
@@ -150,7 +150,7 @@ class Status:
             missing.append("this node is stopping")
         if me is None:
             missing.append("this node is not registered in the catalog yet")
-        # A quiescent replica has all that its leader has, and wakes when it loses that node.
+        # A quiescent replica has its leader's whole log, and wakes when the leader's node is lost.
         groups = chain(self._node.awake, self._node.quiescent.leaderless)
         lacks = [lack for group in groups if (lack := self._lack_of(self._node.replicas[group]))]
         missing += lacks[:LACKS_SHOWN_MAX]

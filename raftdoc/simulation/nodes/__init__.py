@@ -18,7 +18,7 @@
     outputs      clients that replace the documents of one collection by `$out`
     merges       clients that add to the same documents by `$merge` and by updates
     swaps        databases that take turns with one name, and its clients
-    splits       a database that gets other shards, and its clients
+    splits       a database that is split, and its clients
     searches     clients that compare a derived index with its documents; `copies` is the library of that index
     readers      readers of feeds, and the operator who decides how long changes are kept
     shards       clients of a sharded database

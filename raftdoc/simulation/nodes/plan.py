@@ -176,7 +176,7 @@ SITUATIONS: Final = (
 """Plans in which two or three faults have to meet within milliseconds. Of all plans that can be drawn, hardly one in a
 hundred has these faults often enough, and no others that end the situation."""
 SITUATION_EVERY: Final = 6
-"""One seed in so many has one of these plans."""
+"""Each of these plans is drawn for one seed in this number."""
 LASTING_EVERY: Final = 4
 LARGE_EVERY: Final = 24
 LARGE_FIRST: Final = 22

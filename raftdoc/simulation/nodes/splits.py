@@ -1,4 +1,4 @@
-"""A database that gets other shards again and again, and its clients.
+"""A database that is split again and again, and its clients.
 
 They use the requests of `swaps`, and its checker: the database has the shared name from the beginning to the end.
 """

@@ -243,7 +243,7 @@ class Watch:
                 self.effects.setdefault(key, []).append(position)
 
     def _commands(self, group: GroupId, entry: Entry) -> list[list[Any]]:
-        """Return the commands of the next entry of a group; for an ASSEMBLE, the one that its pieces spell."""
+        """Return the commands of the next entry of a group; for an ASSEMBLE, the command in its pieces."""
         commands: list[list[Any]] = msgpack.unpackb(entry.payload)
         op, _, _, *fields = commands[0]
         if op == Op.PIECE:
