@@ -44,7 +44,7 @@ NO_TERM = Term(0)
 REVISION_ORDINAL_BITS = 20
 
 PROCESS_MARK = "~"
-"""Stands between the name of a node and the number of a later process. No name of a node may have it."""
+"""Separates the name of a node from the number of an additional process. A node's name must not contain it."""
 
 
 def node_of(member: NodeId) -> NodeId:

@@ -37,7 +37,7 @@ Below it, `api` hands requests on by HTTP."""
 CLAIMS_SINCE: Final = 3
 """From this cluster version on, a collection that spans shards can have unique indexes, and can be renamed."""
 SPLITS_SINCE: Final = 3
-"""The cluster version from which a database can get other shards."""
+"""The cluster version from which a database can be split."""
 
 KINDS_SINCE: Final = 3
 """From this cluster version on, there are views, capped collections, time series, and validators that are filters."""
@@ -144,7 +144,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "peers: the RPCs by which a node has the leader hold back the other writes of a busy document",
                 "queries: nodes keep long results, and ask each other for their pages; cursors name such a result",
                 "access: the command CHANGE_ROLES",
-                "members: the later processes of a node, such as `n1~2`, which show the certificate of that node",
+                "members: the additional processes of a node, such as `n1~2`, which show the certificate of that node",
                 "peers: idle groups become quiescent, and nodes tell each other that they are alive",
                 "catalog: a cluster may have more than 256 databases and 1,024 groups",
                 "collections: views, time series, clustered ones, validators, and writes that no validator checks",

@@ -127,7 +127,7 @@ SHARDS_MAX: Final = 64
 SHARD_BYTES_LARGE: Final = 16 * 1024 * MIB
 """With `"parts": "auto"`, a database gets more shards when the documents of one exceed this."""
 SHARD_BUSY_SHARE: Final = 0.5
-"""Or when the leader of one needs more than this share of a core for it."""
+"""The database also gets more shards when one shard takes more than this share of a core on its leader."""
 GROUPS_MAX: Final = 16_384
 """The groups of all databases: one for each primary shard, and one for each other shard."""
 NODE_GROUPS_MAX: Final = 8192
@@ -258,7 +258,7 @@ EARLY_COMMAND_BYTES_MAX: Final = 17 * MIB
 PIECE_BYTES: Final = 1 * MIB
 """A large command enters the log in pieces of this size: see `node/large_commands.py`."""
 LARGE_WAITING_BYTES_MAX: Final = 128 * MIB
-"""The large commands that wait for that in one group."""
+"""The large commands that wait in one group to be sent in pieces."""
 UNCOMMITTED_BYTES_MAX_GROUP: Final = 48 * MIB
 UNCOMMITTED_BYTES_MAX_NODE: Final = 128 * MIB
 APPLY_LAG_ENTRIES_MAX: Final = 4096
@@ -289,7 +289,7 @@ INFLIGHT_MESSAGES_MAX: Final = 256
 INFLIGHT_BYTES_MAX: Final = 8 * MIB
 APPEND_BYTES_MAX: Final = 1 * MIB
 CORES_MAX: Final = 32
-"""The processes of one node. Each counts for CLUSTER_NODES_MAX."""
+"""The processes of one node. Each counts towards CLUSTER_NODES_MAX."""
 CLUSTER_NODES_MAX: Final = 64
 
 # Snapshots --------------------------------------------------------------------------------------
@@ -426,7 +426,7 @@ HTTP_PIPELINE_MAX: Final = 32
 """Requests of one connection that wait; more are left in the socket."""
 HTTP_IDLE_S_MAX: Final = 75
 CLIENT_PROBE_IDLE_S: Final = 120
-"""After so long without a packet, the system asks the machine of a client whether the connection still exists."""
+"""After this long without a packet, the system asks the machine of a client whether the connection still exists."""
 CLIENT_PROBE_INTERVAL_S: Final = 20
 CLIENT_PROBES_MAX: Final = 9
 HTTP_TLS_HANDSHAKE_S_MAX: Final = 10

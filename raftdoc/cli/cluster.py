@@ -85,8 +85,8 @@ stops, is drained or removed, and with `raftdoc cluster rebalance`.
 """
 SPLIT_DESCRIPTION = """\
 The documents are copied to new shards while the database is read and written. At the switch, writes wait for a moment.
-The nodes need room for a second copy of the database. With `auto`, it gets more shards by itself when one is too large
-or too busy; a number ends that.
+The nodes need room for a second copy of the database. With `auto`, the database is split whenever a shard is too large
+or too busy. A number turns that off.
 
 Exit code 1: the split was refused or cancelled, or it did not end in time.
 """
@@ -153,7 +153,7 @@ def add_parser(commands: Subparsers) -> None:
     split.add_argument("database", metavar="DATABASE", help="name of the database")
     wish = split.add_mutually_exclusive_group(required=True)
     wish.add_argument("parts", nargs="?", type=_parts, metavar="SHARDS", help="a number, or auto")
-    wish.add_argument("--cancel", action="store_true", help="give up the split that is under way")
+    wish.add_argument("--cancel", action="store_true", help="cancel the split that is in progress")
     recover.add_parser(parsers)
 
 

@@ -35,7 +35,7 @@ cluster that the database comes from. A login ends after twelve hours: then log 
 for longer, use tokens: `raftdoc login --help` says where that of the other cluster goes.
 
 A copy from MongoDB first reports what raftdoc cannot hold. It then copies documents, indexes, views and validators,
-compares them, and follows the changes also without --follow. It says when you can switch: stop all writes to MongoDB,
+compares them, and follows the changes even without --follow. It says when you can switch: stop all writes to MongoDB,
 press Ctrl-C, and wait for exit code 0. The URI's user needs the role `read`. The copy goes to the cluster of --url.
 
 Exit code 0: it is copied. 1: a cluster refused, something does not fit, or the copy differs. 2: an argument is wrong,
@@ -63,9 +63,9 @@ def add_parser(commands: Subparsers) -> None:
     mongodb = parser.add_argument_group("from MongoDB")
     mongodb.add_argument("--dry-run", action="store_true", help="only report what would not fit")
     from_mongodb.add_skip_misfits(mongodb)
-    mongodb.add_argument("--once", action="store_true", help="the writes have stopped already: do not wait for Ctrl-C")
+    mongodb.add_argument("--once", action="store_true", help="do not wait for Ctrl-C: all writes have already stopped")
     mongodb.add_argument(
-        "--source-password-file", type=named_path, metavar="FILE", help="has the password of the URI's user"
+        "--source-password-file", type=named_path, metavar="FILE", help="file with the password of the URI's user"
     )
 
 
@@ -75,7 +75,7 @@ def _source(text: str) -> str:
 
 def _name(text: str) -> str:
     if "/" in text and "@" in text:
-        # It may have a password, so it is not shown.
+        # The text may contain a password, so the message does not show it.
         raise argparse.ArgumentTypeError("only the source can be a URI, and it must begin with mongodb://")
     return database_name(text)
 

@@ -24,7 +24,7 @@ If a node ends, that is reported and the node is not started again, so that you 
 without it:
   kill -9 the leader's pid, and write again.
 
-With --cores each node runs several processes on its HTTP port. Their own ports begin 100 above those of the first node.
+With --cores, several processes share each node's HTTP port. Their own ports begin 100 above those of the first node.
 
 With --tls the nodes speak HTTPS, and TLS with each other. Their CA is in the directory of the data, as certs/ca.crt.
 

@@ -75,7 +75,7 @@ def add_parser(commands: Subparsers) -> None:
         "--set",
         type=whole_number(0, 600_000),
         metavar="MS",
-        help="note requests that take at least so long, on all nodes until they start again; 0: none",
+        help="note requests that take at least this long, on all nodes until they start again; 0: none",
     )
     indexes.add_argument("database", nargs="?", metavar="DATABASE", help="only those of this database")
 

@@ -1,4 +1,4 @@
-"""`raftdoc import`: creates the documents of a file in a collection, or a database of a dump."""
+"""`raftdoc import`: creates the documents of a file in a collection, or a database from a dump."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ file of their own. Until the import is complete, the database has a collection N
 that, the same command starts a new import. The database is created if it does not exist.
 
 Without a collection, it reads a folder of mongodump into a new database, with indexes, views and validators. It first
-reports what raftdoc cannot hold. The database gets its name when it is complete and compared.
+reports what raftdoc cannot hold. The database gets its final name once it is complete and verified.
 
 Exit code 0: every document is there. 1: some are not (standard error lists them), or the cluster could not be
 reached. 2: the file cannot be read. 69: no node answers.
@@ -75,7 +75,7 @@ def add_parser(commands: Subparsers) -> None:
     parser.add_argument(
         "--dry-run",
         action="store_true",
-        help="print the documents that would be created, or what does not fit of a dump; create nothing",
+        help="print the documents that would be created, or the parts of a dump that do not fit; create nothing",
     )
     reading = parser.add_argument_group("how the file is read")
     reading.add_argument(

@@ -13,7 +13,7 @@ from raftdoc.tools.console import EXIT_BAD_NEWS, complain, program
 DESCRIPTION = """\
 Writes a folder for each host: settings, a certificate, the cluster's secret, a unit for systemd, the first user, a key
 for backups, and a script that installs them. Then it prints what to copy where. It contacts no machine, and overwrites
-nothing. Name each host as clients and the other nodes reach it.
+nothing. Give each host the name by which clients and the other nodes reach it.
 
   raftdoc init db1.example.com db2.example.com db3.example.com
   raftdoc init --add db4.example.com
@@ -62,11 +62,11 @@ def add_parser(commands: Subparsers) -> None:
     )
     new.add_argument("--cores", metavar="auto|COUNT", help="number of processes of each node (auto)")
     new.add_argument(
-        "--backup-folder", metavar="DIR", help="where every machine has the share for backups (/mnt/backups)"
+        "--backup-folder", metavar="DIR", help="where every machine mounts the share for backups (/mnt/backups)"
     )
     later = parser.add_argument_group("one more node")
     later.add_argument("--add", metavar="HOST", help="write the files of a node that joins the cluster in --dir")
-    later.add_argument("--join", metavar="HOST", help="a running node through which it joins (the first)")
+    later.add_argument("--join", metavar="HOST", help="a running node to join through (the first host)")
 
 
 def run(arguments: argparse.Namespace) -> int:

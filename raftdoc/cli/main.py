@@ -60,7 +60,7 @@ raftdoc: a JSON document database that replicates every write with Raft.
   raftdoc dev                    run three nodes on this machine, ready for curl
   raftdoc import shop orders orders.csv --infer
                                  create documents from a file; `export` writes one
-  raftdoc init db1 db2 db3       write all that a production cluster on these machines needs
+  raftdoc init db1 db2 db3       write the files that a production cluster on these machines needs
   raftdoc status                 show which node leads which group, and how far each replica is
   raftdoc diagnostics health     say what is wrong in the cluster, and what helps
   raftdoc cluster                add, replace, remove and drain nodes

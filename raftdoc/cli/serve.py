@@ -41,7 +41,7 @@ SETTING = "setting_"
 def add_parser(commands: Subparsers) -> None:
     parser = add_command(commands, "serve", run, summary="run one node", description=DESCRIPTION)
     parser.add_argument("--config", type=named_path, metavar="FILE", help="TOML file with settings")
-    # For the supervisor of `cores`, which sends the settings. `ps` shows the value.
+    # The supervisor of `cores` passes this flag, and sends the settings separately. The value only serves `ps`.
     parser.add_argument("--process", help=argparse.SUPPRESS)
     settings = parser.add_argument_group("settings")
     for setting in SETTINGS:
@@ -113,7 +113,7 @@ def _serve_as_process() -> int:
 
 @contextmanager
 def _importing() -> Iterator[None]:
-    """Collect no garbage meanwhile: imports leave none, and collecting would take a tenth of their time."""
+    """Pause the garbage collector: imports leave no garbage, and collecting would take a tenth of their time."""
     gc.disable()
     yield
     gc.freeze()

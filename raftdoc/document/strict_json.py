@@ -77,7 +77,7 @@ def may_have_large_integers(normal: bytes) -> bool:
         starts = range(0, len(normal), AT_ONCE_BYTES_MAX - len(_NINETEEN_DIGITS))
         return any(may_have_large_integers(normal[start : start + AT_ONCE_BYTES_MAX]) for start in starts)
     zeros = normal.translate(DIGITS_TO_ZEROS)
-    # Nearly every embedding has a number such as 0.0012345678901234567. Digits behind a point are not an integer.
+    # Nearly every embedding has a number such as 0.0012345678901234567. Digits after a point are not an integer.
     return _NINETEEN_DIGITS in zeros and _NINETEEN_DIGITS in zeros.replace(b"." + _NINETEEN_DIGITS, b".")
 
 

@@ -59,7 +59,7 @@
     │   ├── NoLeader
     │   ├── NotHosted                        carries the nodes with a replica
     │   ├── Moved                            another group has the document; carries how to find it
-    │   ├── Resharded                        the database has just got other shards
+    │   ├── Resharded                        the database has just been split
     │   ├── Locked                           by a transaction over several groups
     │   ├── OverBudget                       carries which budget
     │   ├── Draining

@@ -65,16 +65,16 @@ class Moved(Unavailable):
 
 
 class Resharded(Unavailable):
-    """The database has other shards than the request went by. Nodes do the request again themselves.
+    """The request was routed by shards that a split has replaced. The node retries the request itself.
 
     `progress`: how far a change by filter has come in each of the old groups (`database.resharding.cut_changes`).
     """
 
     code = "resharded"
-    title = "The database has just got other shards"
+    title = "The database has just been split"
 
     def __init__(self, progress: bytes = b"") -> None:
-        super().__init__("the database has just got other shards", retry_after_ms=100)
+        super().__init__("the database has just been split", retry_after_ms=100)
         self.progress = progress
 
 

@@ -83,7 +83,7 @@ def read_layers(flags: Mapping[str, Any], config: Path | None = None) -> list[La
 
 
 def identity_layer(data: Path) -> Layer:
-    """Return the names of the node and the cluster that a data directory has; none if it is new, or cannot be read.
+    """Return the node and cluster names stored in a data directory. A new or unreadable one gives an empty layer.
 
     Raises:
         StateCorrupt: its identity is damaged.

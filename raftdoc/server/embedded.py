@@ -148,7 +148,7 @@ class Programs:
         self.end(exit_code(error))
 
     def end(self, code: int) -> NoReturn:
-        """End the process without the time that Python takes for that."""
+        """End the process at once, without Python's slow shutdown."""
         shutil.rmtree(self._sockets, ignore_errors=True)
         os._exit(code)
 
@@ -171,7 +171,7 @@ def _settings(data: Path, sockets: Path) -> Settings:
 
 def main(data: Path, sockets: Path) -> NoReturn:
     os.umask(0o077)
-    # A program may have ignored it, and its children inherit that.
+    # A program may have ignored SIGCHLD, and its children inherit that.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     programs = Programs(socket.socket(fileno=sys.stdin.fileno()), data, sockets)
     # The imports leave no garbage.

@@ -23,7 +23,7 @@ class FirstUser(NamedTuple):
     keys: PasswordKeys
 
     def __str__(self) -> str:
-        """Return the line of its file. The keys can check a password, but nobody can log in with them."""
+        """Return the line of its file. The keys can check a password, but they cannot be used to log in."""
         return f"{self.name} {shown_keys(self.keys)}"
 
 
@@ -31,7 +31,7 @@ def read_first_user(file: Path) -> FirstUser:
     """Return the user in a file.
 
     Raises:
-        InvalidSettings: it cannot be read, or has no user. The message does not have its content.
+        InvalidSettings: the file cannot be read, or has no user. The message does not quote the file.
     """
     try:
         name, keys = file.read_text(encoding="utf-8").split()

@@ -39,7 +39,7 @@ READY_LOOK_S = 0.1
 
 
 class Oversight(Protocol):
-    """What a process owes to the program that has started it."""
+    """The hooks by which a process reports to the program that has started it, and is stopped by it."""
 
     async def attend(self, runtime: Runtime, stop: Callable[[], None]) -> None:
         """Run from the opening of the data until the end of the drain. `stop` does what a first SIGTERM does."""
@@ -144,7 +144,8 @@ async def _live(runtime: Runtime, settings: Settings, oversight: Oversight) -> N
             await asyncio.sleep(min(READY_LOOK_S, next(looks) * READY_LOOK_S / 200))
         if first_user is not None:
             locking = tasks.create_task(create_first_user(runtime.database, first_user))
-            # Below that cluster version, the user waits for other nodes, and whoever starts them waits for this one.
+            # Below that cluster version, creating the user waits for other nodes, and the operator may start them only
+            # when this node is ready.
             if runtime.database.level >= FIRST_WITH_USERS:
                 await locking
         await oversight.on_ready(runtime)

@@ -100,14 +100,13 @@ class Settings:
         values.node_id,
         REQUIRED,
         "ID",
-        "name of this node, such as n1; unique in the cluster. A `data` directory that was used before knows it",
+        "name of this node, such as n1; unique in the cluster. Optional once `data` has been used",
     )
     cluster_id: ClusterId = setting(
         values.label,
         REQUIRED,
         "NAME",
-        "name of the cluster; a node refuses peers and data of another cluster. A `data` directory that was used "
-        "before knows it",
+        "name of the cluster; a node refuses peers and data of another cluster. Optional once `data` has been used",
     )
     data: Path = setting(
         values.path, REQUIRED, "DIR", "directory of this node's log and state; created if it does not exist"
@@ -199,7 +198,7 @@ class Settings:
         values.count(1, 60_000),
         100,
         "COUNT",
-        "with `cores`: how far the processes' own ports begin above those of `http`, `peer` and `mongo`",
+        "with `cores`: offset of the processes' own ports from those of `http`, `peer` and `mongo`",
     )
     replicas: int = setting(
         values.count(1, limits.REPLICAS_MAX),
@@ -404,13 +403,13 @@ class Settings:
         values.byte_count(0, 1024 * 1024 * limits.MIB),
         limits.COLUMN_BYTES_MAX,
         BYTES,
-        "memory for the columns that make reports fast, at most, and at most a quarter of memory_bytes_max; 0: none",
+        "memory limit of the columns for reports, capped at a quarter of memory_bytes_max; 0 turns columns off",
     )
     column_documents_min: int = setting(
         values.count(0, 10**12),
         limits.COLUMN_DOCUMENTS_MIN,
         "N",
-        "a collection with fewer documents gets no columns; 0, for tests: every read that can use columns does",
+        "a collection with fewer documents gets no columns; 0 forces columns wherever possible, for tests",
     )
     block_cache_bytes: int = setting(
         values.byte_count(1 * limits.MIB, 1024 * 1024 * limits.MIB),

@@ -4,7 +4,7 @@
     log          the lines of the standard library's logging, as key=value or as JSON
     log_output   writes these lines, and never waits for their reader
     history      the last hour of a node in numbers
-    reasons      words a failure for an operator
+    reasons      describes a failure for an operator
     interpreter  whether this Python was built with optimisations
 
 The caller's duties:

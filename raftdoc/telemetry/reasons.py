@@ -1,4 +1,4 @@
-"""Words a failure for an operator."""
+"""Describes a failure in words for an operator."""
 
 from __future__ import annotations
 

@@ -74,7 +74,7 @@ def change(control: Control, method: str, path: str, body: dict[str, Any] | None
 
 
 def remove(control: Control, node: str, wait_s: int) -> int:
-    """Remove a node with all its processes, or one later process of a node."""
+    """Remove a node with all its processes, or one additional process of a node."""
     response = ask(control, "DELETE", _path_of(node))
     if response.status < HTTPStatus.BAD_REQUEST:
         return follow(control, response.json()["operation"], wait_s)
@@ -94,7 +94,7 @@ def remove(control: Control, node: str, wait_s: int) -> int:
 
 
 def drain(control: Control, node: str, wait_s: int, *, undo: bool) -> int:
-    """Drain a node with all its processes, or one later process of a node."""
+    """Drain a node with all its processes, or one additional process of a node."""
     if code := _drain(control, node, undo=undo):
         return code
     listed = ask(control, "GET", MEMBERS)

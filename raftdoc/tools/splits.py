@@ -1,4 +1,4 @@
-"""`raftdoc cluster split`: asks for other shards, and follows the split."""
+"""`raftdoc cluster split`: starts or cancels a split, and follows it."""
 
 from __future__ import annotations
 

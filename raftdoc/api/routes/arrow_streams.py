@@ -31,9 +31,9 @@ MEDIA: Final = (JSON, NDJSON, ARROW)
 BLOCK_BYTES: Final = 256 * KIB
 """The JSON of one record batch. The libraries hold the GIL while they work on it."""
 WIDTH_MAX: Final = 10_000
-"""The most columns, including those within objects."""
+"""The maximum number of columns, including those within objects."""
 CELLS_MAX: Final = 1 << 24
-"""The most cells of one batch. An object takes one in every column, however few members it has."""
+"""The maximum number of cells in one batch. An object takes a cell in every column, however few members it has."""
 TOO_WIDE: Final = (
     f"the documents have too many different fields for Arrow ({kinds.NAMES_MAX}, or {WIDTH_MAX} with those of inner "
     "objects, and fewer beside many small objects); choose some with a projection"
@@ -44,7 +44,7 @@ def result_media(call: Call) -> str:
     """Return the media type in which a call gets documents.
 
     Raises:
-        NotAcceptable: the node has none that the call accepts.
+        NotAcceptable: the call accepts no media type that the node can produce.
     """
     media = accepted_media(call.fields, MEDIA)
     if media != ARROW or library.is_installed():
@@ -90,7 +90,7 @@ class ArrowStreams:
                         await self._in_thread(partial(result.add, documents))
             start = await self._in_thread(partial(result.start, about))
             yield b""
-            # Safety: readers take a stream that ends between two messages for complete, and a proxy or a file may hide
+            # Safety: readers treat a stream that ends between two messages as complete, and a proxy or a file may hide
             # that the response broke off. So the last byte of a message goes with the next one.
             yield start[:-1]
             held = start[-1:]
@@ -135,7 +135,7 @@ class _Result:
 
 
 def _object_count(block: bytes) -> int:
-    """Return at least the number of cells in a column of objects: a null in their place takes one too."""
+    """Return an upper bound on the cells in a column of objects. A null in place of an object takes a cell too."""
     return block.count(b"{") + block.count(b"null")
 
 

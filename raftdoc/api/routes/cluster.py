@@ -115,11 +115,11 @@ class Cluster:
         access=Access.LOCAL,
         needs=Audience.USERS,
         responses=(
-            ResponseSpec(200, "Members, groups and limits. `Prefer: groups=few` bounds the groups.", "Cluster"),
+            ResponseSpec(200, "Members, groups and limits. `Prefer: groups=few` lists fewer groups.", "Cluster"),
         ),
     )
     def get_cluster(self, call: Call) -> Response:
-        # Every client asks this again and again, and the status of thousands of groups has megabytes.
+        # Every client polls this route, and the status of thousands of groups takes megabytes.
         status = self._database.cluster_status(is_brief=_PREFERS_FEW.search(call.header(b"prefer")) is not None)
         members = [member._asdict() for member in status.members]
         groups = [_group(group, call.request.caller) for group in status.groups]

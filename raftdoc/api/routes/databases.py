@@ -50,9 +50,9 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "options": {"type": "object", "description": "`parts`: the number of its shards."},
             "replicas": array_of(NODE) | {"description": "The replicas of its primary shard."},
             "parts": array_of(ref("Part")) | {"description": "The shards. Only a sharded database has this member."},
-            "auto_parts": {"const": True, "description": "It gets more shards by itself."},
+            "auto_parts": {"const": True, "description": "The database is split automatically when it grows."},
             "split": ref("Split"),
-            "layout": COUNT | {"description": "How often it was split. Only a database that was has this member."},
+            "layout": COUNT | {"description": "The number of splits so far. Absent before the first split."},
             "changes": {
                 "description": "The change log; false: it is off. Only in the response for a single database.",
                 "anyOf": [
@@ -67,18 +67,18 @@ SCHEMAS: Final[dict[str, Schema]] = {
         {
             "state": {"enum": ["copying", "switching", "cancelling", "done", "cancelled"]},
             "parts": {"type": ["integer", "null"], "description": "The number of new shards."},
-            "detail": TEXT | {"description": "Why it began by itself, what it waits for, or why it was cancelled."},
-            "done": {"type": ["integer", "null"], "description": "The copied documents, while it is copying."},
+            "detail": TEXT | {"description": "Why it began automatically, what it waits for, or why it was cancelled."},
+            "done": {"type": ["integer", "null"], "description": "While copying: the number of documents copied."},
             "total": {"type": ["integer", "null"]},
         }
     ),
     "Layouts": object_of({"layouts": array_of(ref("Layout"))}),
     "Layout": object_of(
         {
-            "layout": COUNT | {"description": "How often the database had been split before."},
+            "layout": COUNT | {"description": "The number of splits before this layout."},
             "ended_ms": TIME_MS,
-            "index": TEXT | {"description": "Its last state, for `until` of a feed. The primary shard comes first."},
-            "collections": array_of({"type": "object"}) | {"description": "As they were then, each with `indexes`."},
+            "index": TEXT | {"description": "Its last state, for a feed's `until`. The primary shard comes first."},
+            "collections": array_of({"type": "object"}) | {"description": "As at the switch, each with `indexes`."},
         }
     ),
     "Part": object_of(
@@ -101,7 +101,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 "anyOf": [{"type": "boolean"}, object_of(_CHANGES_SETTINGS, optional=tuple(_CHANGES_SETTINGS))],
             },
             "parts": {
-                "description": "Begins a split into so many shards. `auto`: the database gets more by itself.",
+                "description": "Starts a split into this number of shards. `auto` splits the database as it grows.",
                 "anyOf": [{"type": "integer", "minimum": 1, "maximum": SHARDS_MAX}, {"const": "auto"}],
             },
         },
@@ -192,7 +192,7 @@ class Databases:
         wanted = parse_changes({member: value for member, value in body.items() if member != "parts"})
         if "parts" in body:
             if wanted is not None:
-                raise InvalidRequest("parts and changes need a request each", pointer="/changes")
+                raise InvalidRequest("parts and changes must be set in separate requests", pointer="/changes")
             change = self._database.set_parts(call.request, name, body["parts"])
         elif wanted is None:
             return json_response(_shown(await self._database.database_info(call.request, name)))

@@ -277,7 +277,7 @@ def _flag(body: dict[str, object], name: str) -> bool:
 
 
 def _node(text: str, pointer: str | None = None) -> NodeId:
-    """Return the id of a member: the name of a node, or that of one of its later processes."""
+    """Return the id of a member: the name of a node, or that of one of its additional processes."""
     return NodeId(PROCESS_MARK.join([_name(part, pointer) for part in text.split(PROCESS_MARK, 1)]))
 
 

@@ -234,7 +234,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
             },
             "columns": {
                 "type": "object",
-                "description": "Of a read of many documents: the `stages` that ran on columns, and the `reason` why "
+                "description": "For a read of many documents: the `stages` that ran on columns, and the `reason` why "
                 "the next one did not.",
             },
             "parts": _OBJECTS | {"description": "In a sharded database: the plans and the costs of each shard."},

@@ -5,12 +5,12 @@ directory of the node, so a node can get more cores at any start. The others are
 first. All listen on the node's HTTP port too. `sharding.placement` keeps the replicas of a group on different nodes.
 
     supervisor   starts, restarts, replaces and stops the processes
-    restarts     what follows the end of a process (pure)
+    restarts     whether and when a process is restarted (pure)
     processes    which processes a node runs, and where their data is
     shares       the ports and the memory of each process (pure)
     machine      how many cores a node may use
     link         what the supervisor and a process tell each other
-    supervised   a process: it reports, joins, and ends with its supervisor
+    supervised   one process: it reports, joins, and ends with its supervisor
 
 Where it is decided:
 

@@ -1,7 +1,7 @@
 """What the supervisor and a process tell each other, as lines of JSON on a pair of sockets.
 
 The supervisor sends a `Start`, and then `News` whenever something changes. A process sends a `Report` every second,
-and whenever it changes. Each message holds the whole state, so a process that starts again has missed nothing.
+and whenever it changes. Each message holds the whole state, so a restarted process has missed nothing.
 
 After an upgrade, a process may be newer than its supervisor. So a later release may only add members with defaults.
 """
@@ -31,7 +31,7 @@ class Report(NamedTuple):
     is_ready: bool = False
     """The process has been ready since its start."""
     application: Mapping[str, Any] | None = None
-    """From a later process that wants to join: the fields of its `JoiningNode`."""
+    """From an additional process that wants to join: the fields of its `JoiningNode`."""
     verdicts: Mapping[str, Mapping[str, Any]] = MappingProxyType({})
     """From the first process: the fields of a `Verdict`, by the id of the applicant's data directory."""
 

@@ -12,7 +12,7 @@ from raftdoc.limits import MIB
 from raftdoc.server.memory import cgroup_folders, text_of
 
 AUTO_MAX: Final = 12
-"""Five such nodes fit into a cluster (CLUSTER_NODES_MAX). Each process also pays for every other that it talks to."""
+"""Five such nodes fit into a cluster (CLUSTER_NODES_MAX). Each process also spends CPU time on each of its peers."""
 PROCESS_BYTES_MIN: Final = 512 * MIB
 
 

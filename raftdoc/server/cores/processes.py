@@ -51,14 +51,14 @@ FIRST: Final = Process(1)
 
 
 class Found(NamedTuple):
-    """The later processes in a data directory."""
+    """The additional processes in a data directory: all except the first."""
 
     joined: Collection[Process] = ()
     removed: Collection[Process] = ()
 
 
 def find(data: Path) -> Found:
-    """Return the later processes that have joined the cluster, and those that it has removed.
+    """Return the additional processes that have joined the cluster, and those that it has removed.
 
     Raises:
         WrongStore: there are some, but the data of the first process is gone.
@@ -85,7 +85,7 @@ def find(data: Path) -> Found:
 
 
 def choose(node: NodeId, found: Found, wanted_count: int, *, is_auto: bool = False) -> list[Process]:
-    """Return the processes to run, by number. With `is_auto` they are more than wanted, if more have joined.
+    """Return the processes to run, by number. With `is_auto`, all that have joined run, even beyond `wanted_count`.
 
     Raises:
         InvalidSettings: more have joined than the operator wants.

@@ -1,4 +1,4 @@
-"""What follows the end of a process: another start, or the end of its node. Pure."""
+"""Decides what happens when a process ends: it is restarted, or its node stops. Pure."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ FAILURES_MAX: Final = 10
 
 
 class Restarts:
-    """The recent ends of one process."""
+    """The recent exits of one process."""
 
     def __init__(self) -> None:
         self._failure_count = 0
 
     def pause_s(self, code: int, ran_s: float) -> float | None:
-        """Note an end. Return how long to wait before the next start, or None if the whole node must stop."""
+        """Note an exit. Return how long to wait before the next start, or None if the whole node must stop."""
         if code == 0 or ran_s >= STEADY_S:
             self._failure_count = 0
         self._failure_count += code != 0

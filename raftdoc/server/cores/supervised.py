@@ -58,10 +58,10 @@ def run() -> int:
         Fatal: as for a node that is one process.
     """
     if sys.platform == "linux":
-        # This also ends a process that hangs. Elsewhere, and if the supervisor is gone already, the link tells.
+        # This also ends a process that hangs. Elsewhere, and if the supervisor is gone already, the link closes.
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     connection = _take_standard_input()
-    # Unbuffered, because the news follow.
+    # Unbuffered, because `News` messages follow on the same socket.
     with connection.makefile("rb", buffering=0) as stream:
         line = stream.readline()
     if not line.endswith(b"\n"):
@@ -128,7 +128,7 @@ class Supervised:
         runtime.database.components.status.unready_processes = [self.settings.node]
         await runtime.start(None if self.is_first else self._join)
         if self.is_first:
-            # So the node answers on its port as early as one with a single process, also if only to say what it lacks.
+            # So the node answers on its port as early as one with a single process, if only to say why it is not ready.
             await runtime.share_http(self._node.http)
 
     async def on_ready(self, runtime: Runtime) -> None:
@@ -162,7 +162,7 @@ class Supervised:
         """Wait until the first process has added this one. Unlike HTTP, this way needs no certificate and no secret.
 
         Raises:
-            JoinRefused, NodeRemoved: it never will.
+            JoinRefused, NodeRemoved: the cluster refuses this process for good.
         """
         me, shown = self.settings, ""
         joining = JoiningNode(

@@ -4,7 +4,7 @@
     SIGHUP            every process reloads its certificates
     SIGUSR2           the processes are replaced one by one, by the release that is installed now
 
-It starts a process again that ends or hangs. It stops the whole node if a process needs a person.
+It restarts a process that ends or hangs. It stops the whole node if a fault needs an operator.
 """
 
 from __future__ import annotations
@@ -180,7 +180,7 @@ class Supervisor:
 
     def _end_with(self, id: NodeId, code: int) -> None:
         """Stop the node, because a process has ended for good."""
-        # A service manager may signal all processes, also one that is too young to handle that.
+        # A service manager may signal all processes, even one that has no signal handler yet.
         if code not in (0, -signal.SIGTERM) or not self._stopping.is_set():
             log.error("a process has failed, and the node stops process=%s code=%d", id, code)
             self._code = self._code or (code if code > 0 else EXIT_BUG)
@@ -253,7 +253,8 @@ class Supervisor:
         self._stop()
 
     def _stop(self) -> None:
-        # No signal: a process that has had one from a service manager would take it for the second, and not drain.
+        # Send no signal: a process that already had one from a service manager would treat it as the second, and not
+        # drain.
         if not self._stopping.is_set():
             systemd.notify(systemd.STOPPING)
         self._stopping.set()

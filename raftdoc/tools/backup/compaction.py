@@ -24,7 +24,7 @@ MERGED_BYTES_MAX: Final = 64 << 20
 SPARE_MS: Final = 24 * HOUR_MS
 """How long a replaced backup stays, because a restore may still read it."""
 UNFINISHED_MS: Final = 7 * 24 * HOUR_MS
-"""No backup takes so long."""
+"""No backup takes this long."""
 
 
 def mergeable(chain: Chain, now_ms: int) -> list[tuple[Manifest, ...]]:

@@ -48,7 +48,7 @@ ENDS_MAX: Final = 10
 LATER_ENDS_MAX: Final = 3
 """How often a later state is asked for at most, if indexes with expiry are created all the time."""
 YOUNG_COLLECTIONS: Final = 16
-"""The indexes of so many collections are read and checked before those of the older ones."""
+"""The indexes of this number of collections are read and checked before those of the older ones."""
 INFOS_MAX: Final = 10
 """How often a database is asked for, if its group is too slow to report the settings of its change log."""
 CHECK_TIMEOUT_S: Final = 600.0
@@ -170,7 +170,7 @@ def _has_gone_back(end: End, backup: Manifest) -> bool:
 
 
 def _layout_in(origin: str) -> int:
-    """Return how often the database of an origin had been split."""
+    """Return the layout in an origin: the number of splits of its database until then."""
     return int([*origin.split(":"), "0", "0"][2])
 
 
@@ -203,9 +203,9 @@ class BackupReader:
         manual_beside: Sequence[Manifest] | None = None,
         crosses_splits: bool = False,
     ) -> None:
-        """`on_record` is called with the number of records so far. With `token`, the feed continues behind that.
+        """`on_record` is called with the number of records so far. With `token`, the feed continues after that token.
 
-        `crosses_splits`: the caller compares no positions of shards, so the database may get other shards meanwhile.
+        `crosses_splits`: the caller compares no positions of shards, so the database may be split meanwhile.
         """
         self._crosses_splits = crosses_splits
         self._client = client
@@ -259,7 +259,7 @@ class BackupReader:
             yield
         except RaftdocError as error:
             if error.code == REPLACED and follows is not None and (end := await self._switch_behind(follows)):
-                # It is no backup that a user has asked for: that one follows, with all documents.
+                # This backup only completes the chain. The one that the user has asked for follows, as a full backup.
                 await BackupReader(self._client, self._database, self._on_record)._write(target, follows, end)
             raise
 
@@ -300,7 +300,7 @@ class BackupReader:
     ) -> Manifest | None:
         """`is_lazy`: nothing is written if no document has changed."""
         if follows is not None and _is_split_since(follows.origin, self._origin):
-            raise InvalidRequest(f"{self._database} has other shards than its last backup", code=REPLACED)
+            raise InvalidRequest(f"{self._database} was split after its last backup", code=REPLACED)
         # Safety: all disks may have been put back from images. The feed cannot detect that from every token.
         if follows is not None and end is not None and _has_gone_back(end, follows):
             detail = f"{self._database} was replaced, or has lost changes that its last backup has"
@@ -602,7 +602,7 @@ class BackupReader:
         if self._crosses_splits and not groups <= self._shards.keys():
             await self._learn_shards(is_doubted=True)
         if not groups <= self._shards.keys() or not (origin == self._origin or _is_split_since(origin, self._origin)):
-            detail = f"another database has got the name {self._database}, or it has got other shards: begin again"
+            detail = f"another database has taken the name {self._database}, or it was split: begin again"
             raise InvalidRequest(detail, code=REPLACED)
         return _positions_in(state, self._shards)
 

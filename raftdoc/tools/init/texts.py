@@ -73,7 +73,10 @@ def _listened(host: str) -> str:
 
 
 def unit_text(plan: Plan) -> str:
-    """Return the unit of systemd. With the dash, a node starts while its share for backups is away."""
+    """Return the unit of systemd.
+
+    With the dash in ReadWritePaths, a node starts even if its backup share is missing.
+    """
     unit = files(__package__).joinpath(UNIT).read_text(encoding="utf-8")
     return unit.replace("#ReadWritePaths=/mnt/backups", f"ReadWritePaths=-{plan.backup_folder}")
 

@@ -1,10 +1,10 @@
-"""Moves a database of MongoDB into a new one here: `raftdoc copy mongodb://...`, and `raftdoc import` of a dump.
+"""Moves a MongoDB database into a new raftdoc one: `raftdoc copy mongodb://...`, and `raftdoc import` of a dump.
 
     moving       a copy from the first report to the new name
     follower     keeps the new database in step with its source
     comparison   compares the two while the source is written to
     source       reads a running MongoDB; the one door to pymongo
-    address      its URI, whose password no message may have
+    address      its URI, whose password no message may show
     dump_import  an import from the first report to the new name
     dump         reads a folder of mongodump
     target       the new database

@@ -1,4 +1,4 @@
-"""The URI of a MongoDB. No message has the URI itself, and `scrubbed` keeps its secrets out of those of the driver."""
+"""The URI of a MongoDB. No message quotes it, and `scrubbed` removes its secrets from the driver's messages."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Address:
     hosts: str
     database: str
     password: str | None = field(default=None, repr=False)
-    """One that the URI does not have."""
+    """The password from a file, if the URI has none."""
     secrets: tuple[str, ...] = field(default=(), repr=False)
 
     def __str__(self) -> str:

@@ -1,8 +1,8 @@
 """Compares a copy with its source.
 
 Documents are compared while the application still runs, because that takes as long as the copy did. One that differs
-is only a suspect: the change that explains it may be on its way. The pause of the application needs only the numbers of
-documents, which find what the copy has too much.
+is only a suspect: the change that explains it may be on its way. During the application's pause, only the counts are
+compared. They reveal documents that the copy has and the source lacks.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ async def order_capped(follower: Follower) -> None:
 
 
 async def miscounted(follower: Follower) -> list[str]:
-    """Return the collections that have another number of documents than their source, but for the skipped ones."""
+    """Return the collections whose count differs from that of their source, apart from skipped documents."""
     counts = await follower.target.counts()
     names = [name for name, each in follower.collections.items() if not is_view(each)]
     return [

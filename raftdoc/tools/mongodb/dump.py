@@ -38,7 +38,7 @@ _JSON: Final = json_util.JSONOptions(datetime_conversion=DatetimeConversion.DATE
 class Dumped(NamedTuple):
     listed: Listed
     file: Path | None
-    """Has its documents. None: it is a view."""
+    """The file with its documents. None: it is a view."""
 
 
 def find_folder(given: Path, database: str) -> Path:

@@ -1,4 +1,4 @@
-"""Makes a new database of a folder of `mongodump`.
+"""Creates a database from a folder of `mongodump`.
 
 The dump is read twice. The first pass reports what does not fit, and adds up the checksums that the database must have
 in the end. The second one sends the documents, and notes how many are stored.
@@ -28,7 +28,7 @@ NOTE_S: Final = 2.0
 
 
 class Survey(NamedTuple):
-    """What fits of a dump."""
+    """The parts of a dump that fit."""
 
     collections: list[StoredCollection]
     files: dict[str, Path]
@@ -93,7 +93,7 @@ async def import_dump(folder: Path, target: Target, misfits: Misfits, progress: 
 
 
 async def _send(found: Survey, target: Target, note: dict[str, Any], misfits: Misfits, progress: Progress) -> None:
-    """Send the documents, but for as many as the note counts."""
+    """Send the documents, except those that the note counts as stored."""
     count, noted_s = 0, time.monotonic()
     capped = {each.name for each in found.collections if "cap_bytes" in each.options}
     progress.begin("documents", note["count"])

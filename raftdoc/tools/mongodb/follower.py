@@ -5,8 +5,8 @@ things at once, so a later read is never overwritten by an earlier one. That mak
 or before the scan has reached its document. A collection that is dropped or renamed is dropped here, and whatever has
 its name is copied anew.
 
-So the note needs little. A collection that exists here has all documents up to the token, except the one that the note
-names. A collection that does not exist here is still to be copied.
+So the *note*, which stores the progress in the cluster, needs little. A collection that exists here has all documents
+up to the token, except the one that the note names. A collection that does not exist here is still to be copied.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class State(NamedTuple):
 
 
 def fitting(listed: Iterable[Listed], misfits: Misfits) -> dict[str, StoredCollection]:
-    """Return what fits of collections, by their names."""
+    """Return the collections that fit, by name, without the indexes and validators that do not."""
     now_ms = time.time_ns() // 1_000_000
     found = [misfits.collection(each.name, form_of(each, now_ms)) for each in listed]
     return {each.name: each for each in found if each is not None}
@@ -101,7 +101,7 @@ class Follower:
         """The keys of documents that do not fit. A comparison finds all of them."""
 
     async def resume(self) -> None:
-        """Go on from the note."""
+        """Continue from the stored progress."""
         self._present = set(await self.target.counts())
         for name in await self.target.views():
             await self.forget(name)
@@ -210,7 +210,7 @@ class Follower:
         return [*self._aligned.values()]
 
     async def retry_indexes(self) -> None:
-        """Build the indexes again that have failed. A build may have seen documents of different moments."""
+        """Rebuild the indexes that have failed. A build may have seen documents of different moments."""
         self._aligned.clear()
         await self._align()
 

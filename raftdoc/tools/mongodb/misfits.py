@@ -15,11 +15,11 @@ from raftdoc.tools.mongodb.forms import Form
 from raftdoc.tools.progress import clear_line
 
 EXAMPLES_MAX: Final = 5
-"""The documents of a collection that are named."""
+"""The report names at most this number of documents of a collection."""
 
 
 class Misfits:
-    """Lets through what fits. It tells of each other thing once, and `check` then decides whether the work goes on."""
+    """Passes on what fits, and reports everything else once. `check` then decides whether the work continues."""
 
     def __init__(self, *, are_skipped: bool) -> None:
         self._are_skipped = are_skipped
@@ -48,12 +48,12 @@ class Misfits:
         return [record for raw in documents if (record := self.record(collection, raw)) is not None]
 
     def add_count(self, collection: str, count: int) -> None:
-        """Tell how many documents of a collection do not fit, if not all were named."""
+        """Report how many documents of a collection do not fit, if not all were named."""
         if count > EXAMPLES_MAX:
             self.add(collection, f"{counted(count, 'document')} in all")
 
     def add(self, collection: str, text: str) -> bool:
-        """Tell of something that does not fit; return whether it is news."""
+        """Report something that does not fit; return whether it was not reported before."""
         line = f"does not fit: {collection}: {text}"
         if line in self._told:
             return False

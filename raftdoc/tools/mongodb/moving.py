@@ -67,7 +67,7 @@ async def move(job: Move, target: Target, progress: Progress) -> int:
                 f"to MongoDB, press Ctrl-C, and wait for {target.new.name}"
             )
             await _follow(follower, ended)
-            _say("the copy gets the last changes and is counted. Another Ctrl-C interrupts that")
+            _say("applying the last changes, and counting the documents. Another Ctrl-C interrupts that")
         await _finish(follower)
         count = sum((await target.counts()).values())
         await target.new.publish()

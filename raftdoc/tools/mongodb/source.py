@@ -94,7 +94,7 @@ def _explained(address: Address, error: PyMongoError) -> Exception:
             f"MongoDB refuses the user or the password of {address}. A user of admin needs ?authSource=admin"
         )
     if code == UNAUTHORIZED:
-        return CannotRun(f"MongoDB lets only a user with the role read copy {address}: {text}")
+        return CannotRun(f"copying {address} needs a MongoDB user with the role read: {text}")
     what = "cannot be reached" if isinstance(error, ConnectionFailure) else "cannot be read"
     return ArchiveFault(f"{address} {what}: {text}. When MongoDB works, run the same command again")
 

@@ -100,7 +100,7 @@ def refusal_of_survivors(cluster: ClusterId, catalog: Catalog, me: NodeId, survi
 def refusal_of_processes(path: Path, catalog: Catalog, me: NodeId, survivors: tuple[NodeId, ...]) -> list[str]:
     """Return why to refuse survivors that are only some of the processes of a node with several cores."""
     if firsts := sorted({*map(node_of, survivors)}.difference(survivors)):
-        return [f"add {', '.join(firsts)} to the survivors: the later processes of a node cannot run without its first"]
+        return [f"add {', '.join(firsts)} to the survivors: a node's other processes cannot run without its first"]
     known = {id_ for id_, record in catalog.nodes.items() if record.state != "removed"}
     folders = {process.id(me): process.folder(path) for process in processes.find(path).joined}
     return [

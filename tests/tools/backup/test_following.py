@@ -156,7 +156,7 @@ async def test_a_copy_that_follows_says_that_its_database_was_replaced() -> None
             answer = await super().call(*others, **named)
             return Response(200, {**answer.fields, "Raftdoc-Index": "9:1"}, answer.body) if self.round > 1 else answer
 
-    with pytest.raises(InvalidRequest, match="another database has got the name shop"):
+    with pytest.raises(InvalidRequest, match="another database has taken the name shop"):
         await _followed(Replaced([], [], [], []))
 
 

@@ -70,7 +70,7 @@ export function isUndecided(line) {
  * @property {(why: Problem) => void} [onWait] called before a write is sent again
  * @property {string[]} [exact] members of the answer that stay Json: what users wrote, with every digit and in its order
  * @property {boolean} [noLogin] fail with 401 instead of asking for a login
- * @property {number} [silenceMs] after so long without an answer, the page says that the node does not answer; the request continues
+ * @property {number} [silenceMs] after this long without an answer, the page says that the node does not answer; the request continues
  */
 
 /** @type {() => Promise<void>} */

@@ -1,5 +1,5 @@
 /**
- * What a chart of documents shows: one field across, and fields with numbers up.
+ * What a chart of documents shows: one field on the x axis (`across`), and numeric fields on the y axis (`up`).
  *
  * @typedef {Map<string, any>} Row the values of a document by their paths
  */

@@ -7,11 +7,11 @@
 import { tagOf, write } from "./json.js";
 
 const HIDDEN = "?";
-/** What these hold says how a query runs, and is no value. */
+/** These members say how a query runs, so their contents belong to its shape. */
 const STRUCTURE = ["sort", "projection", "hint", "field", "collation", "$sort", "from", "localField", "foreignField", "as", "coll"];
 
 /**
- * Group requests. The shape that took the most time in all comes first.
+ * Group requests. The shape with the highest total time comes first.
  *
  * @param {any[]} requests
  * @returns {Group[]}

@@ -11,7 +11,7 @@
  * @property {Axis} up
  * @property {(place: number) => string} placeText
  * @property {(value: number) => string} valueText
- * @property {string} description for those who do not see it
+ * @property {string} description for screen readers
  * @property {number} [reach] a value counts for places this near, and a line ends at a gap of twice as much
  */
 

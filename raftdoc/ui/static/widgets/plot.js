@@ -13,7 +13,7 @@ import { Chart, legend, valueAt } from "./chart.js";
 const OLD_MS = 30_000;
 /** Each node takes a sample every ten seconds, at moments of its own. */
 const REACH_MS = 10_000;
-/** If fewer of the samples have a value, lines between them would be scraps. */
+/** If fewer of the samples have a value, they are drawn as points: lines would be mostly gaps. */
 const DENSE_SHARE = 0.8;
 const pointed = new EventTarget();
 

@@ -20,7 +20,7 @@ import { undoDelete } from "./undo.js";
 
 /** @typedef {import("../../core/json.js").JsonObject} JsonObject */
 
-/** After so many documents, others hardly bring new fields. */
+/** After this number of documents, further ones rarely add fields. */
 const LEARNT_MAX = 1_000;
 const SAMPLE = 50;
 const COLUMNS_MAX = 12;

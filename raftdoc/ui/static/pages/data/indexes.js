@@ -137,7 +137,7 @@ function askForIndex(namespace, done) {
   const help = h("small");
   const ofValues = [
     h("label", { class: "check", for: unique.id }, unique, "No two documents may have the same values"),
-    h("label", { class: "field", for: expire.id }, "Delete documents after so many seconds", expire, h("small", null, "Only for an index on one date; leave it empty to keep all documents.")),
+    h("label", { class: "field", for: expire.id }, "Delete documents after (seconds)", expire, h("small", null, "Only for an index on one date; leave it empty to keep all documents.")),
   ];
   const ofVectors = [h("label", { class: "field", for: dimensions.id }, "Numbers in a vector", dimensions), h("label", { class: "field", for: similarity.id }, "Similarity", similarity)];
   const draw = () => {

@@ -1,4 +1,4 @@
-/** Gives a database more shards, and shows how far that is. */
+/** Gives a database more shards, and shows the progress. */
 
 import * as api from "../../core/api.js";
 import { freshId, h, show } from "../../core/dom.js";
@@ -42,7 +42,7 @@ export async function askForShards(name, place, signal) {
  * @param {boolean} isAwaited
  */
 export async function followSplit(name, place, signal, isAwaited = false) {
-  // The rest of the page tells of a database that is gone, or of a cluster that does not answer.
+  // The rest of the page reports a database that is gone, or of a cluster that does not answer.
   const database = await api.get(api.path("dbs", name), { signal }).catch(() => null);
   const split = database?.split;
   if (signal.aborted || (!split && (database || !isAwaited))) return;

@@ -27,7 +27,7 @@ export async function open(view, signal) {
       h(
         "div",
         { class: "tools" },
-        h("p", { class: "muted" }, slowMs ? `Requests that took ${duration(slowMs)} or longer, grouped by shape. The shape that took the most time in all comes first.` : "There is no slow log."),
+        h("p", { class: "muted" }, slowMs ? `Requests that took ${duration(slowMs)} or longer, grouped by shape. The shape with the highest total time comes first.` : "There is no slow log."),
         h("button", { type: "button", onclick: () => askForBound(slowMs, look) }, slowMs ? "Change" : "Begin one"),
       ),
       missing(unreachable),
@@ -130,7 +130,7 @@ function askForBound(slowMs, look) {
   openForm({
     title: "When is a request slow?",
     action: "Set",
-    content: field("From so many milliseconds on", input, "On all nodes, until they start again: then the setting slow_ms counts. 0 ends the slow log."),
+    content: field("Threshold in milliseconds", input, "On all nodes, until they start again: then the setting slow_ms counts. 0 ends the slow log."),
     submit: async () => {
       await api.call("PATCH", "/v1/diagnostics/slow", { slow_ms: Number(input.value) });
       note(Number(input.value) ? `Requests are slow from ${count(Number(input.value))} ms on.` : "The slow log has ended.");
