@@ -178,7 +178,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--quick", action="store_true", help="run only the folders that give a first verdict")
     parser.addoption("--extended", action="store_true", help="run the extended tests too, as .ci/run does")
     parser.addoption("--long", action="store_true", help="run the extended and the long tests too, as before a release")
-    parser.addoption("--loop-seeds", type=int, default=1, help="run each test in tests/database with so many timings")
+    parser.addoption("--loop-seeds", type=int, default=1, help="run each test in tests/database with N timings")
     parser.addoption(
         "--update-scenarios", action="store_true", help="write the transcripts of tests/raft/scenarios anew"
     )

@@ -24,7 +24,7 @@ export class RaftdocError extends Error {
   }
 }
 
-/** @template T the type of the documents. Mind that `JSON.parse` rounds integers above 2^53. */
+/** @template T the type of the documents. Note that `JSON.parse` rounds integers above 2^53. */
 export class Collection {
   #urls;
   #headers;
@@ -58,7 +58,7 @@ export class Collection {
    *
    * @param {object} filter
    * @param {object} update
-   * @param {string} [key] one of your own, such as the id of an order, also lasts beyond a restart of your program
+   * @param {string} [key] the idempotency key. One of your own, such as an order's id, survives a restart of your program
    * @returns {Promise<T>} the document after the change
    */
   async upsert(filter, update, key = crypto.randomUUID()) {
@@ -81,7 +81,7 @@ export class Collection {
           yield change;
         }
       } catch (error) {
-        if (!isPassing(error)) throw error;
+        if (!isTransient(error)) throw error;
       }
       await this.#turn(attempt);
     }
@@ -102,9 +102,9 @@ export class Collection {
         return await (await this.#fetch(path, headers, { method: "POST", body: text, signal: AbortSignal.timeout(TIMEOUT_MS) })).json();
       } catch (cause) {
         const error = cause instanceof RaftdocError ? cause : unreachable(String(cause));
-        // A refusal speaks only of its own attempt. An earlier one may have been applied.
+        // An error describes only its own attempt. An earlier attempt may have been applied.
         if (error.outcome !== "not_applied") outcome = error.outcome;
-        if (!isPassing(error) || attempt === ATTEMPTS_MAX) throw Object.assign(error, { outcome });
+        if (!isTransient(error) || attempt === ATTEMPTS_MAX) throw Object.assign(error, { outcome });
       }
       await this.#turn(attempt);
     }
@@ -140,7 +140,7 @@ export class Collection {
   async #fetch(path, headers, request) {
     const response = await fetch(`${this.#urls[this.#node]}/${path}`, { ...request, headers: { ...this.#headers, ...headers } });
     if (response.ok) return response;
-    // The answer of a proxy has another form.
+    // The response of a proxy is not a problem document.
     const isOfNode = response.headers.get("Content-Type")?.startsWith("application/problem+json");
     throw isOfNode ? new RaftdocError(await response.json()) : unreachable(`status ${response.status}`);
   }
@@ -158,6 +158,6 @@ function unreachable(detail) {
 }
 
 /** Whether another attempt may succeed. @param {unknown} error */
-function isPassing(error) {
+function isTransient(error) {
   return !(error instanceof RaftdocError) || error.retryable || error.outcome === "unknown";
 }

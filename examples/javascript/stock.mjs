@@ -9,7 +9,7 @@ import { Collection } from "./raftdoc.mjs";
 
 /** @typedef {{_id: string, qty: number}} Item */
 
-// This spares the example the package with the types of Node.js.
+// With `Reflect.get`, the example does not need the package @types/node.
 const urls = /** @type {string[]} */ (Reflect.get(globalThis, "process").argv.slice(2));
 /** @type {Collection<Item>} */
 const stock = new Collection({ urls: urls.length ? urls : ["http://127.0.0.1:8101"], database: "shop", name: "stock" });

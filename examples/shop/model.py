@@ -100,11 +100,11 @@ class Shop:
         return await self._shown(await self.products.find().sort([("merchant", 1), ("name", 1)]).limit(limit).to_list())
 
     async def search(self, words: str, *, limit: int = 100) -> list[dict[str, Any]]:
-        """Return the products with any of some words, the best first. One that was just offered is among them."""
+        """Return the products that have any of the words, the best first. This includes one that was just offered."""
         return await self._shown(await self.products.search(words, limit=limit).to_list())
 
     async def similar(self, product: str) -> list[dict[str, Any]]:
-        """Return the other products in stock that look most like one."""
+        """Return the other products in stock that look most like this product."""
         found = await self.products.get(product)
         if not found or not found["look"]:
             return []

@@ -32,7 +32,7 @@ class Shared:
     mongo_url: str = ""
     """The URL of all nodes, for a MongoDB driver."""
     has_splits: bool = False
-    """Whether the database gets other shards during the run."""
+    """Whether the database is split during the run."""
 
 
 class Client:

@@ -104,7 +104,7 @@ def cells() -> list[Cell]:
     # A workload with settings of its own meets only the faults that were chosen for it. So does `out`, which is slow,
     # and `searches` and `unique`, which older releases refuse.
     workloads = [name for name in WORKLOADS if name not in {*WORKLOAD_SETTINGS, "out", "searches", "unique"}]
-    # Only some workloads know that a database can get shards.
+    # Only some workloads can be judged across a split.
     faults = [name for name in FAULTS if name != "splits"]
     alone = [Cell(workloads[at % len(workloads)], (name,)) for at, name in enumerate(faults)]
     alone += [

@@ -283,7 +283,7 @@ class Written(asyncio.Transport):
 
 
 def begin_pipeline(server: HttpServer) -> tuple[Connection, Written, list[bytes]]:
-    """Send so many requests at once that others get their turn in between; return these requests by their ids."""
+    """Send enough requests at once that others get their turn in between; return these requests by their ids."""
     connection, transport = Connection(server, asyncio.get_running_loop()), Written()
     connection.connection_made(transport)
     names = [f"r{n}".encode() for n in range(HTTP_PIPELINE_MAX + 5)]

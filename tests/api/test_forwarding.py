@@ -322,7 +322,7 @@ async def test_a_kept_connection_does_not_keep_the_deadline_of_a_long_answer(
     await wire.send(request_bytes("GET", DOCS, Accept=NDJSON, Raftdoc_Timeout="5s"))
     reader, writer = await listing.get()
     with closing(writer):
-        # With so many chunks, aiohttp pauses just before the end.
+        # With this number of chunks, aiohttp pauses just before the end.
         writer.write(b"1\r\n\n\r\n" * 16_400 + b"0\r\n\r\n")
         assert (await wire.answer()).status == 200
         await let_pass(monkeypatch, 7)

@@ -173,7 +173,7 @@ def keep_touching(machine: Machine, system: System, data: Data, rate: float) -> 
 
 
 def point_calls(count: int) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-    """Return what is done with one of so many documents of 400 bytes, or with two."""
+    """Return what is done with one of a number of documents of 400 bytes, or with two."""
 
     async def transfer(db: Any) -> None:
         first, second = sorted(random.sample(range(count), 2))

@@ -4,7 +4,7 @@
     python -m tests.benchmarks.measure_feeds --asleep 100 [--parts 16]
 
 The feeds have a filter each, and ten of them mean what is written. They are read by a process of their own. With
-`--asleep`, so many readers ask for all changes and take nothing: what a node holds for each of them is told.
+`--asleep`, that number of readers ask for all changes and take nothing: what a node holds for each of them is told.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ MONGO_OFFSET = 100
 
 
 def rate(call: Callable[[], object], threads: int, seconds: float) -> float:
-    """Return the calls per second of so many threads."""
+    """Return the calls per second of a number of threads."""
     counts = [0] * threads
     until_s = time.perf_counter() + seconds
 

@@ -34,7 +34,7 @@ WORDS = [
 
 
 def collections(count: int) -> dict[str, list[dict[str, Any]]]:
-    """Return so many orders of one year, and a tenth as many customers. They are the same each time."""
+    """Return a number of orders of one year, and a tenth as many customers. They are the same each time."""
     dice, people = random.Random(7), count // 10
     customers = [
         {"_id": n, "email": f"user{n}@example.com", "country": dice.choice(COUNTRIES), "level": dice.randrange(5)}

@@ -11,7 +11,7 @@ from selectors import SelectorKey
 from typing import Any
 
 HASTE = 20
-"""So many times as fast as others, an idle loop waits."""
+"""The factor by which an idle loop shortens its waits."""
 
 
 def pass_only_idle_time(loop: Any) -> None:

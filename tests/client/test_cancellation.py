@@ -32,7 +32,7 @@ async def turns(count: int) -> None:
 
 
 async def cancelled_at(docs: AsyncCollection[Document], step: int, *, is_write: bool) -> bool:
-    """Cancel a call after so many turns of the loop; return False when it has ended before."""
+    """Cancel a call after a number of turns of the loop; return False when it has ended before."""
     call = docs.put("victim", {}) if is_write else docs.get("victim")
     victim: asyncio.Future[object] = asyncio.ensure_future(call)
     await turns(step)

@@ -713,7 +713,7 @@ async def begin(wire: Wire, *, has_token: bool) -> dict[str, Any]:
 
 
 async def renew(world: World, client: Any, parts: int) -> None:
-    """Have the same database with so many parts."""
+    """Have the same database with a number of shards."""
     await client.drop_database("shop")
     await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
 

@@ -49,7 +49,7 @@ class Load:
         self._tasks = [asyncio.ensure_future(self._write(number)) for number in range(writers)]
 
     async def more(self, count: int) -> None:
-        """Wait until so many writes more are acknowledged."""
+        """Wait until a number of further writes are acknowledged."""
         target = len(self.acknowledged) + count
 
         async def enough() -> bool:

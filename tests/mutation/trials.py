@@ -23,7 +23,7 @@ from _pytest.runner import runtestprotocol
 from tests.mutation.mutants import Mutant, plant, probe
 
 HANG_FACTOR = 3
-"""A test hangs if it needs so many times its usual CPU time, and the limit of a test on top."""
+"""A test hangs if it needs this multiple of its usual CPU time, and the limit of a test on top."""
 WAIT_S_MAX = 45
 """Wall time, for a test that hangs without using the CPU."""
 

@@ -7,7 +7,7 @@ time passes when told. n1 has the shortest election timeout, n2 the next.
     campaign n1 | propose n1 text | read n1 7 | transfer n1 n2 | tick n1 | compact n1 3
     change n1 voters=n1,n2,n4 [learners=n5] | fitness n1 n4
     snapshot n1->n3             n1 offers its state; `install n3` when it is complete; `status n1 n3 ok|failed`
-    pass 1000 [n1 n2]           so many ms, ticking every 50, all nodes or those named
+    pass 1000 [n1 n2]           this number of ms, ticking every 50, all nodes or those named
     deliver [n1->n2] [Kind]     messages that match, oldest first; from or to may be *
     deliver newest n1->n2       only the last of them: it overtakes the others
     drop [n1->n2] [Kind]

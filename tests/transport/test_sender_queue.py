@@ -1,4 +1,4 @@
-"""The queue of a lane holds so many frames and bytes, and no more."""
+"""The queue of a lane holds a limited number of frames and bytes."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ PATIENT_MS = 600_000
 
 
 def bulk(number: int, size: int) -> list[Item]:
-    """Return the items of a frame of about so many bytes."""
+    """Return the items of a frame of about this number of bytes."""
     entry = Entry(Index(number), Term(1), 1, 0, bytes(size))
     return [(GroupId(1), AppendEntries(Term(1), Index(0), Term(0), Index(0), (entry,), number, 0, BootId(1)))]
 
@@ -623,7 +623,7 @@ async def test_a_port_that_is_taken_is_an_error_of_start(world: TcpWorld) -> Non
 
 @contextmanager
 def descriptors_left(count: int) -> Iterator[None]:
-    """Let this process open so many more files only."""
+    """Let this process open only this number of further files."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     highest = max(int(path.name) for path in Path("/proc/self/fd").iterdir())
     resource.setrlimit(resource.RLIMIT_NOFILE, (highest + 1 + count, hard))

@@ -26,7 +26,7 @@ CONNECTIONS = 60
 SILENCE_S = 1.0
 SPLIT_REST_S = 0.5
 SPLIT_TRIES = 60
-"""The fault stays on until a split has begun, or it has tried so often."""
+"""The fault stays on until a split has begun, or for this number of tries."""
 NEXT_SHARD_COUNTS = {2: 4, 4: 3}
 """All counts divide `workloads.feed_reader.LANES`."""
 
@@ -142,7 +142,7 @@ class Moves(Plain):
 
 @dataclass(slots=True)
 class Splits(Plain):
-    """The database gets other shards, again and again. Noticed: how often it has."""
+    """The database is split again and again. Noticed: the number of completed splits."""
 
     task: asyncio.Task[None] | None = None
     is_over: bool = False
@@ -153,7 +153,7 @@ class Splits(Plain):
         return "one after the other"
 
     async def stop(self, world: World) -> Any:
-        """Ask for no further one, if one has begun. The last one goes on, also into other faults."""
+        """Request no more splits, once one has begun. The last split continues during the next faults."""
         self.is_over = True
         if self.task is not None:
             await self.task

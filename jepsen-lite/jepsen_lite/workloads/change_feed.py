@@ -214,7 +214,7 @@ def _check_shard(
     writes = Writes(evidence.operations, evidence.effects, (LAST, evidence.final["last"]), there)
     counted = changes
     if evidence.final.get("was_split"):
-        # An event counts those that became visible with it in its shard, which had other ranges too.
+        # An event counts all changes that became visible with it in its shard, including those of other ranges.
         whole = next(reading.received for reading, _ in told if reading.name.startswith(ALL))
         shares = [[one for one in together if (one.collection, one.id) in there] for _, together in groups(whole)]
         counted = [one._replace(together=len(share)) for share in shares for one in share]

@@ -91,7 +91,7 @@ def _ids(answer: Reply) -> list[str]:
 
 
 def _as_read(answer: Reply) -> Reply:
-    """These pipelines write nothing, so their process can go on without an answer."""
+    """These pipelines write nothing, so an unknown outcome counts as a failure, and the process continues."""
     return answer._replace(outcome="fail") if answer.outcome == "info" else answer
 
 

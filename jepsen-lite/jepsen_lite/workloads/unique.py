@@ -1,4 +1,4 @@
-"""Writers compete for a few values of a unique index. With shards, it is kept by claims."""
+"""Writers compete for a few values of a unique index. With shards, claims enforce the index."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ async def write(world: World, count: int) -> None:
 
 
 async def read(feed: Feed, node: NodeId, count: int) -> None:
-    """Read so many changes, and keep the token of the last one."""
+    """Read a number of changes, and keep the token of the last one."""
     for _ in range(count):
         assert shown(await feed.next(node, most=1)) == [("replace", "a")]
 

@@ -52,7 +52,7 @@ class Shop:
         return request
 
     async def create(self, parts: int, count: int = 0) -> list[str]:
-        """Create the database with so many orders, and return their ids."""
+        """Create the database with a number of orders, and return their ids."""
         await self.database.create_database(self.request(), NAME, {"parts": parts})
         ids = [f"o{number:04d}" for number in range(count)]
         if ids:

@@ -1,4 +1,4 @@
-"""A database gets other shards, and keeps all that it has."""
+"""A database is split, and keeps all that it has."""
 
 from __future__ import annotations
 

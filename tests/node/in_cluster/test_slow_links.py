@@ -61,7 +61,7 @@ class SlowWorld(World):
         raise AssertionError(what, self.hub.sent_bytes)
 
     async def fill(self, database: str, count: int, byte_count: int) -> None:
-        """Write documents that have about so many bytes when they are compressed."""
+        """Write documents that have about this number of bytes when they are compressed."""
         for n in range(count):
             items = [(f"d{n}", b'{"_id":"d%d","a":"%b"}' % (n, b64encode(Random(n).randbytes(byte_count))))]
             await self.database("n1").create_documents(self.request(), database, "c", items, atomic=True)

@@ -19,7 +19,7 @@ BUSY, IDLE = GroupId(1), GroupId(2)
 
 
 def fill(log: SharedLog, segment_count: int, group: GroupId = BUSY) -> Index:
-    """Append entries to a group until the log has so many segments; return the last index."""
+    """Append entries to a group until the log has this number of segments; return the last index."""
     while log.segment_count < segment_count:
         append_one(log, group)
     return log.groups[group].last_index

@@ -382,7 +382,7 @@ def test_a_copy_follows_its_database(raftdoc_cluster: LocalCluster, shop: Databa
 def test_large_documents_are_copied_a_few_at_a_time(
     raftdoc_cluster: LocalCluster, shop: Database, copies: Client
 ) -> None:
-    """A node takes no request that has thousands of them, and the copy has no room for so many."""
+    """A node takes no request that has thousands of them, and the copy has no room for them all."""
     sizes = []
 
     class Measured(NewDatabase):

@@ -143,7 +143,7 @@ def test_a_shard_that_began_anew_counts_as_lost_until_the_catalog_has_the_correc
 
 
 def make(path: Path, last: int, cluster: str = "c") -> None:
-    """Make the directory of one of five nodes, whose catalog has so many entries, and write its report.
+    """Make the directory of one of five nodes, whose catalog has this number of entries, and write its report.
 
     Only n2 has a replica of the database. No node knows that an entry after the first is committed.
     """
