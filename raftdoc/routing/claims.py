@@ -6,13 +6,13 @@
     if outcome.code == UNCLAIMED:
         await claimer.satisfy(wants_of(group, outcome), [outcome])    # and send the command again
 
-One claimer serves one command, or all PREPAREs of one transaction. It keeps nothing that must outlive it.
+One claimer serves one command, or all PREPAREs of one transaction. It keeps nothing that must outlive it. It
+keeps other writers away from a key. The writes of one transaction are compared by `database.transactions.permits`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from types import MappingProxyType
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, TypeVar
 
 from raftdoc.document.shard_hash import hash_of
@@ -21,7 +21,7 @@ from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.pacing import paced
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.claims.table import Entry
-from raftdoc.statemachine.commands.claims import Holding, Listed, TableRef, Take, Tenure, unpack_holdings
+from raftdoc.statemachine.commands.claims import Holding, Listed, TableRef, Take, Taken, Tenure, unpack_holdings
 from raftdoc.statemachine.outcome import Outcome
 
 S = TypeVar("S")
@@ -30,7 +30,6 @@ T = TypeVar("T")
 KEYS_PER_COMMAND: Final = 256
 """An id may have 2 KiB, so a command stays below the size of an entry."""
 COMMANDS_AT_ONCE: Final = 16
-NOTHING_GIVEN_UP: Final[Mapping[Holding, int]] = MappingProxyType({})
 
 
 class Want(NamedTuple):
@@ -42,8 +41,8 @@ class Want(NamedTuple):
     key: bytes
     owner: bytes
     is_shared: bool = False
-    position: int = 0
-    """Of the write in its transaction."""
+    step: int = 0
+    """The position of the write in its PREPARE."""
 
 
 class Shards(NamedTuple):
@@ -60,13 +59,10 @@ class NotNow(Exception):
     and sends its command again."""
 
 
-def wants_of(group: GroupId, refusal: Outcome, positions: Sequence[int] = (0,)) -> list[Want]:
-    """Return the keys for which a command was refused as `unclaimed`.
-
-    `positions` are those of the writes of a PREPARE.
-    """
+def wants_of(group: GroupId, refusal: Outcome) -> list[Want]:
+    """Return the keys for which a command was refused as `unclaimed`."""
     return [
-        Want(group, table, key, owner, is_shared, positions[step])
+        Want(group, table, key, owner, is_shared, step)
         for fields, is_shared, step, holdings in refusal.data["needs"]
         for table in [TableRef(*fields)]
         for key, owner in unpack_holdings(holdings)
@@ -81,19 +77,23 @@ class Claimer:
         self._ticket = b""
         """It is made when it is first needed."""
         self._granted: dict[GroupId, list[Holding]] = {}
-        self._taken: dict[GroupId, dict[bytes, bytes]] = {}
-        self._admitted: dict[bytes, list[Want]] = {}
-        """By claim key. Invariant: those of all shards but one are in `handed_over`."""
+        self._taken: dict[GroupId, dict[bytes, Taken]] = {}
         self._was_refused = False
         self._now_ms = 0
         """The log time that updates use as the current time. 0: that of their entry, as long as the permits suffice."""
         self.handed_over: set[Holding] = set()
-        """Safety: a transaction may commit only if its votes say that documents give up these keys."""
+        """Safety: a transaction may commit only if its votes say what becomes of these keys."""
 
     def permitted(self, group: GroupId, command: bytes) -> bytes:
         """Return a command for a group, with all that is known of its keys."""
         granted, taken = self._granted.get(group, ()), self._taken.get(group, {})
         return commands.permitted(command, self._ticket, granted, taken, self._now_ms) if granted or taken else command
+
+    def note_duplicate(self, group: GroupId, key: bytes, taken: Taken) -> None:
+        """Have a group refuse the write that gives a document a key."""
+        known = self._taken.setdefault(group, {})
+        if key not in known or taken.step < known[key].step:
+            known[key] = taken
 
     def forget_duplicates(self) -> None:
         """Forget the duplicates that were found, because their documents may have changed since."""
@@ -103,11 +103,12 @@ class Claimer:
     def begin_again(self, log_ms: int) -> None:
         """Give up all permits, and take another ticket."""
         self._ticket = self._new_ticket(log_ms)
-        self._granted, self._taken, self._admitted, self.handed_over = {}, {}, {}, set()
+        self._granted, self._taken, self.handed_over = {}, {}, set()
 
     async def take_ahead(self, wants: Sequence[Want]) -> None:
         """Take the keys that are free, before a shard has asked for them. It decides nothing about the others."""
-        firsts = [want for want in wants if self._admitted.setdefault(want.key, [want])[0] is want]
+        seen: dict[bytes, Want] = {}
+        firsts = [want for want in wants if seen.setdefault(want.key, want) is want]
         try:
             await self._take({want: Take(want.key, want.owner) for want in firsts})
         except NotNow:
@@ -115,11 +116,12 @@ class Claimer:
             return
 
     async def satisfy(
-        self, wants: Sequence[Want], refusals: Iterable[Outcome], given_up: Mapping[Holding, int] = NOTHING_GIVEN_UP
+        self, wants: Sequence[Want], refusals: Iterable[Outcome], changed: Container[Holding] = frozenset()
     ) -> None:
-        """Get a permit for each key, or find the document that has it. Of two wants of one key, the first wins.
+        """Get a permit for each key, or find the document that has it.
 
-        `given_up` has the keys that other writes of the same transaction free, with the positions of these writes.
+        `changed` has the keys that writes of the same transaction give to documents or take from them. These documents
+        are not in the way: the caller knows when they have their keys.
 
         Raises:
             NotNow: the ticket has ended, a shard lacks the index, or another write is taking a key.
@@ -132,32 +134,20 @@ class Claimer:
                 # A key that follows from the time would be another one at each attempt.
                 self._now_ms = self._now_ms or refusal.time_ms
         self._was_refused = True
-        own = {want: Take(want.key, want.owner) async for want in paced(wants) if self._admit(want, given_up)}
+        own = {want: Take(want.key, want.owner) async for want in paced(wants)}
         blocked = await self._take(own)
         entries = [(want.table, want.key, entry) for want, in_the_way in blocked.items() for entry in in_the_way]
         tenures = await revoke(self._shards, entries)
-        decided = {want: self._decide(want, in_the_way, tenures, given_up) for want, in_the_way in blocked.items()}
+        decided = {want: self._decide(want, in_the_way, tenures, changed) for want, in_the_way in blocked.items()}
         if await self._take({want: take for want, take in decided.items() if take is not None}):
             raise NotNow
-
-    def _admit(self, want: Want, given_up: Mapping[Holding, int]) -> bool:
-        """Return whether no write of this transaction in another shard keeps the key. Else note the duplicate."""
-        admitted = self._admitted.setdefault(want.key, [])
-        others = [(want.key, each.owner) for each in admitted if each.group != want.group and not want.is_shared]
-        for holding in others:
-            if given_up.get(holding, want.position) >= want.position:
-                self._taken.setdefault(want.group, {})[want.key] = holding[1]
-                return False
-        self.handed_over.update(others)
-        admitted.append(want)
-        return True
 
     def _decide(
         self,
         want: Want,
         in_the_way: Sequence[Listed],
         tenures: Mapping[tuple[bytes, Listed], Tenure],
-        given_up: Mapping[Holding, int],
+        changed: Container[Holding],
     ) -> Take | None:
         """Return how to take a claim whose tickets have ended. None: the key is a duplicate, which is noted.
 
@@ -172,17 +162,17 @@ class Claimer:
             elif listed.owner == want.owner:
                 # Safety: the new entry cannot stand for it. Its ticket may have ended, and a rival may yet remove it.
                 beside.append(entry)
-            elif given_up.get(holding, want.position) < want.position:
-                # It stays listed, because the transaction may be aborted.
+            elif holding in changed:
+                # It stays listed, because the transaction may be aborted, or give the key back.
                 self.handed_over.add(holding)
                 beside.append(entry)
-            elif tenure == Tenure.IN_DOUBT and holding not in given_up:
+            elif tenure == Tenure.IN_DOUBT:
                 raise NotNow
             elif self._shards.locate(listed.owner_hash) == want.group and not want.is_shared:
                 # The index of that shard decides. The same command may delete the document first.
                 beside.append(entry)
             else:
-                self._taken.setdefault(want.group, {})[want.key] = listed.owner
+                self.note_duplicate(want.group, want.key, Taken(listed.owner, want.step))
                 return None
         return Take(want.key, want.owner, cleared, beside)
 

@@ -18,7 +18,7 @@ from raftdoc.limits import COMMAND_BYTES_MAX
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import AccessKind, Op, resharding
-from raftdoc.statemachine.commands.claims import TableRef, Take
+from raftdoc.statemachine.commands.claims import TableRef, Take, Taken
 from raftdoc.statemachine.commands.ops import OPS, Trait
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import Aim, ChangeKind, Mode, ReturnDocument
@@ -155,8 +155,14 @@ EXAMPLES = [
     (commands.remember("v", KEY), [56, 3, ["k", b"f" * 16, 7], "v"]),
     (commands.fenced(commands.claim(3, KEY), "a"), [52, 2, ["k", b"f" * 16, 7], "a", commands.claim(3, KEY)]),
     (
-        commands.permitted(commands.put("c", "a", DOCUMENT, idempotency=KEY), b"t", [(b"g", A)], {b"h": A}),
-        [18, 3, [*KEY[:3]], [b"t", [[A, b"g"]], [[A, b"h"]], 0], commands.put("c", "a", DOCUMENT, idempotency=KEY)],
+        commands.permitted(commands.put("c", "a", DOCUMENT, idempotency=KEY), b"t", [(b"g", A)], {b"h": Taken(A, 4)}),
+        [
+            18,
+            3,
+            [*KEY[:3]],
+            [b"t", [[A, b"g"]], [[4, [[A, b"h"]]]], 0],
+            commands.put("c", "a", DOCUMENT, idempotency=KEY),
+        ],
     ),
     (
         commands.take_claims(TableRef("c", 1, 2), b"t", [Take(b"k", A, [(A, b"s")])]),

@@ -9,6 +9,7 @@ records the decision. What the commands do at apply is in `statemachine`: `prepa
     cross_shard       finds the shard of each check and write
     coordinator       two-phase commit: prepares in each shard, then has the primary shard decide
     permits           claims the keys of unique indexes for all shards of a two-phase commit
+    key_history       which document of a transaction has a key at each write
     intent_resolver   ends the transactions that a lost coordinator has left
     janitor           runs the intent resolver in the background, and for reads that meet a lock
     reading           what reads do about prepared transactions

@@ -15,7 +15,7 @@ from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raftdoc.database.transactions.permits import given_up, satisfy_votes
+from raftdoc.database.transactions.permits import check_votes, satisfy_votes, without_key_changes
 from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX
 from raftdoc.errors import DeadlineExceeded, KeyAhead, KeyExpired, KeyReused, KeysFull, RaftdocError
 from raftdoc.ids import GroupId
@@ -172,7 +172,7 @@ class Coordinator:
         try:
             votes = await self._prepare(id, work, deadline_ns, is_patient=is_patient)
             if work.claimer is not None:
-                votes = await self._claim(id, work, work.claimer, votes, deadline_ns)
+                votes = without_key_changes(await self._claim(id, work, work.claimer, votes, deadline_ns))
             refusals = [vote for vote in votes.values() if not vote.is_ok]
             refused = min(refusals, key=_rank, default=None)
             if refused is not None:
@@ -227,7 +227,8 @@ class Coordinator:
         """Get the permits that groups lack, and prepare those groups again. Return all votes.
 
         Raises:
-            _Lost: it would have to wait for another write. The next attempt has the permits that this one has got.
+            _Lost: it would have to wait for another write, or a group has to vote again. The next attempt has the
+                permits that this one has got.
         """
         try:
             while lacking := [group for group, vote in votes.items() if vote.code == UNCLAIMED]:
@@ -240,10 +241,8 @@ class Coordinator:
             raise _Lost("another write is about to take the key of a unique index, or the index is changing") from None
         finally:
             claimer.forget_duplicates()
-        is_possible = claimer.handed_over and all(vote.is_ok for vote in votes.values())
-        if is_possible and not claimer.handed_over <= given_up(work.participants, votes).keys():
-            claimer.begin_again(0)
-            raise _Lost("another write has changed a document whose key of a unique index goes to another one")
+        if reason := await check_votes(claimer, work.participants, votes):
+            raise _Lost(reason)
         return votes
 
     async def _wait_for(self, work: Work, group: GroupId, command: bytes, deadline_ns: int) -> Outcome:

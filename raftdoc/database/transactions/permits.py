@@ -1,21 +1,26 @@
 """The permits of a cross-shard transaction for unique indexes: see `statemachine.claims`.
 
-The claims of all its shards are taken together. So the earlier of two writes gets a key, and a key can go from one
-document to another within the transaction.
+The claims of all its shards are taken under one ticket, so they do not keep its own writes apart. The votes do: each
+says what its writes do to keys, and `key_history` puts these in the order of the transaction. So a write is a duplicate
+exactly if it is one in a single group, and a key can go from one document to another, and back.
+
+Safety: only the votes of the present attempt count. An earlier attempt may have met other documents.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
+from raftdoc.database.transactions.key_history import KeyEvent, KeyHistory
 from raftdoc.ids import GroupId
 from raftdoc.routing.claims import Claimer, Want, wants_of
 from raftdoc.routing.directory import Directory
+from raftdoc.routing.pacing import paced
 from raftdoc.routing.router import FORESEEN_BYTES_MAX
 from raftdoc.statemachine.claims.keys import inserted
-from raftdoc.statemachine.claims.ledger import UNCLAIMED
+from raftdoc.statemachine.claims.ledger import KEY_CHANGES, UNCLAIMED
 from raftdoc.statemachine.commands import ParticipantShare
-from raftdoc.statemachine.commands.claims import Holding, unpack_holdings
+from raftdoc.statemachine.commands.claims import KeyChange, unpack_holdings
 from raftdoc.statemachine.outcome import Outcome
 
 
@@ -26,13 +31,13 @@ def wants_ahead(directory: Directory, participants: Mapping[GroupId, Participant
     documents = [*inserted(writes)]
     if len(documents) < len(writes) or sum([len(body) for _, _, body in documents]) > FORESEEN_BYTES_MAX:
         return []
-    wants = []
+    wants: list[tuple[int, Want]] = []
     for view, (group, share) in zip(views, participants.items(), strict=True):
         if view is not None and writes:
             positions = {(name, step[1]): at for (name, step), at in zip(share.writes, share.numbers[1], strict=True)}
             for table, holdings in view.of_new(inserted(share.writes)).items():
-                wants += [Want(group, table, *each, False, positions[table.collection, each[1]]) for each in holdings]
-    return sorted(wants, key=lambda want: want.position)
+                wants += [(positions[table.collection, each[1]], Want(group, table, *each)) for each in holdings]
+    return [want for _, want in sorted(wants)]
 
 
 async def satisfy_votes(
@@ -40,17 +45,69 @@ async def satisfy_votes(
 ) -> None:
     """Get the permits for the shards that have voted `unclaimed`. Raises as `Claimer.satisfy` does."""
     lacking = {group: vote for group, vote in votes.items() if vote.code == UNCLAIMED}
-    wants = [want for group, vote in lacking.items() for want in wants_of(group, vote, participants[group].numbers[1])]
-    wants.sort(key=lambda want: want.position)
-    await claimer.satisfy(wants, lacking.values(), given_up(participants, votes))
+    history = await _history_of(participants, votes)
+    duplicates = history.first_duplicates()
+    for group, duplicate in duplicates.items():
+        claimer.note_duplicate(group, duplicate.key, duplicate.taken)
+    # A shard stops at its first duplicate.
+    wants = [
+        want
+        for group, vote in lacking.items()
+        for want in wants_of(group, vote)
+        if group not in duplicates or want.step < duplicates[group].taken.step
+    ]
+    await claimer.satisfy(wants, lacking.values(), history)
 
 
-def given_up(participants: Mapping[GroupId, ParticipantShare], votes: Mapping[GroupId, Outcome]) -> dict[Holding, int]:
-    """Return the keys that documents lose if the transaction commits, with the positions of these writes."""
+async def check_votes(
+    claimer: Claimer, participants: Mapping[GroupId, ParticipantShare], votes: Mapping[GroupId, Outcome]
+) -> str:
+    """Return why the last votes of an attempt cannot decide the transaction, or an empty string."""
+    history = await _history_of(participants, votes)
+    refused = [_position_of(vote) for vote in votes.values() if not vote.is_ok]
+    first = min(history.first_duplicates().values(), default=None)
+    if first is not None and all(first.position < position for position in refused):
+        # Its shard has voted already, because it had all permits. It refuses the write in the next attempt.
+        claimer.note_duplicate(first.group, first.key, first.taken)
+        return "two of its writes give the same key of a unique index to documents"
+    if not refused and not all(holding in history for holding in claimer.handed_over):
+        claimer.begin_again(0)
+        return "another write has changed a document whose key of a unique index goes to another one"
+    return ""
+
+
+def without_key_changes(votes: Mapping[GroupId, Outcome]) -> dict[GroupId, Outcome]:
+    """Return the votes as the sender may see them: a refusal becomes the answer to the transaction."""
     return {
-        holding: participants[group].numbers[1][step]
+        group: vote._replace(data={name: value for name, value in vote.data.items() if name != KEY_CHANGES})
+        if _has_key_changes(vote)
+        else vote
         for group, vote in votes.items()
-        if vote.is_ok or vote.code == UNCLAIMED
-        for step, holdings in vote.data.get("given_up", ())
-        for holding in unpack_holdings(holdings)
     }
+
+
+async def _history_of(participants: Mapping[GroupId, ParticipantShare], votes: Mapping[GroupId, Outcome]) -> KeyHistory:
+    history = KeyHistory()
+    async for event in paced(_events_of(participants, votes)):
+        history.add(event)
+    return history
+
+
+def _events_of(
+    participants: Mapping[GroupId, ParticipantShare], votes: Mapping[GroupId, Outcome]
+) -> Iterator[KeyEvent]:
+    for group, vote in votes.items():
+        for step, number, holdings in vote.data[KEY_CHANGES] if _has_key_changes(vote) else ():
+            position, change = participants[group].numbers[1][step], KeyChange(number)
+            for key, owner in unpack_holdings(holdings):
+                yield KeyEvent(position, group, step, key, owner, change)
+
+
+def _has_key_changes(vote: Outcome) -> bool:
+    return isinstance(vote.data, dict) and KEY_CHANGES in vote.data
+
+
+def _position_of(refusal: Outcome) -> int:
+    """Return the position of the write that was refused. -1: the refusal comes before all writes."""
+    position: int = refusal.data.get("position", -1) if isinstance(refusal.data, dict) else -1
+    return position

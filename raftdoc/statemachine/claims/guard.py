@@ -13,7 +13,7 @@ import msgpack
 
 from raftdoc.statemachine.claims.ledger import NO_PERMITS, Ledger, Permits
 from raftdoc.statemachine.collection import Collection
-from raftdoc.statemachine.commands.claims import unpack_holdings
+from raftdoc.statemachine.commands.claims import Taken, unpack_holdings
 from raftdoc.statemachine.commands.ops import ONE_DOCUMENT_OPS, Command, Op
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Handler
@@ -31,7 +31,8 @@ def do_permitted(target: DatabaseSlice, command: Command) -> Outcome:
     if is_over(target, ticket):
         target.permits = Permits(is_over=True)
     else:
-        target.permits = Permits(frozenset(unpack_holdings(granted)), dict(unpack_holdings(taken)), now_ms)
+        holders = {key: Taken(holder, step) for step, holdings in taken for key, holder in unpack_holdings(holdings)}
+        target.permits = Permits(frozenset(unpack_holdings(granted)), holders, now_ms)
     try:
         return target.handlers[op](target, (op, level, *rest))
     finally:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection as Many
+from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from raftdoc.statemachine.claims.table import ClaimTable
-from raftdoc.statemachine.commands.claims import Holding, Holdings, pack_holdings
+from raftdoc.statemachine.commands.claims import Holding, Holdings, KeyChange, Taken, pack_holdings
 from raftdoc.statemachine.effort import INDEX_ENTRY
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import Undecided
@@ -16,13 +17,16 @@ from raftdoc.statemachine.staging import Staged
 
 UNCLAIMED: Final = "unclaimed"
 """The code for a command that lacks permits. It decides nothing. Its data have `needs`: [[table, is shared, step,
-holdings]]; `given_up`: [[step, holdings]]; and `is_over`: whether its ticket has ended."""
+holdings]]; and `is_over`: whether its ticket has ended."""
+KEY_CHANGES: Final = "key_changes"
+"""The member of a vote, also of a refusal, with what the writes of the PREPARE do to keys: [[step, `KeyChange`,
+holdings]], in their order."""
 
 
 class Permits(NamedTuple):
     granted: AbstractSet[Holding] = frozenset()
-    taken: Mapping[bytes, bytes] = MappingProxyType({})
-    """By claim key: the id key of a document in another shard that has the key."""
+    taken: Mapping[bytes, Taken] = MappingProxyType({})
+    """By claim key."""
     now_ms: int = 0
     """The time of the attempt that asked for the keys, which updates use as the current time. 0: that of the entry."""
     is_over: bool = False
@@ -43,7 +47,18 @@ class _Need(NamedTuple):
 class Ledger:
     """A key needs a permit even if the same command takes it away again: in one group it could be a duplicate too."""
 
-    __slots__ = ("_gained", "_given_up", "_is_eager", "_names", "_permits", "_staged", "_step", "_stride", "met")
+    __slots__ = (
+        "_changes",
+        "_counts_steps",
+        "_gained",
+        "_given_up",
+        "_is_eager",
+        "_names",
+        "_permits",
+        "_staged",
+        "_step",
+        "met",
+    )
 
     def __init__(
         self, staged: Staged, permits: Permits, names: Mapping[int, str], *, is_eager: bool, counts_steps: bool
@@ -54,22 +69,22 @@ class Ledger:
         self._permits = permits
         self._names = names
         self._is_eager = is_eager
-        self._step, self._stride = (-1, 1) if counts_steps else (0, 0)
+        self._counts_steps = counts_steps
+        self._step = -1 if counts_steps else 0
         self._gained: dict[Holding, _Need] = {}
-        self._given_up: dict[Holding, int] = {}
-        """With the step after which the document does not have the key any more."""
+        self._given_up: set[Holding] = set()
+        """A document that gets one of these back needs no other permit: it has had the key, or a permit, before."""
+        self._changes: list[tuple[int, int, Holdings]] = []
         self.met: list[tuple[str, bytes]] = []
         """The documents of this shard whose keys were in the way of a write."""
 
     def begin_step(self) -> None:
-        self._step += self._stride
+        if self._counts_steps:
+            self._step += 1
 
-    def given_up(self) -> tuple[tuple[int, Holdings], ...]:
-        """Return the keys that documents have had before or during the command, and not after it, by step."""
-        by_step: dict[int, list[Holding]] = {}
-        for holding, step in self._given_up.items():
-            by_step.setdefault(step, []).append(holding)
-        return tuple([(step, pack_holdings(holdings)) for step, holdings in by_step.items()])
+    def reported(self, vote: Outcome) -> Outcome:
+        """Return a vote with KEY_CHANGES. From those of all shards, the coordinator sees who has a key at each step."""
+        return vote._replace(data={**vote.data, KEY_CHANGES: tuple(self._changes)}) if self._changes else vote
 
     @property
     def has_taken(self) -> bool:
@@ -78,27 +93,27 @@ class Ledger:
 
     def holder(self, table: ClaimTable, value_key: bytes, id_key: bytes) -> bytes | None:
         """Return the id key of another document that the proposer has found with a key."""
-        taken = self._permits.taken
-        holder = taken.get(table.key_of(value_key)) if taken else None
-        return None if holder == id_key else holder
+        taken = self._permits.taken.get(table.key_of(value_key)) if self._permits.taken else None
+        return None if taken is None or taken.holder == id_key or self._step < taken.step else taken.holder
 
     def meet(self, table: ClaimTable, id_key: bytes) -> None:
         self.met.append((self._names[table.collection_id], id_key))
 
     def note(
-        self, table: ClaimTable, id_key: bytes, removed: Iterable[bytes], made: Iterable[bytes], *, is_shared: bool
+        self, table: ClaimTable, id_key: bytes, removed: Many[bytes], made: Many[bytes], *, is_shared: bool
     ) -> None:
-        """Note the value keys that a document loses, and then those that it gets."""
-        gained, given_up, key_of = self._gained, self._given_up, table.key_of
+        """Note the value keys that a document loses and gets. It keeps those that are in both."""
+        self._staged.spend(INDEX_ENTRY * (len(removed) + len(made)))
+        lost = [(table.key_of(value_key), id_key) for value_key in removed if value_key not in made]
+        got = [(table.key_of(value_key), id_key) for value_key in made if value_key not in removed]
         need = _Need(table.collection_id, table.id, is_shared, self._step)
-        for value_key in removed:
-            self._staged.spend(INDEX_ENTRY)
-            given_up[key_of(value_key), id_key] = self._step
-        for value_key in made:
-            self._staged.spend(INDEX_ENTRY)
-            holding = key_of(value_key), id_key
-            if given_up.pop(holding, None) is None:
-                gained.setdefault(holding, need)
+        self._given_up.update(lost)
+        for holding in got:
+            if holding not in self._given_up:
+                self._gained.setdefault(holding, need)
+        if self._counts_steps:
+            changes = (KeyChange.LOSES, lost), (KeyChange.SHARES if is_shared else KeyChange.GETS, got)
+            self._changes += [(self._step, int(change), pack_holdings(some)) for change, some in changes if some]
 
     def end_write(self) -> None:
         """Say that all keys of a write are noted, and that it has changed nothing yet. Raises as `check` does."""
@@ -117,5 +132,5 @@ class Ledger:
             ((self._names[collection_id], collection_id, table_id), is_shared, step, pack_holdings(holdings))
             for (collection_id, table_id, is_shared, step), holdings in lacking.items()
         ]
-        data = {"needs": tuple(needs), "given_up": self.given_up(), "is_over": self._permits.is_over}
-        raise Undecided(Outcome(UNCLAIMED, data=data, time_ms=self._staged.time_ms))
+        data = {"needs": tuple(needs), "is_over": self._permits.is_over}
+        raise Undecided(self.reported(Outcome(UNCLAIMED, data=data, time_ms=self._staged.time_ms)))

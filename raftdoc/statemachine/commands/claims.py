@@ -48,6 +48,24 @@ class Listed(NamedTuple):
     """It names the shard of the document."""
 
 
+class Taken(NamedTuple):
+    """Why a write cannot have a key."""
+
+    holder: bytes
+    """The id key of a document in another shard that has the key."""
+    step: int = 0
+    """The first write of a PREPARE for which this is so. An earlier one may have the key for a while."""
+
+
+class KeyChange(IntEnum):
+    """What a write does to a key of its document."""
+
+    LOSES = 0
+    GETS = 1
+    SHARES = 2
+    """It gets a key that other documents may have too."""
+
+
 class Tenure(IntEnum):
     """Whether a document has a key."""
 
@@ -73,13 +91,16 @@ def unpack_holdings(packed: Holdings) -> Iterator[Holding]:
 
 
 def permitted(
-    command: bytes, ticket: bytes, granted: Iterable[Holding], taken: Mapping[bytes, bytes], now_ms: int = 0
+    command: bytes, ticket: bytes, granted: Iterable[Holding], taken: Mapping[bytes, Taken], now_ms: int = 0
 ) -> bytes:
-    """Return a command with the permits of a ticket. `taken` has the holders of keys in other shards, by claim key.
+    """Return a command with the permits of a ticket. `taken` is by claim key.
 
     `now_ms` is the time for `$currentDate`; 0: that of the entry. The outcome is that of the command.
     """
-    permits = ticket, pack_holdings(granted), pack_holdings(taken.items()), now_ms
+    by_step: dict[int, list[Holding]] = {}
+    for key, (holder, step) in taken.items():
+        by_step.setdefault(step, []).append((key, holder))
+    permits = ticket, pack_holdings(granted), [(step, pack_holdings(each)) for step, each in by_step.items()], now_ms
     encoded: bytes = msgpack.packb((Op.PERMITTED.number, Op.PERMITTED.level, request_of(command), permits, command))
     return encoded
 

@@ -77,7 +77,7 @@ def prepare(target: DatabaseSlice, command: Command) -> Outcome:
     write = partial(do_writes, target, fields, runs)
     outcome = write_beside_locks(target, named, write) if staged.progress.prepared_count else write()
     if not outcome.is_ok:
-        return renumbered(outcome, numbers)
+        return _with_keys(target, renumbered(outcome, numbers))
     # The revisions are given out for good. Only the writes are taken back.
     ordinal = staged.ordinal
     target.roll_back(savepoint)
@@ -91,12 +91,14 @@ def prepare(target: DatabaseSlice, command: Command) -> Outcome:
     collections = {
         name: None if (found := target.collection(name)) is None else found.id for name in fields.collections
     }
-    vote = {**outcome.data, "collections": collections}
-    if target.ledger is not None and (given_up := target.ledger.given_up()):
-        # The transaction may give these keys to documents in other shards.
-        vote["given_up"] = given_up
-    _hold(target, id, locks, earlier, fields, vote, byte_count=staged.work_bytes + staged.index_bytes - work_before)
-    return outcome._replace(data=vote)
+    vote = _with_keys(target, outcome._replace(data={**outcome.data, "collections": collections}))
+    byte_count = staged.work_bytes + staged.index_bytes - work_before
+    _hold(target, id, locks, earlier, fields, vote.data, byte_count=byte_count)
+    return vote
+
+
+def _with_keys(target: DatabaseSlice, vote: Outcome) -> Outcome:
+    return vote if target.ledger is None else target.ledger.reported(vote)
 
 
 def _refuse_collections(target: DatabaseSlice, fields: Transaction) -> Outcome | None:

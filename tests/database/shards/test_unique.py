@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -25,6 +26,8 @@ from raftdoc.query.reads.answers import find_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.routing.router import TICKET_MS
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.commands import ParticipantShare
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.documents import update_steps
@@ -160,6 +163,7 @@ def some_write(random: Random, value: Callable[[], Any]) -> Callable[[Users], Aw
             lambda users: users.transact(replace(other, email=second), replace(id, email=email)),
             lambda users: users.transact(replace(id, email=email), *lines[1:], replace(id, email=second)),
             lambda users: users.bulk([replace(id, email=email), replace(other, email=email), lines[0]], Mode.ORDERED),
+            lambda users: users.transact(*[replace(id, email=each) for each in (email, second)], *lines[1:2], lines[0]),
         ]
     )
 
@@ -216,6 +220,63 @@ async def test_a_transaction_hands_keys_from_one_document_to_another(users: User
         await users.put(C, email="a")
     await users.transact(delete(B), insert(C, email="a"))
     assert {each["_id"]: each["email"] for each in await users.all()} == {A: "b", C: "a"}
+
+
+@pytest.mark.extended
+async def test_a_transaction_lends_a_key_to_another_shard_and_takes_it_back(users: Users) -> None:
+    await users.transact(insert(A, email="a"), insert(B, email="b"))
+    lend = replace(A, email="spare"), replace(B, email="a")
+    await users.transact(*lend, replace(B, email="b"), replace(A, email="a"))
+    with pytest.raises(DuplicateKey, match=f'belongs to document "{B}"') as refused:
+        await users.transact(*lend, replace(A, email="a"))
+    assert refused.value.pointer == "/writes/2/replace"
+    with pytest.raises(DuplicateKey, match=f'belongs to document "{A}"'):
+        await users.put(C, email="a")
+    assert {each["_id"]: each["email"] for each in await users.all()} == {A: "a", B: "b"}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("options", [{}, {"partial": {"email": {"$gt": 0}}}], ids=["plain", "partial"])
+async def test_a_transaction_is_refused_at_the_same_write_as_in_one_group(
+    world: World, options: dict[str, Any]
+) -> None:
+    await world.create("plain")
+    both, random, seen = [Users(world, "plain"), Users(world)], Random(1), Counter[str]()
+    for users in both:
+        await users.index(BY_EMAIL | options)
+
+    async def result_of(users: Users, items: list[BulkItem]) -> tuple[str, str | None, str]:
+        try:
+            await users.transact(*items)
+        except RaftdocError as error:
+            return error.code, error.pointer, error.detail
+        return "ok", None, ""
+
+    for number in range(120):
+        ids = random.choices([A, B, C, "u50"], k=random.randrange(2, 8))
+        items = [delete(id) if random.random() < 0.15 else replace(id, email=random.randrange(6)) for id in ids]
+        one, sharded = [await result_of(users, items) for users in both]
+        assert one == sharded, number
+        seen[one[0]] += 1
+    assert await both[0].all() == await both[1].all()
+    assert min(seen["ok"], seen["duplicate_key"], seen["document_not_found"]) > 3
+
+
+@pytest.mark.extended
+async def test_the_claims_of_an_earlier_attempt_are_no_duplicates(world: World, users: Users) -> None:
+    await users.put(C, email="x")
+    record = users.store.record_of("shop")
+    assert record is not None
+    send = partial(world.router("n1").write, record.parts[2], deadline_ns=users.at()[0].deadline_ns, has_key=True)
+    # While another transaction is about to free the key, each attempt is lost.
+    other = commands.transaction_id(1 << 62, bytes(7))
+    share = ParticipantShare(writes=[("users", delete(C).step)], numbers=((), (0,)))
+    assert (await send(commands.prepare(other, share))).is_ok
+    moving = asyncio.ensure_future(users.transact(insert(A, email="x"), replace(A, email="a"), insert(B, email="x")))
+    await let_pass(0.3)
+    assert (await send(commands.finish(other, is_committed=True))).is_ok
+    await moving
+    assert {each["_id"]: each["email"] for each in await users.all()} == {A: "a", B: "x"}
 
 
 @pytest.mark.extended

@@ -12,7 +12,7 @@ from raftdoc.routing.claims import Claimer, Shards, Want
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.claims.ledger import UNCLAIMED
 from raftdoc.statemachine.commands import ParticipantShare
-from raftdoc.statemachine.commands.claims import TableRef, Take, Tenure, unpack_holdings
+from raftdoc.statemachine.commands.claims import TableRef, Take, Taken, Tenure, unpack_holdings
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.documents import update_steps
@@ -64,7 +64,7 @@ def test_a_write_of_a_new_key_does_nothing_without_a_permit(shard: Runner, name:
     before = shard.machine.collection("users")
     key = key_of(shard, WRITES[name])
     assert (shard.machine.collection("users"), shard.machine.has_locks) == (before, False)
-    assert shard.one(commands.permitted(WRITES[name], TICKET, [], {key: id_key("bob")})).code != UNCLAIMED
+    assert shard.one(commands.permitted(WRITES[name], TICKET, [], {key: Taken(id_key("bob"))})).code != UNCLAIMED
     assert (shard.machine.collection("users"), shard.machine.has_locks) == (before, False)
 
 

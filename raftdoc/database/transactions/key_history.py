@@ -1,0 +1,78 @@
+"""Finds the writes of a cross-shard transaction that are duplicates of each other. Pure.
+
+Each shard checks its unique indexes at each of its own writes. This does the same between shards, from what their votes
+say. A document that first loses a key has had it from the start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from raftdoc.ids import GroupId
+from raftdoc.statemachine.commands.claims import Holding, KeyChange, Taken
+
+
+class KeyEvent(NamedTuple):
+    """What one write does to one claim key of its document."""
+
+    position: int
+    """Of the write in the transaction."""
+    group: GroupId
+    step: int
+    """Of the write in the PREPARE of its group."""
+    key: bytes
+    owner: bytes
+    change: KeyChange
+
+
+class Duplicate(NamedTuple):
+    """A write that gives a key to its document while a document in another shard has it."""
+
+    position: int
+    group: GroupId
+    key: bytes
+    taken: Taken
+
+
+class KeyHistory:
+    def __init__(self) -> None:
+        self._events: dict[Holding, list[KeyEvent]] = {}
+        self._owners: dict[bytes, list[bytes]] = {}
+        """By claim key."""
+
+    def add(self, event: KeyEvent) -> None:
+        """Add an event. Those of one document have to come in their order."""
+        events = self._events.setdefault((event.key, event.owner), [])
+        if not events:
+            self._owners.setdefault(event.key, []).append(event.owner)
+        events.append(event)
+
+    def __contains__(self, holding: object) -> bool:
+        """Return whether a write gives a key to a document, or takes it away."""
+        return holding in self._events
+
+    def first_duplicates(self) -> dict[GroupId, Duplicate]:
+        """Return the first duplicate of each group that has one."""
+        found = [
+            duplicate
+            for key, owners in self._owners.items()
+            if len(owners) > 1
+            for duplicate in _duplicates({owner: self._events[key, owner] for owner in owners})
+        ]
+        return {duplicate.group: duplicate for duplicate in sorted(found, reverse=True)}
+
+
+def _duplicates(by_owner: Mapping[bytes, Sequence[KeyEvent]]) -> Iterator[Duplicate]:
+    """Yield the duplicates among the events of one key."""
+    holders = {owner: events[0].group for owner, events in by_owner.items() if events[0].change == KeyChange.LOSES}
+    for position, group, step, key, owner, change in sorted(
+        [event for events in by_owner.values() for event in events]
+    ):
+        others = (holder for holder, shard in holders.items() if shard != group)
+        if change == KeyChange.LOSES:
+            holders.pop(owner, None)
+        elif change == KeyChange.GETS and (holder := next(others, None)) is not None:
+            yield Duplicate(position, group, key, Taken(holder, step))
+        else:
+            holders[owner] = group
