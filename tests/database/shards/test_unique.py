@@ -27,6 +27,7 @@ from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.routing.router import TICKET_MS
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.claims.table import CLAIMS_BIT
 from raftdoc.statemachine.commands import ParticipantShare
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
@@ -113,6 +114,11 @@ def machines(world: World) -> list[DatabaseMachine]:
 def claim_count(world: World) -> int:
     """Return the claims of all replicas."""
     return sum([table.claim_count for each in machines(world) if each.claims for table in each.claims.tables()])
+
+
+def stores_claims(machine: DatabaseMachine) -> bool:
+    """Return whether the engine has claims of the first collection, also those of an index that is gone."""
+    return any(machine._engine.scan(machine._keys.index_prefix(1, CLAIMS_BIT), machine._keys.index_prefix(2, 0)))
 
 
 def check_digests(world: World) -> None:
@@ -323,8 +329,10 @@ async def test_an_index_over_duplicates_fails_and_leaves_nothing_behind(world: W
     assert '{"email":"x"} of the unique index email belongs to document' in failed.failure
     await users.put(C, email=1)
     await world.until("all shards have removed it", lambda: not any(each.claims for each in machines(world)))
+    await world.until("its claims are removed", lambda: not any(map(stores_claims, machines(world))))
     await users.change(filter={"_id": {"$in": [B, C]}}, is_delete=True, multi=True)
     assert (await users.index()).info.definition.state == "ready"
+    assert any(map(stores_claims, machines(world)))
     with pytest.raises(DuplicateKey):
         await users.put(B, email="x")
 
