@@ -21,7 +21,7 @@ from raftdoc.api.protocol.exchange import Call, Reply, Response, Streamed
 from raftdoc.errors import DeadlineExceeded, InvalidRequest, NoLeader, OutcomeKind, OutcomeUnknown
 from raftdoc.ids import NodeId
 from raftdoc.limits import BODY_DEPTH_MAX, BULK_BYTES_MAX, NS_PER_MS, NS_PER_S
-from raftdoc.query.aggregate import is_writing
+from raftdoc.query.pipeline_specs import is_writing
 
 FORWARDED: Final = "Raftdoc-Forwarded"
 _FORWARDED: Final = FORWARDED.lower().encode()

@@ -29,6 +29,7 @@ From the top down; each module imports only those below it:
     spec_size       the size limits of a specification
     context         the time, the variables and the budget of a request
     metadata        what a search knows of a document, such as its score
+    pipeline_specs  what the JSON of a pipeline tells before it is parsed
     joined_reads    the documents on which the joins of a request depend
     spill           the interface of temporary files
     values          numbers, order, type names, languages and regular expressions

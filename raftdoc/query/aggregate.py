@@ -25,6 +25,7 @@ from raftdoc.limits import PIPELINE_STAGES_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import Reading, Value
 from raftdoc.query.filters.filter import Filter
+from raftdoc.query.pipeline_specs import WRITING
 from raftdoc.query.spec_size import check_spec_size
 from raftdoc.query.stages import fields, group, plain
 from raftdoc.query.stages.bucket_auto import build_bucket_auto
@@ -83,8 +84,6 @@ STAGES: Final[Mapping[str, StageBuilder]] = {
     RANK_FUSION: build_rank_fusion,
 }
 
-WRITING: Final = frozenset({"$out", "$merge"})
-"""The stages that write what comes to them. They are not done here: see `split_writing`."""
 _WRITING_INSIDE: Final = {"$lookup": 51047, "$unionWith": 31441}
 _ELSEWHERE: Final = frozenset(
     {
@@ -167,19 +166,6 @@ def _through_slowly(stages: Sequence[Stage], context: Context, documents: Iterat
     for start in range(0, len(stages), _STAGES_IN_ONE_GO):
         documents = _through(stages[start : start + _STAGES_IN_ONE_GO], rested(documents), context)
     return documents
-
-
-def split_writing(spec: Value) -> tuple[Value, dict[str, Value] | None]:
-    """Return a pipeline without its last stage, and that stage, if it writes; otherwise all of it, and None."""
-    last = spec[-1] if isinstance(spec, list) and spec else None
-    if isinstance(spec, list) and isinstance(last, dict) and len(last) == 1 and last.keys() <= WRITING:
-        return spec[:-1], last
-    return spec, None
-
-
-def is_writing(spec: Value) -> bool:
-    """Return whether the last stage of a pipeline writes."""
-    return split_writing(spec)[1] is not None
 
 
 def parse_pipeline(

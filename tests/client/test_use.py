@@ -24,7 +24,7 @@ from raftdoc.client.operations import InsertOne
 from raftdoc.client.options import CallOptions, ClientOptions
 from raftdoc.client.values import OperationResult, Versioned, WriteResult, encode, encode_document
 from raftdoc.errors import CATALOGUE
-from raftdoc.query.aggregate import WRITING
+from raftdoc.query.pipeline_specs import WRITING
 from tests.client.scripted import Received, ScriptedServer, answer, echo, running
 
 

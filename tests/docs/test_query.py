@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 
-from raftdoc.query.aggregate import STAGES, WRITING
+from raftdoc.query.aggregate import STAGES
 from raftdoc.query.expressions.table import OPERATORS
+from raftdoc.query.pipeline_specs import WRITING
 from raftdoc.query.stages.accumulators import ACCUMULATORS
 
 from .manual import section

@@ -11,9 +11,10 @@ from raftdoc.document.names import parse_collection_name, parse_database_name
 from raftdoc.document.path import Path, is_object, parse_path
 from raftdoc.errors import InvalidName, InvalidQuery, escaped, shown, unknown_member
 from raftdoc.errors.mongo_codes import BAD_VALUE, INVALID_NAMESPACE, TYPE_MISMATCH
-from raftdoc.query.aggregate import Pipeline, split_writing
+from raftdoc.query.aggregate import Pipeline
 from raftdoc.query.expressions.compile import check_outer
 from raftdoc.query.expressions.expression import Expression, parse_expression
+from raftdoc.query.pipeline_specs import split_writing
 from raftdoc.query.updates.pipeline import parse_update_pipeline
 from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.type_names import type_name

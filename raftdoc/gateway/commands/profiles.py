@@ -18,7 +18,7 @@ from raftdoc.gateway.reads.cursors import Cursors
 from raftdoc.gateway.reads.without_input import SOURCE, run_without_input
 from raftdoc.gateway.request.command import Command, Row
 from raftdoc.node.parser import Parser
-from raftdoc.query.aggregate import is_writing
+from raftdoc.query.pipeline_specs import is_writing
 from raftdoc.query.reads.answers import FindAnswer
 from raftdoc.query.sort import NATURAL
 

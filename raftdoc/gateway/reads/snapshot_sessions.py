@@ -24,7 +24,7 @@ from raftdoc.gateway.request.command import Command
 from raftdoc.gateway.request.operation_times import OperationTimes, time_of, timestamp_of
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import WALL_CLOCK_SKEW_MS_MAX
-from raftdoc.query.aggregate import is_writing
+from raftdoc.query.pipeline_specs import is_writing
 from raftdoc.statemachine.operation_time import ms_of
 from raftdoc.statemachine.outcome import Idempotency
 

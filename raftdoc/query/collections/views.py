@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 
 from raftdoc.errors import InvalidQuery
 from raftdoc.errors.mongo_codes import INVALID_NAMESPACE
-from raftdoc.query.aggregate import WRITING, parse_pipeline
-from raftdoc.query.stages.joins import THROUGH
+from raftdoc.query.aggregate import parse_pipeline
+from raftdoc.query.pipeline_specs import THROUGH, WRITING
 
 DEPTH_MAX: Final = 20
 """The most views that lie on each other, or join each other."""

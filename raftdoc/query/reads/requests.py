@@ -19,11 +19,12 @@ from raftdoc.limits import (
     REQUEST_TIMEOUT_MS_MAX,
     SKIP_MAX,
 )
-from raftdoc.query.aggregate import Pipeline, parse_pipeline, split_writing
+from raftdoc.query.aggregate import Pipeline, parse_pipeline
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.filters.text import TEXT_METADATA
 from raftdoc.query.metadata import GEO_METADATA
+from raftdoc.query.pipeline_specs import split_writing
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.projections.projection import WITHOUT_METADATA, Projection, parse_projection
 from raftdoc.query.reads.find import FindQuery

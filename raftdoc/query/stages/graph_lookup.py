@@ -19,9 +19,10 @@ from raftdoc.limits import KIB
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.expressions.scope import Value
+from raftdoc.query.pipeline_specs import THROUGH
 from raftdoc.query.stages.join_notes import note_join
 from raftdoc.query.stages.join_source import ON_LOOP_VALUES_MAX, TABLE_BYTES_MAX, finder_of, read
-from raftdoc.query.stages.joins import THROUGH, collection_of, parse_through
+from raftdoc.query.stages.joins import collection_of, parse_through
 from raftdoc.query.stages.plain import Match, build_match
 from raftdoc.query.stages.stage import (
     FIELD_BYTES,

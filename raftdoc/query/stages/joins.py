@@ -13,6 +13,7 @@ from raftdoc.query.context import Context
 from raftdoc.query.expressions.compile import check_outer
 from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.expressions.scope import Value
+from raftdoc.query.pipeline_specs import THROUGH
 from raftdoc.query.stages.join_source import Join, JoinSource, correlation_of, run_over
 from raftdoc.query.stages.stage import Document, Items, Meter, Runnable, Setting, with_yield_points
 from raftdoc.query.stages.unwind import Unwind, with_value
@@ -20,8 +21,6 @@ from raftdoc.query.values.extent import encode_result
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.type_names import type_name
 
-THROUGH: Final = "through"
-"""The member of a join with stages that the other collection passes before its values are compared, as in a view."""
 _REFERENCE_BYTES: Final = 8
 
 
