@@ -13,7 +13,7 @@ from contextlib import aclosing, asynccontextmanager, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from traceback import clear_frames
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftdoc.auth.permissions import permitted, row_filter_of
 from raftdoc.database import rpcs
@@ -52,7 +52,6 @@ from raftdoc.query.reads.prepared import PreparedRead, lacks_collation
 from raftdoc.query.sharded.rows import chunk_pager
 from raftdoc.query.sharded.share import Again, Needed, Shards, ShareAnswer, ShareContext, Terms
 from raftdoc.query.sharded.share import ShardedQuery as Plan
-from raftdoc.query.sharded.split import Shared, share, share_of_join, split
 from raftdoc.query.spill import Spill
 from raftdoc.query.stages.stage import OWN_COLLECTION
 from raftdoc.routing.directory import Directory, database_machine
@@ -65,6 +64,9 @@ from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.reader import DatabaseReader
 from raftdoc.statemachine.shards.service import Distribution
+
+if TYPE_CHECKING:
+    from raftdoc.query.sharded.split import Shared
 
 T = TypeVar("T")
 
@@ -128,6 +130,9 @@ class ShardedQueries:
             OnePartOnly: it has pending writes, and is to be from one point in time, below cluster version 3.
             RaftdocError: whatever a shard or the merge raises.
         """
+        # Late: see `server.late_imports`.
+        from raftdoc.query.sharded.split import share
+
         value = work.value
         is_drafted = value.pending is not None and request.consistency == "snapshot" and not request.at
         if is_drafted and self._directory.level < CLAIMS_SINCE:
@@ -208,6 +213,9 @@ class ShardedQueries:
         spill: Spill,
         pending: PendingWrites | None = None,
     ) -> Any:
+        # Late: see `server.late_imports`.
+        from raftdoc.query.sharded.split import split
+
         reading = self._reading(database, collection, shared, spill, pending)
         plan = split(shared, reading.shards, paging, self._directory.level)
         # Without a join, a read of one shard is consistent by itself.
@@ -287,6 +295,9 @@ class ShardedQueries:
 
     async def _supply(self, request: Request, reading: _Reading, needed: Needed) -> None:
         """Give the merge the documents that a join may read."""
+        # Late: see `server.late_imports`.
+        from raftdoc.query.sharded.split import share_of_join
+
         collection = reading.name_of(needed.collection)
 
         async def supply(stages: list[JsonValue]) -> None:
@@ -315,6 +326,9 @@ class ShardedQueries:
         self, request: Request, outer: _Reading, collection: str, shared: Shared
     ) -> Sequence[ShareAnswer]:
         """Return the documents of a collection for a join. One that does not exist is empty."""
+        # Late: see `server.late_imports`.
+        from raftdoc.query.sharded.split import split
+
         database = outer.database
 
         async def act() -> Sequence[ShareAnswer]:

@@ -23,7 +23,6 @@ from raftdoc.query.indexes.definition import EXPIRY_INDEX_NAME, IndexDefinition
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.validation.fault import as_text
 from raftdoc.query.validation.rules import MODERATE, OFF, REFUSE, STRICT, WARN
-from raftdoc.query.validation.schema import compile_schema
 from raftdoc.query.validation.validator import compile_validator
 from raftdoc.query.values.collation import parse_collation
 
@@ -85,6 +84,9 @@ def _check_size(value: JsonValue, what: str) -> None:
 
 
 def _check_schema(schema: JsonValue, name: str) -> None:
+    # Late: see `server.late_imports`.
+    from raftdoc.query.validation.schema import compile_schema
+
     _check_size(schema, "the schema")
     compile_schema(schema, f"/{name}")
 

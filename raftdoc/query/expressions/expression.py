@@ -27,7 +27,6 @@ from raftdoc.query.expressions.scope import (
     Scope,
     Value,
 )
-from raftdoc.query.expressions.table import OPERATORS
 from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.extent import check_extent
 
@@ -62,6 +61,9 @@ def new_scope(
     reading: Reading | None = None,
 ) -> Scope:
     """Return the scope of an expression with these outer variables. `reading` belongs to its whole specification."""
+    # Late: see `server.late_imports`.
+    from raftdoc.query.expressions.table import OPERATORS
+
     return Scope(
         OPERATORS,
         outer=frozenset(variables),

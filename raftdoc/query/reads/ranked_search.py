@@ -14,7 +14,7 @@ from typing import Any, Final, cast
 import orjson
 
 from raftdoc.errors import Unavailable, shown
-from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.errors.mongo_codes import BAD_VALUE, NO_TEXT_INDEX
 from raftdoc.query.context import Context
 from raftdoc.query.derived.ranked import RankedLibrary, RankedQuery
 from raftdoc.query.derived.rows import SegmentRows
@@ -33,7 +33,7 @@ from raftdoc.query.plans.position_token import Position
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.derived_search import Hit, fetched_hits
-from raftdoc.query.reads.text_search import NO_TEXT_INDEX, by_id, by_score, scored_plan
+from raftdoc.query.reads.text_search import by_id, by_score, scored_plan
 from raftdoc.query.values.literals import fault
 
 DEFAULT_INDEX: Final = "default"

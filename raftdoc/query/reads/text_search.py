@@ -16,7 +16,7 @@ from raftdoc.document import JsonValue, decode_key
 from raftdoc.document.key import INVERTED
 from raftdoc.document.path import Path
 from raftdoc.errors import InvalidQuery
-from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.errors.mongo_codes import BAD_VALUE, NO_TEXT_INDEX
 from raftdoc.query.context import Budget, Context
 from raftdoc.query.derived.rows import SegmentRows
 from raftdoc.query.derived.text import ScoredRows, TextLibrary, TextQuery
@@ -43,8 +43,6 @@ from raftdoc.query.reads.derived_search import Hit, delta_documents, fetched_hit
 from raftdoc.query.sort import Sort, SortField
 from raftdoc.query.values.literals import fault
 
-NO_TEXT_INDEX: Final = 27
-"""MongoDB's number."""
 BRIEF_POSTINGS_MAX: Final = 20_000
 """More are not read on the event loop."""
 _BY_ID: Final = SortField(ID_PATH, is_descending=False)

@@ -7,8 +7,8 @@ from typing import Any
 
 import orjson
 
+from raftdoc.errors.mongo_codes import NO_TEXT_INDEX
 from raftdoc.query.pipeline_specs import split_writing
-from raftdoc.query.reads.text_search import NO_TEXT_INDEX
 from raftdoc.query.sort import NATURAL
 from raftdoc.query.values.literals import fault
 

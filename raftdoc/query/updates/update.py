@@ -12,7 +12,7 @@ UpdateRefused.
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
@@ -27,7 +27,6 @@ from raftdoc.errors import InvalidQuery, UpdateRefused, escaped, shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, IMMUTABLE_FIELD
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import DOCUMENT_BYTES_MAX
-from raftdoc.query.aggregate import Pipeline
 from raftdoc.query.context import Context
 from raftdoc.query.filters.allowance import value_count
 from raftdoc.query.filters.filter import Filter
@@ -62,6 +61,9 @@ from raftdoc.query.updates.pipeline import parse_update_pipeline, run_update_pip
 from raftdoc.query.updates.tree import DOLLAR_NAME, Act, Effect, Leaf, ObjectNode, add_leaf, apply_node, value_at_source
 from raftdoc.query.values.collation import Collation, has_text
 from raftdoc.query.values.type_names import type_name
+
+if TYPE_CHECKING:
+    from raftdoc.query.aggregate import Pipeline
 
 CHECKED_LEVEL: Final = 2
 """From this cluster version on, an update cannot compare with a value that no document has, such as a pattern."""
@@ -127,15 +129,15 @@ class Update:
         content = self._content
         if isinstance(content, dict):
             changed = _replaced(document, content)
-        elif isinstance(content, Pipeline):
-            changed = _run(content, document, context)
-        else:
+        elif isinstance(content, ObjectNode):
             application = UpdateContext(
                 document, is_insert, context, None if is_insert else filter, bytes_max, self._level
             )
             result = apply_node(content, document, (), application)
             assert isinstance(result, dict), type(result)
             changed = result
+        else:
+            changed = _run(content, document, context)
         return _with_same_id(document, changed)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import orjson
 
@@ -20,8 +20,10 @@ from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.spec_size import SHORT
 from raftdoc.query.validation.fault import Fault, Meter, Overworked
-from raftdoc.query.validation.schema import Schema, compile_schema
 from raftdoc.tags import DATE_TAG
+
+if TYPE_CHECKING:
+    from raftdoc.query.validation.schema import Schema
 
 REFUSE: Final = "refuse"
 WARN: Final = "warn"
@@ -110,6 +112,9 @@ class CollectionRules:
 
 def _schema_at(level: int, spec: JsonValue) -> Schema:
     """Compile a stored schema. Below `TYPES_LEVEL`, a value with a later tag in `enum` or `const` is an object."""
+    # Late: see `server.late_imports`.
+    from raftdoc.query.validation.schema import compile_schema
+
     if level >= TYPES_LEVEL:
         # An earlier release has stored any content under such a tag. If it is not valid, it stays an object.
         with suppress(InvalidRequest):
