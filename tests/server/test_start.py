@@ -52,3 +52,8 @@ def test_it_then_loads_all_of_the_query_language(start: Any) -> None:
     root = Path(__file__).parents[2]
     paths = [path.relative_to(root).with_suffix("") for path in (root / "raftdoc/query").rglob("[a-z]*.py")]
     assert {".".join(path.parts) for path in paths} - set(start["later"]) == set()
+
+
+def test_a_node_compiles_the_methods_of_few_classes_at_its_start(start: Any) -> None:
+    """With `NamedTuple` and `dataclass` of the standard library, and not of `raftdoc.deferred`, it takes 2,500."""
+    assert start["compiled"] < 500
