@@ -17,9 +17,10 @@ import hmac
 import re
 from base64 import b64decode, b64encode
 from binascii import Error as NotBase64
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftdoc.access.passwords import PasswordKeys
+from raftdoc.deferred import NamedTuple
 from raftdoc.errors import InvalidRequest
 
 MESSAGE_BYTES_MAX: Final = 4096

@@ -15,9 +15,11 @@ import hashlib
 import hmac
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from binascii import Error as NotBase64
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal
 
 import msgpack
+
+from raftdoc.deferred import NamedTuple
 
 SECRET_BYTES: Final = 32
 MAC_BYTES: Final = 32

@@ -10,10 +10,11 @@ import asyncio
 import ssl
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import orjson
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.errors import RaftdocError, Unavailable
 from raftdoc.tls.failures import explain
 

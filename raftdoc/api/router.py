@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Final, TypeAlias
 
 from raftdoc.api.operation import COLLECTION, DATABASE, FILE, Access, Body, Operation
 from raftdoc.api.protocol.exchange import Handler, Route
 from raftdoc.api.protocol.targets import decode
+from raftdoc.deferred import dataclass
 from raftdoc.errors import NotFound
 
 PATHS_KEPT: Final = 1024

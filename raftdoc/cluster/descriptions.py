@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Literal, NamedTuple
+from typing import Literal
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.ids import ClusterId, GroupId, Index, NodeId, StoreId, Term
 from raftdoc.levels import LEVEL_MIN
 from raftdoc.query.derived.view import DerivedInfo

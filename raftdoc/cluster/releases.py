@@ -14,9 +14,10 @@ import asyncio
 import logging
 from collections.abc import Iterable
 from random import Random
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
 import raftdoc
+from raftdoc.deferred import NamedTuple
 from raftdoc.ids import BootId, GroupId, NodeId
 from raftdoc.levels import LEVEL_MAX, LEVELS
 from raftdoc.node.node import Node

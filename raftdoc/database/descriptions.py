@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.limits import NS_PER_S
 from raftdoc.query.derived.view import DerivedInfo

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple
+from typing import Final
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.errors import HeadersTooLarge, MalformedHttp
 from raftdoc.http.bodies import NO_BODY, Body, Endless, Flow, Framing, framing_of
 from raftdoc.http.fields import Header, read_header

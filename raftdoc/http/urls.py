@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple
+from typing import Final
 from urllib.parse import urlsplit
+
+from raftdoc.deferred import NamedTuple
 
 DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 OWN_SEGMENTS: Final = ("v1", "ui")

@@ -9,10 +9,11 @@ deadline.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgpack
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.errors import (
     CATALOGUE,
     DeadlineExceeded,

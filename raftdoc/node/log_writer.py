@@ -23,8 +23,9 @@ import queue
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.ids import GroupId
 from raftdoc.limits import (
     LOG_LOOP_WRITE_BYTES_MAX,

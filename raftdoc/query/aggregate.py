@@ -11,13 +11,14 @@ planner (`reads.head`).
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import lru_cache, partial
 from itertools import dropwhile
 from typing import Final
 
 import orjson
 
+from raftdoc.deferred import dataclass
 from raftdoc.document.path import is_object
 from raftdoc.errors import InvalidQuery, escaped, shown
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH

@@ -13,8 +13,9 @@ programs list ObjectIds as others list numbers, so in `$in` and `$nin` it counts
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery

@@ -10,10 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import Enum
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgpack
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.ids import Index, NodeId
 from raftdoc.raft.settings import Configuration
 

@@ -17,8 +17,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from random import Random
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.document.later_types import TYPES_LEVEL, has_later_operands
 from raftdoc.errors import NoLeader, NotFound, NotHosted, NotLeader, OnePartOnly, RaftdocError, UpgradeUnfinished
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId

@@ -14,8 +14,9 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.errors import InvalidSettings
 from raftdoc.http.urls import may_hold_secret
 from raftdoc.server import setting_values

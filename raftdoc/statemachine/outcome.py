@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.ids import NO_INDEX, Index
 from raftdoc.limits import IDEMPOTENCY_RETENTION_MS
 

@@ -17,10 +17,11 @@ import mmap
 import shutil
 from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import xxhash
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.limits import KIB, MIB
 
 SEAL: Final = "seal"

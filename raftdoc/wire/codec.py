@@ -10,10 +10,11 @@ version can still tell each other so. A frame of messages has the version that i
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import msgpack
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.ids import GroupId
 from raftdoc.wire.frames import WireError
 from raftdoc.wire.messages import (

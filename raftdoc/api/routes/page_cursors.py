@@ -7,10 +7,11 @@ a position                                      the list continues without any s
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgpack
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.errors import InvalidCursor
 from raftdoc.ids import NodeId
 from raftdoc.query.plans.position_token import Position, decode_position

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from pathlib import PurePath, PurePosixPath
-from typing import Final, NamedTuple
+from typing import Final
 from urllib.parse import unquote, urlsplit
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.errors import InvalidRequest
 
 SECOND_MS: Final = 1000

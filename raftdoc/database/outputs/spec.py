@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, cast, get_args
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final, Literal, cast, get_args
 
 from raftdoc.access.staging import parse_staged
+from raftdoc.deferred import NamedTuple, dataclass
 from raftdoc.document import JsonValue
 from raftdoc.document.names import parse_collection_name, parse_database_name
 from raftdoc.document.path import Path, is_object, parse_path

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, closing
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from traceback import clear_frames
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -25,6 +25,7 @@ from raftdoc.database.reads.results import Results
 from raftdoc.database.rpcs import ShareOfShard
 from raftdoc.database.shards.pending import PendingShare, PendingWrites, ask_all, divide_pending
 from raftdoc.database.writes.primary_shard import PrimaryShard
+from raftdoc.deferred import dataclass
 from raftdoc.document.tagged import date_value
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import (

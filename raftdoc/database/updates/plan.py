@@ -15,11 +15,12 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any
 
 from raftdoc.database.updates.progress import Covered
+from raftdoc.deferred import NamedTuple, dataclass
 from raftdoc.document import DocumentId, JsonValue, can_be_id, check_id, document_of, id_key, id_value
 from raftdoc.document.document import json_bytes_max
 from raftdoc.document.json_writer import encode_json

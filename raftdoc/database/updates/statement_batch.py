@@ -14,12 +14,13 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final
 
 import orjson
 
 from raftdoc.database.updates.plan import Found, Plan
 from raftdoc.database.updates.progress import Resume
+from raftdoc.deferred import NamedTuple
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.document.path import Path
 from raftdoc.errors import AccessDenied, InvalidRequest

@@ -9,8 +9,9 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from string import punctuation
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.names import parse_collection_name
 from raftdoc.document.strict_json import is_too_deep

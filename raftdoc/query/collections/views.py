@@ -8,8 +8,9 @@ A view that is joined is expanded in the same way. A pipeline here is JSON, so t
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.errors import InvalidQuery
 from raftdoc.errors.mongo_codes import INVALID_NAMESPACE
 from raftdoc.query.pipeline_specs import THROUGH, WRITING

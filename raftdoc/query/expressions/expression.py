@@ -12,8 +12,9 @@ Source: MongoDB's recorded cases; the numbers of the errors are theirs.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Final, NamedTuple
+from typing import Final
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.document.path import MISSING, Missing
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.compile import compile_operand, is_heavy

@@ -8,10 +8,11 @@ variable is only an index into a list. Variables from outside the expression are
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from enum import Enum
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, TypeAlias
 
+from raftdoc.deferred import NamedTuple, dataclass
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import OVERFLOW
 from raftdoc.query.context import Budget, Context

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from array import array
 from math import hypot
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.errors import shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.query.expressions.vectors import floats_of

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.document import JsonValue
 from raftdoc.query.indexes.work import DocumentWork
 

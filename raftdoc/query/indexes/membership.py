@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.document import JsonValue
 from raftdoc.document.path import MISSING, Path
 from raftdoc.errors import NotIndexable, QueryOverBudget

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Final
 
+from raftdoc.deferred import dataclass
 from raftdoc.errors import QueryOverBudget
 from raftdoc.query.context import Budget
 from raftdoc.query.plans.plan import Plan

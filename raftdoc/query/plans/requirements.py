@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
+from raftdoc.deferred import NamedTuple
 from raftdoc.document.path import Path
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import Filter

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import Literal, NamedTuple, TypeAlias
+from dataclasses import field
+from typing import Literal, TypeAlias
 
+from raftdoc.deferred import NamedTuple, dataclass
 from raftdoc.document.path import Path
 from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.filters.filter import Filter

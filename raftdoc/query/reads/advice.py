@@ -9,8 +9,9 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Generator, Iterable, Sequence
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.document.path import Path
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import InvalidQuery, NotIndexable

@@ -6,8 +6,9 @@ The costs of an answer are in its Stats. The caller adds the time, because nothi
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.document.bson_size import bson_size
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.pieces import decode_json

@@ -6,8 +6,9 @@ Each attempt can return None. The read then takes its plan, as if there were no 
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.document.path import Path
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import Filter

@@ -9,10 +9,11 @@ The body was checked before it became a value, so parsing it again finds no new 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from types import MappingProxyType
-from typing import Any, Final, Generic, NamedTuple
+from typing import Any, Final, Generic
 
+from raftdoc.deferred import NamedTuple, dataclass
 from raftdoc.query.context import Context
 from raftdoc.query.plans.position_token import decode_position
 from raftdoc.query.reader import DocumentReader

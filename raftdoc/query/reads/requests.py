@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
+from dataclasses import field, replace
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
+from raftdoc.deferred import NamedTuple, dataclass
 from raftdoc.document import DocumentId, check_id, id_key
 from raftdoc.document.path import Path, split_path
 from raftdoc.document.value import JsonValue

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
-from typing import Final, NamedTuple, TypeVar
+from dataclasses import replace
+from typing import Final, TypeVar
 
+from raftdoc.deferred import NamedTuple, dataclass
 from raftdoc.document import encode_key
 from raftdoc.errors import IndexRequired
 from raftdoc.query.context import Context

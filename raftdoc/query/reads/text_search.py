@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Generator, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from math import inf
-from typing import Any, Final, NamedTuple, TypeAlias, cast
+from typing import Any, Final, TypeAlias, cast
 
+from raftdoc.deferred import NamedTuple, dataclass
 from raftdoc.document import JsonValue, decode_key
 from raftdoc.document.key import INVERTED
 from raftdoc.document.path import Path

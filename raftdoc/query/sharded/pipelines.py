@@ -24,8 +24,9 @@ from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from math import expm1, log
-from typing import Final, NamedTuple
+from typing import Final
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.document.pieces import decode_json
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.query.aggregate import Pipeline

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.later_types import TYPES_LEVEL, without_later_tags
 from raftdoc.document.pieces import decode_json

@@ -6,9 +6,11 @@ has no credentials.
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final
 
 import orjson
+
+from raftdoc.deferred import NamedTuple
 
 BACKUP_PREFIX: Final = "backup/"
 NOTHING_YET: Final = b"{}"

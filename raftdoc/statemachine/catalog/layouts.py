@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.ids import GroupId, Index
 
 SplitState = Literal["copying", "frozen", "switching", "cancelled"]

@@ -11,8 +11,9 @@ from __future__ import annotations
 from collections import deque
 from itertools import islice
 from struct import Struct
-from typing import Final, NamedTuple
+from typing import Final
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.keyspace import GroupKeys, KeyKind
 

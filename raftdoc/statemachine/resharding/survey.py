@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.ids import Index
 from raftdoc.statemachine.collection import Collection, documents_digest
 from raftdoc.statemachine.commands import Described

@@ -7,10 +7,11 @@ see `prepare`.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import orjson
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.document.later_types import as_read_at
 from raftdoc.errors import InvalidRequest, TooLarge
 from raftdoc.query.filters.filter import parse_filter

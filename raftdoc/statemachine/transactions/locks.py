@@ -22,11 +22,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgpack
 import orjson
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.document.later_types import as_read_at
 from raftdoc.errors import InvalidRequest
 from raftdoc.ids import GroupId

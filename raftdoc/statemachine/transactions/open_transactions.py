@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgpack
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.ids import GroupId
 from raftdoc.statemachine.commands.transactions import Verdict
 from raftdoc.statemachine.staging import Locked, Progress

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgpack
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.ids import GroupId, Incarnation, Index, Term
 from raftdoc.raft import Configuration
 from raftdoc.raft.messages import Entry, HardState

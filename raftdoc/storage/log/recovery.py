@@ -8,10 +8,11 @@ it. In the other case, and if anything in a sealed segment is invalid, durable d
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import field
 from itertools import pairwise
-from typing import NamedTuple, NoReturn
+from typing import NoReturn
 
+from raftdoc.deferred import NamedTuple, dataclass
 from raftdoc.errors import LogCorrupt
 from raftdoc.ids import GroupId
 from raftdoc.limits import MIB

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
+from raftdoc.deferred import NamedTuple
 from raftdoc.document.path import MISSING, is_object
 from raftdoc.errors import escaped, shown
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, TYPE_MISMATCH
