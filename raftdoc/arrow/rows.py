@@ -149,11 +149,12 @@ def _with_dates(value: Any, kind: pyarrow.DataType) -> Any:
         return _fine_time(value, kind.unit, is_moment=isinstance(kind, pyarrow.TimestampType))
     if isinstance(kind, pyarrow.Time32Type):
         return _fine_time(value * (1000 if kind.unit == "ms" else 1_000_000), "us", is_moment=False)
-    if isinstance(kind, pyarrow.TimestampType) and kind.unit == "ms":
+    if isinstance(kind, pyarrow.TimestampType):
+        ms = value * (1 if kind.unit == "ms" else 1000)
         try:
-            return _date(EPOCH + datetime.timedelta(milliseconds=value))
+            return _date(EPOCH + datetime.timedelta(milliseconds=ms))
         except OverflowError:
-            return {"$date": {"$numberLong": str(value)}}
+            return {"$date": {"$numberLong": str(ms)}}
     if isinstance(kind, pyarrow.MapType):
         return [(_with_dates(key, kind.key_type), _with_dates(item, kind.item_type)) for key, item in value]
     if isinstance(kind, pyarrow.ListType | pyarrow.LargeListType | pyarrow.FixedSizeListType):
@@ -190,6 +191,8 @@ def plain(value: Any, *, ignore_blanks: bool) -> Any:
             return {name: each for name, each in members.items() if each is not None} if ignore_blanks else members
         case list() | tuple():
             return [plain(each, ignore_blanks=ignore_blanks) for each in value]
+        case datetime.datetime() if value != value:  # noqa: PLR0124  # NaT of pandas
+            return None
         case datetime.datetime():
             return _date(value if value.tzinfo is not None else value.replace(tzinfo=datetime.UTC))
         case datetime.date():
