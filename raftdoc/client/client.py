@@ -116,7 +116,7 @@ class AsyncClient(PymongoNames):
 
     def __del__(self) -> None:
         if self._topology is not None and not self._is_closed and self._process == os.getpid():
-            message = f"{self!r} was never closed: use `async with`, or `await client.aclose()`"
+            message = f"{self!r} was never closed: use `with` or `close`, or in asyncio `async with` or `aclose`"
             warnings.warn(message, ResourceWarning, stacklevel=2, source=self)
 
     def __repr__(self) -> str:

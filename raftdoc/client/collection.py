@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from datetime import datetime
+from datetime import date
 from decimal import Decimal
 from typing import Any, Final, Generic, Literal, TypeAlias, Unpack, cast
 from uuid import UUID
@@ -53,7 +53,7 @@ from raftdoc.client.index_build import (
     wait_until_built,
 )
 from raftdoc.client.model_schemas import ModelSchema, model_schema, schema_of
-from raftdoc.client.models import is_model, model_of
+from raftdoc.client.models import id_name, is_model, model_of
 from raftdoc.client.notebooks import as_result
 from raftdoc.client.operations import Operation, Request, Update, check_update, checked_replacement, request_of
 from raftdoc.client.options import CallOptions
@@ -226,7 +226,8 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
 
         given: Any = documents
         if has_columns := is_frame(given):
-            lines = await asyncio.to_thread(lines_of, documents_of(given))
+            rows = documents_of(given, None if self._kind is None else id_name(self._kind))
+            lines = await asyncio.to_thread(lines_of, rows)
         else:
             lines = lines_of(given := list_of(given, "insert_many takes a list of documents"))
         if not lines:
@@ -918,7 +919,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         if isinstance(id, str):
             return f"{self._path}/docs/{path_end(id, 'id_type')}"
         is_scalar = is_numpy(id) and getattr(id, "ndim", 1) == 0
-        if not is_scalar and not isinstance(id, int | float | dict | datetime | bytes | Decimal | UUID | None):
+        if not is_scalar and not isinstance(id, int | float | dict | date | bytes | Decimal | UUID | None):
             raise InvalidUse(f"an id must be a string, a number, a boolean, None or a dict, not {id!r:.60}")
         return f"{self._path}/docs/{segment_of(self._encode(id).decode())}?id_type=json"
 

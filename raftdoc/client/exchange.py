@@ -101,7 +101,7 @@ def bulk_error(
     if response is not None:
         origin = {"status": response.status, "idempotency_key": response.idempotency_key}
         origin["node"] = response.fields.get("Raftdoc-Node")
-    return BulkWriteError(
+    error = BulkWriteError(
         detail,
         results=tuple(results),
         outcome=outcome,
@@ -110,6 +110,13 @@ def bulk_error(
         and all(failure.get("retryable") is True for failure in failures),
         **origin,
     )
+    for position, result in enumerate(results):
+        if result.error is not None:
+            # A traceback shows the note. Tools that list all failures themselves print only the message.
+            cause = result.error.get("detail") or result.error.get("title") or result.error.get("code")
+            error.add_note(f"The first failure is results[{position}]: {cause}")
+            break
+    return error
 
 
 def _outcome_of(failures: Sequence[Mapping[str, Any]], *, is_begun: bool) -> str:

@@ -33,8 +33,10 @@ def _is_pandas(value: object) -> bool:
     return pandas is not None and isinstance(value, pandas.DataFrame)
 
 
-def documents_of(frame: Any) -> Iterator[dict[str, Any]]:
+def documents_of(frame: Any, id_name: str | None = None) -> Iterator[dict[str, Any]]:
     """Yield a document for each row. A missing value is null, and a time without a zone is in UTC.
+
+    The column `id_name` is the `_id`, unless the table has a column `_id`.
 
     Raises:
         InvalidUse: pyarrow is missing, or documents cannot hold a column.
@@ -42,6 +44,8 @@ def documents_of(frame: Any) -> Iterator[dict[str, Any]]:
     pyarrow = needed("pyarrow")
     try:
         for row in _of_pandas(frame, pyarrow) if _is_pandas(frame) else _of_arrow(pyarrow.table(frame)):
+            if id_name is not None and id_name in row and "_id" not in row:
+                row["_id"] = row.pop(id_name)
             if "_id" in row and row["_id"] is None:
                 del row["_id"]
             yield rows.plain(row, ignore_blanks=False)

@@ -18,7 +18,7 @@ from typing import Any, Final, Literal, Union, get_args, get_origin, get_type_hi
 from uuid import UUID
 
 from raftdoc.client.errors import InvalidUse
-from raftdoc.client.typed import tagged_number, with_tagged_uuids
+from raftdoc.client.typed import midnight_of, tagged_number, with_tagged_uuids
 
 CLASSES_MAX: Final = 1024
 """The number of classes whose type hints and schemas are cached."""
@@ -128,7 +128,7 @@ def stored(value: Any, other: Callable[[Any], Any] = lambda value: value) -> Any
         case int() | float():
             return tagged_number(value)
         case datetime.date():
-            return datetime.datetime.combine(value, datetime.time(), datetime.UTC)
+            return midnight_of(value)
         case UUID():
             return with_tagged_uuids(value)
         case Mapping():

@@ -67,14 +67,8 @@ def tagged(value: object) -> Any:
     Raises:
         TypeError: the value has no JSON form; the message names its type.
     """
-    if isinstance(value, datetime.datetime):
-        if value.tzinfo is None or value.utcoffset() is None:
-            raise TypeError(f"{value!r} has no time zone")
-        moment = value
-        # In UTC, the first and the last hours of the calendar may be in a year that Python does not have.
-        with suppress(OverflowError):
-            moment = value.astimezone(datetime.UTC)
-        return {DATE_TAG: moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")}
+    if isinstance(value, datetime.date):
+        return _date(value if isinstance(value, datetime.datetime) else midnight_of(value))
     if isinstance(value, bytes | bytearray):
         # The Binary of pymongo is bytes with a subtype. By default, pymongo returns a UUID as one.
         return _binary(value, f"{getattr(value, 'subtype', 0):02x}")
@@ -89,6 +83,22 @@ def tagged(value: object) -> Any:
     if is_numpy(value):
         return _of_numpy(value)
     raise TypeError(f"{type(value).__name__} has no JSON type")
+
+
+def midnight_of(day: datetime.date) -> datetime.datetime:
+    """Return the moment that stands for a day in a document."""
+    return datetime.datetime.combine(day, datetime.time(), datetime.UTC)
+
+
+def _date(moment: datetime.datetime) -> dict[str, str] | None:
+    if moment != moment:  # noqa: PLR0124  # NaT of pandas
+        return None
+    if moment.tzinfo is None or moment.utcoffset() is None:
+        raise TypeError(f"{moment!r} has no time zone: give it one, as in datetime.now(UTC)")
+    # In UTC, the first and the last hours of the calendar may be in a year that Python does not have.
+    with suppress(OverflowError):
+        moment = moment.astimezone(datetime.UTC)
+    return {DATE_TAG: moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")}
 
 
 def is_numpy(value: object) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import date
 from decimal import Decimal
 from typing import Any, Generic, TypeAlias, TypeVar
 from uuid import UUID
@@ -26,7 +26,7 @@ from raftdoc.client.typed import (
 
 Json: TypeAlias = Any
 """A value of JSON: None, bool, int, float, str, list, dict; tagged scalars are dicts with one member."""
-DocumentId: TypeAlias = "str | int | float | bool | dict[str, Any] | datetime | bytes | Decimal | UUID | None"
+DocumentId: TypeAlias = "str | int | float | bool | dict[str, Any] | date | bytes | Decimal | UUID | None"
 Document: TypeAlias = dict[str, Any]
 DocumentT = TypeVar("DocumentT")
 """A dict, a TypedDict, a dataclass or a pydantic model."""

@@ -76,6 +76,10 @@ def test_a_document_that_does_not_fit_names_its_field() -> None:
         model_of(Order, {"_id": UUID(int=1), "at": "today"})
 
 
+def test_a_date_in_a_filter_is_the_one_that_a_class_stores() -> None:
+    assert encode({"due": ORDER.due}) == encode({"due": document_of(ORDER)["due"]})
+
+
 def test_a_result_of_the_client_is_no_document() -> None:
     with pytest.raises(InvalidUse, match="must be a dict"):
         as_dict(Versioned({}, "1"))
@@ -171,6 +175,18 @@ class TestWithNode:
         raftdoc_database["other"].insert_many(raftdoc_database["one"].find().to_arrow().to_reader())
         assert raftdoc_database["other"].find().to_list() == documents
 
+    def test_the_column_id_of_a_table_is_the_id_of_a_class(self, raftdoc_database: Database) -> None:
+        import pyarrow
+
+        kind = dataclasses.make_dataclass("Item", [("id", str | None), ("qty", int)])
+        items = raftdoc_database.collection("items", kind)
+        ids = items.insert_many(pyarrow.table({"id": ["ink", None], "qty": [1, 2]})).inserted_ids
+        assert items.get_many(["ink", ids[1]]) == [kind("ink", 1), kind(ids[1], 2)]
+
+    def test_a_traceback_says_why_a_document_was_not_created(self, raftdoc_database: Database) -> None:
+        with pytest.raises(BulkWriteError, match=r"The first failure is results\[1\]: .*key exists"):
+            raftdoc_database["items"].insert_many([{"_id": 1}] * 3)
+
     def test_a_long_table_is_written_once_under_its_key(self, raftdoc_database: Database) -> None:
         import pyarrow
 
@@ -233,6 +249,23 @@ def test_a_class_that_would_read_a_default_for_a_stored_value_is_refused() -> No
         kind = create_model("Fine", id=(int, Field(0, **names)))
         assert model_schema(kind) is not None
         assert document_of(model_of(kind, {"_id": 7})) == {"_id": 7}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("unit", ["s", "ms", "us", "ns"])
+def test_a_timestamp_of_any_unit_is_a_date(unit: str) -> None:
+    import pyarrow
+
+    at, kind = AT.replace(microsecond=0), pyarrow.timestamp(unit, "Asia/Tokyo")
+    table = pyarrow.table({"at": [at], "all": [[at, None]]}, pyarrow.schema({"at": kind, "all": pyarrow.list_(kind)}))
+    assert read_typed(list(documents_of(table))) == [{"at": at, "all": [at, None]}]
+
+
+@pytest.mark.extended
+def test_the_missing_time_of_pandas_is_null_wherever_it_is() -> None:
+    pandas = pytest.importorskip("pandas")
+    assert encode({"at": pandas.NaT}) == b'{"at":null}'
+    assert list(documents_of(pandas.DataFrame({"all": [[pandas.NaT]]}))) == [{"all": [None]}]
 
 
 @pytest.mark.extended
