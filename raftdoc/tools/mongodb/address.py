@@ -50,6 +50,10 @@ def parse_address(uri: str, database: str, password: str | None = None) -> Addre
         raise CannotRun(NOT_VALID)
     if password is not None and (found["user"] is None or found["password"] is not None):
         raise CannotRun("with --source-password-file, the URI must have a user and no password: mongodb://USER@HOST")
+    # Some mechanisms need no password, such as that of certificates.
+    has_mechanism = "authmechanism=" in (found["options"] or "").lower()
+    if found["user"] is not None and password is None and found["password"] is None and not has_mechanism:
+        raise CannotRun("the URI has a user but no password: put that in a file, and add --source-password-file FILE")
     written = [found["password"] or "", *_SECRET_OPTION.findall(found["options"] or "")]
     secrets = {*written, *map(unquote, written), *map(unquote_plus, written), password or ""} - {""}
     ordered = tuple(sorted(secrets, key=len, reverse=True))

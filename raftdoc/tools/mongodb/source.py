@@ -42,6 +42,12 @@ HISTORY_LOST: Final = frozenset({136, 280, 286})
 WRITES: Final = frozenset({"insert", "update", "replace", "delete"})
 ENDS: Final = frozenset({"dropDatabase", "invalidate"})
 _DRIVER_DETAILS: Final = re.compile(r"\[Errno -?\d+\] | \(configured timeouts: .*?\)|, Timeout: .*", re.DOTALL)
+_WAIT: Final = "When MongoDB works, run the same command again"
+_REMEDIES: Final = {
+    "CERTIFICATE_VERIFY_FAILED": "The URI needs tlsCAFile=FILE with the CA, and a host that the certificate names",
+    "connection closed": f"If MongoDB requires TLS, the URI needs tls=true. {_WAIT}",
+}
+"""What helps, by a part of the driver's message. The driver has one class of error for all these causes."""
 _TIME_OF_TOKEN: Final = re.compile(r"82([0-9A-F]{8})([0-9A-F]{8})[0-9A-F]*")
 
 
@@ -81,10 +87,11 @@ async def open_source(address: Address) -> AsyncIterator[Source]:
         async with client:
             yield Source(client, address.database)
     except PyMongoError as error:
-        raise _explained(address, error) from None
+        raise explained(address, error) from None
 
 
-def _explained(address: Address, error: PyMongoError) -> Exception:
+def explained(address: Address, error: PyMongoError) -> Exception:
+    """Return our error for one of the driver. It says what helps, and has no secret."""
     code, text = None, _DRIVER_DETAILS.sub("", str(error))
     if isinstance(error, OperationFailure):
         code, text = error.code, (error.details or {}).get("errmsg", text)
@@ -94,9 +101,12 @@ def _explained(address: Address, error: PyMongoError) -> Exception:
             f"MongoDB refuses the user or the password of {address}. A user of admin needs ?authSource=admin"
         )
     if code == UNAUTHORIZED:
-        return CannotRun(f"copying {address} needs a MongoDB user with the role read: {text}")
+        # The server appends the whole command.
+        reason = text.partition(" to execute command")[0]
+        return CannotRun(f"copying {address} needs a MongoDB user with the role read: {reason}")
     what = "cannot be reached" if isinstance(error, ConnectionFailure) else "cannot be read"
-    return ArchiveFault(f"{address} {what}: {text}. When MongoDB works, run the same command again")
+    remedy = next((remedy for sign, remedy in _REMEDIES.items() if sign in text), _WAIT)
+    return ArchiveFault(f"{address} {what}: {text}. {remedy}")
 
 
 class Source:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import bson
 import pytest
+from pymongo.errors import OperationFailure, PyMongoError, ServerSelectionTimeoutError
 
 from raftdoc.cli.main import main
 from raftdoc.errors import RaftdocError
+from raftdoc.tools.console import CannotRun
 from raftdoc.tools.mongodb.address import parse_address
 from raftdoc.tools.mongodb.documents import key_of, record_of
 from raftdoc.tools.mongodb.forms import Listed, form_of
+from raftdoc.tools.mongodb.source import explained
 
 NOW_MS = 1_800_000_000_000
 
@@ -49,6 +52,27 @@ def test_the_secrets_of_a_uri_are_taken_out_of_a_message() -> None:
     address = parse_address("mongodb://ada:a%2Fb@db1,db2:7/?tlsCertificateKeyFilePassword=key1", "shop")
     assert address.scrubbed("a/b, a%2Fb, key1") == "***, ***, ***"
     assert (str(address), "key1" in repr(address)) == ("shop at db1,db2:7", False)
+
+
+def test_a_user_needs_a_password_unless_the_uri_names_a_mechanism() -> None:
+    with pytest.raises(CannotRun, match="a user but no password"):
+        parse_address("mongodb://ada@db1/shop", "shop")
+    assert parse_address("mongodb://ada@db1/shop?authMechanism=MONGODB-X509", "shop").password is None
+
+
+@pytest.mark.parametrize(
+    ("error", "advice"),
+    [
+        (ServerSelectionTimeoutError("db1:27017: [SSL: CERTIFICATE_VERIFY_FAILED] self-signed"), "needs tlsCAFile="),
+        (ServerSelectionTimeoutError("db1:27017: connection closed, Timeout: 30s"), "needs tls=true"),
+        (ServerSelectionTimeoutError("db1:27017: [Errno 111] Connection refused"), "refused. When MongoDB works"),
+        (OperationFailure("not authorized on shop to execute command { lsid: 1 }", 13), "role read: not authorized"),
+    ],
+)
+def test_an_error_of_the_driver_says_what_helps(error: PyMongoError, advice: str) -> None:
+    message = str(explained(parse_address("mongodb://db1", "shop"), error))
+    assert advice in message
+    assert "lsid" not in message
 
 
 @pytest.mark.parametrize(
