@@ -110,7 +110,7 @@ class Database(Store):
         request.min_index = request.indexes
         with applied():
             # A copy, because the token of a description names only the catalog. A session needs that of the write.
-            return outcome, await self._describe(replace(request), name)
+            return outcome, await self.database_info(replace(request), name)
 
     def elsewhere(self, database: str) -> tuple[str, ...]:
         """Return the URLs to which a request about a database has to be forwarded, the best first; else nothing.

@@ -456,7 +456,8 @@ class Store:
     async def drop_failed_index(
         self, request: Request, database: str, collection: str, name: str, last_request: str | None
     ) -> None:
-        await self.components.indexes.drop_failed(request, database, collection, name, last_request)
+        drop = self._placements.newest(self.components.indexes.drop_failed)
+        await drop(request, database, collection, name, last_request)
 
     # The database of a request --------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ This loop repeats what certainly did not happen, as that of `router` does for co
     do_at_leader(group, QUERY, request, "shop", ...)    in one group, by its leader
     do_at(node, group, QUERY, request, "shop", ...)     in one group, by the given node only
     do_on(node, DIAGNOSE, request, ...)                 by one node, about itself
+    read_back(INDEXES, request, "shop", ...)            in the replica here, after a write of the same request
 """
 
 from __future__ import annotations
@@ -21,7 +22,16 @@ from typing import Any, TypeAlias
 
 from raftdoc.deferred import NamedTuple
 from raftdoc.document.later_types import TYPES_LEVEL, has_later_operands
-from raftdoc.errors import NoLeader, NotFound, NotHosted, NotLeader, OnePartOnly, RaftdocError, UpgradeUnfinished
+from raftdoc.errors import (
+    NoLeader,
+    NotFound,
+    NotHosted,
+    NotLeader,
+    OnePartOnly,
+    RaftdocError,
+    Resharded,
+    UpgradeUnfinished,
+)
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.levels import CALLS_SINCE
 from raftdoc.limits import QUERY_PARSED_AT_ONCE_BYTES_MAX
@@ -232,6 +242,18 @@ class RpcDispatcher:
         operation = encode_call(kind, "", arguments, request)
         answer = await self._client.ask(node, CATALOG_GROUP, operation, request.deadline_ns, is_write=kind.is_write)
         return decode_answer(kind, answer, request)
+
+    async def read_back(self, kind: Kind[Result], request: Request, database: str, *arguments: Any) -> Result:
+        """Return what a read finds after the write that a handler has done in its group. Raises as `do` does.
+
+        If a split has come in between, the new shards answer. The request cannot begin again: its write is applied.
+        """
+        request.min_index = request.indexes
+        try:
+            result: Result = await self._here[kind.name](request, database, *arguments)
+        except (Resharded, OnePartOnly):
+            return await self.do(kind, request.step(), database, *arguments)
+        return result
 
     async def _do(self, kind: Kind[Result], request: Request, database: str, arguments: tuple[Any, ...]) -> Result:
         attempts, pause_count = Attempts(), 0

@@ -16,12 +16,14 @@ from raftdoc.cluster.descriptions import OperationInfo, OperationState
 from raftdoc.database.descriptions import IndexStatus
 from raftdoc.database.indexes.collations import IndexCollations
 from raftdoc.database.reads.documents import Reads
+from raftdoc.database.rpcs import INDEXES
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import NotFound, UpgradeUnfinished
 from raftdoc.ids import GroupId
 from raftdoc.query.derived.view import DerivedInfo
 from raftdoc.query.indexes.definition import IndexDefinition, IndexFields, IndexState
 from raftdoc.routing.directory import Directory, database_machine
+from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.outcomes import applied
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
@@ -34,8 +36,11 @@ HIDDEN_FAILURE: Final = "a document does not fit into the index: those who may r
 
 
 class Indexes:
-    def __init__(self, directory: Directory, reads: Reads, writes: Writes, collations: IndexCollations) -> None:
+    def __init__(
+        self, directory: Directory, dispatcher: RpcDispatcher, reads: Reads, writes: Writes, collations: IndexCollations
+    ) -> None:
         self._directory = directory
+        self._dispatcher = dispatcher
         self._reads = reads
         self._writes = writes
         self._collations = collations
@@ -56,9 +61,9 @@ class Indexes:
             definition.checked()
         command = commands.create_index(collection, definition, idempotency=request.idempotency)
         outcome = await self._writes.write(request, database, command, collection=collection)
-        request.min_index = request.indexes
         with applied():
-            return outcome, created_index(await self.list(request, database, collection), definition)
+            statuses = await self._dispatcher.read_back(INDEXES, request, database, collection)
+            return outcome, created_index(statuses, definition)
 
     async def list(self, request: Request, database: str, collection: str) -> list[IndexStatus]:
         replica = await self._reads.barrier(request, database)

@@ -227,7 +227,7 @@ class ShardedOperations:
         outcome, _ = await self._dispatcher.do_in(record.group, kind, request, database, name, options)
         with applied():
             await self._primary.settle(record, request.deadline_ns)
-            return outcome, await self.collection(request, database, name)
+            return outcome, await self._dispatcher.do(rpcs.COLLECTION, request, database, name)
 
     # Indexes --------------------------------------------------------------------------------------
 
@@ -266,7 +266,7 @@ class ShardedOperations:
         )
         with applied():
             await self._primary.settle(record, request.deadline_ns)
-            statuses = await self.indexes(request, database, collection)
+            statuses = await self._dispatcher.do(rpcs.INDEXES, request, database, collection)
             return outcome, created_index(statuses, made.info.definition)
 
     async def operation(self, request: Request, database: str, id: str) -> OperationInfo:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftdoc.database.reads.documents import Reads
 from raftdoc.database.rpcs import COLLECTION
 from raftdoc.database.writes.writes import Writes
 from raftdoc.routing.dispatcher import RpcDispatcher
@@ -15,10 +14,9 @@ from raftdoc.statemachine.outcome import CollectionInfo, Outcome
 
 
 class CollectionWrites:
-    def __init__(self, placements: Placements, dispatcher: RpcDispatcher, reads: Reads, writes: Writes) -> None:
+    def __init__(self, placements: Placements, dispatcher: RpcDispatcher, writes: Writes) -> None:
         self._placements = placements
         self._dispatcher = dispatcher
-        self._reads = reads
         self._writes = writes
 
     async def write(
@@ -45,6 +43,5 @@ class CollectionWrites:
         """Handle an RPC that creates or changes a collection, in the group that has a replica here."""
         command = make_command(name, options, idempotency=request.idempotency)
         outcome = await self._writes.write(request, database, command, collection=name)
-        request.min_index = request.indexes
         with applied():
-            return outcome, await self._reads.collection(request, database, name)
+            return outcome, await self._dispatcher.read_back(COLLECTION, request, database, name)

@@ -1,19 +1,22 @@
-"""A request succeeds although a whole split comes between its beginning and one of its commands."""
+"""A request succeeds although a whole split comes between its beginning and a command, or before its answer."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
 
 from raftdoc.database.outputs.lease import OutputLease
+from raftdoc.database.writes.writes import Writes
 from raftdoc.ids import GroupId
 from raftdoc.routing.directory import database_machine
+from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.outcome import Outcome
 from tests.database.resharding.shop import NAME, Shop
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.extended]
@@ -66,3 +69,51 @@ async def test_a_collection_of_several_shards_is_capped(shop: Shop, monkeypatch:
     _, info = await overtaken(shop, monkeypatch, Op.WRITE_MANY, capping)
     assert (info.options["cap_bytes"], info.document_count) == (4096, len(ids))
     assert [each.name for each in await shop.database.collections(shop.request(), NAME)] == ["orders"]
+
+
+async def answered_late(shop: Shop, monkeypatch: pytest.MonkeyPatch, op: Op, work: Awaitable[Any]) -> Any:
+    """Return the result of a request whose first command with an op is applied before a split, and answered after."""
+    send, is_applied, has_split = Writes._send, asyncio.Event(), asyncio.Event()
+
+    async def hold(
+        writes: Writes, request: Request, group: GroupId, command: bytes, *rest: Any, **more: Any
+    ) -> Outcome:
+        outcome = await send(writes, request, group, command, *rest, **more)
+        if commands.op_of(command) == op and not is_applied.is_set():
+            is_applied.set()
+            await has_split.wait()
+        return outcome
+
+    monkeypatch.setattr(Writes, "_send", hold)
+    task = asyncio.ensure_future(work)
+    await is_applied.wait()
+    await shop.split(len(shop.record.parts) + 2)
+    has_split.set()
+    return await task
+
+
+N = {"fields": {"n": 1}}
+CHANGES: dict[Op, tuple[str, tuple[Any, ...], Callable[[Any], object]]] = {
+    Op.CREATE_COLLECTION: ("create_collection", ("new", {}), lambda done: done[0].created and done[1].name == "new"),
+    Op.SET_COLLECTION: ("set_collection", ("orders", {"schema": {}}), lambda done: done[1].document_count == 10),
+    Op.RENAME_COLLECTION: ("rename_collection", ("orders", "old"), lambda done: done[1].document_count == 10),
+    Op.DROP_COLLECTION: ("drop_collection", ("orders",), lambda done: done.is_ok),
+    Op.CREATE_INDEX: ("create_index", ("orders", N), lambda done: done[1].info.definition.state == "ready"),
+    Op.CREATE_INDEXES: ("create_indexes", ("orders", [N]), lambda done: [*done.names] == ["n_1"]),
+    Op.SET_INDEX: ("change_index", ("orders", "a_1", {"hidden": True}), lambda done: done.outcome.is_ok),
+    Op.DROP_INDEX: ("drop_index", ("orders", "a_1"), lambda done: done.is_ok),
+}
+"""The method, its arguments, and a check of its result."""
+
+
+@pytest.mark.parametrize("op", CHANGES, ids=lambda op: op.name)
+@pytest.mark.parametrize("place", ["one group here", "one group elsewhere", "shards"])
+async def test_a_change_that_was_applied_before_the_switch_succeeds(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, op: Op, place: str
+) -> None:
+    await shop.create(2 if place == "shards" else 1, 10)
+    await shop.database.create_index(shop.request(), NAME, "orders", {"fields": {"a": 1}})
+    shop.node = next(id for id in shop.world.ids if (id in shop.record.replicas) == (place == "one group here"))
+    method, arguments, is_right = CHANGES[op]
+    work = getattr(shop.database, method)(shop.request(), NAME, *arguments)
+    assert is_right(await answered_late(shop, monkeypatch, op, work))
