@@ -1,0 +1,91 @@
+"""Grants and their filters hold through a split as they did before it."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from tests.database.resharding.shop import Gate, Shop
+from tests.database.world import World
+
+from .conftest import Ask
+from .test_filters import DOCS, ORDERS, bobs, ids
+
+__all__ = ["bobs"]
+
+pytestmark = pytest.mark.extended
+
+JOIN = [{"$lookup": {"from": "orders", "localField": "order", "foreignField": "_id", "as": "found"}}]
+TOUCH = {"filter": {}, "update": {"$inc": {"n": 1}}, "multi": True}
+
+
+@pytest.fixture
+def node_count() -> int:
+    return 4
+
+
+async def check_bob(ask: Ask, node: str) -> None:
+    async def bob(method: str, path: str, body: Any = None) -> Any:
+        return await ask(method, path, body, by="bob", on=node)
+
+    assert [(await bob("GET", f"{DOCS}/{number}")).status for number in (1, 2, 3, 4)] == [200, 404, 200, 404]
+    assert sorted(ids(await bob("POST", ORDERS + "/query", {"filter": {}}))) == ["1", "3"]
+    assert (await bob("POST", ORDERS + "/update", TOUCH)).json()["matched"] == 2
+    joined = await bob("POST", "/v1/dbs/shop/collections/notes/aggregate", {"pipeline": JOIN})
+    assert [each["found"] for each in joined.json()["documents"]] == [[]]
+    refused = [
+        await bob("PUT", f"{DOCS}/2", {"customer": "bob"}),
+        await bob("PUT", f"{DOCS}/1", {"customer": "eve"}),
+        await bob("PUT", "/v1/dbs/shop/collections/other/docs/1", {}),
+        await bob("PATCH", "/v1/dbs/shop", {"parts": 5}),
+        await bob("DELETE", "/v1/dbs/shop/split"),
+    ]
+    assert [each.status for each in refused] == [403] * len(refused)
+
+
+async def test_a_user_reads_and_writes_the_same_documents_in_every_layout(bobs: Ask, world: World) -> None:
+    for parts in (3, 2, None):
+        for node in world.ids:
+            await check_bob(bobs, node)
+        if parts:
+            await split(bobs, world, parts)
+
+
+async def test_a_write_that_waits_for_the_switch_keeps_its_filter(
+    bobs: Ask, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gate = Gate(monkeypatch, "drain")
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(split(bobs, world, 3))
+        await gate.reached.wait()
+        taking = tasks.create_task(bobs("PUT", f"{DOCS}/2", {"customer": "bob"}, by="bob", on="n2"))
+        touching = tasks.create_task(bobs("POST", ORDERS + "/update", TOUCH, by="bob", on="n3"))
+        assert not (await asyncio.wait([taking, touching], timeout=0.1))[0]
+        gate.open()
+    assert (taking.result().status, touching.result().json()["matched"]) == (403, 2)
+
+
+async def test_a_feed_reports_only_ones_own_documents_from_the_old_shards(bobs: Ask, world: World) -> None:
+    async def poll(since: str) -> Any:
+        return (await bobs("GET", f"{ORDERS}/changes?since={since}", by="bob", Accept="application/json")).json()
+
+    token, told = (await poll("now"))["token"], []
+    for parts in (3, 2):
+        for number in (2, 3):
+            await bobs("POST", ORDERS + "/update", TOUCH | {"filter": {"_id": str(number)}}, by="ada")
+        await split(bobs, world, parts)
+    for number in (2, 1):
+        await bobs("DELETE", f"{DOCS}/{number}", by="ada")
+    while ("delete", "1") not in told:
+        answer = await poll(token)
+        token, told = answer["token"], told + [(each["op"], each["_id"]) for each in answer["changes"]]
+    assert told == [("update", "3"), ("update", "3"), ("delete", "1")]
+
+
+async def split(ask: Ask, world: World, parts: int) -> None:
+    assert (await ask("PATCH", "/v1/dbs/shop", {"parts": parts}, by="ada")).status in (200, 202)
+    shop = Shop(world)
+    await shop.ended()
+    assert len(shop.record.parts) == parts
