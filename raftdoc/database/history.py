@@ -16,8 +16,8 @@ from functools import partial
 from typing import Final, TypeVar
 
 from raftdoc.database import rpcs
-from raftdoc.database.changes.feeds import Feeds, Since
-from raftdoc.database.changes.token import Joint, Reached
+from raftdoc.database.changes.feeds import Feeds
+from raftdoc.database.changes.token import Reached, shards_of, token_at
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.reads.earlier_states import EarlierStates
@@ -32,6 +32,7 @@ from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
+from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.changes.retention import end_of
 from raftdoc.statemachine.changes.times import Timeline
 from raftdoc.statemachine.commands import ChangesAction, set_changes
@@ -106,6 +107,9 @@ class History:
             Compacted: the change log does not reach back that far. Or the database has shards, and has changed since:
                 their clocks do not tell on which side of the time a transaction is.
         """
+        return await self._placements.in_newest(request, database, partial(self._snapshot_at, request, database, time))
+
+    async def _snapshot_at(self, request: Request, database: str, time: int) -> Snapshot:
         groups = await self._groups(request, database)
         indexes = await self._dispatcher.do_in_each(groups, rpcs.STATE_AT, request.step(), database, time)
         if len(groups) == 1:
@@ -116,16 +120,34 @@ class History:
             raise Compacted(0, 0, f"{database} has shards and has changed since that time, which no snapshot of it has")
         return now._replace(time=time)
 
-    async def start_at(self, request: Request, database: str, time: int) -> tuple[Since, int]:
-        """Return where a feed begins that has every change from an operation time on, and its earliest millisecond.
+    async def start_at(self, request: Request, database: str, time: int) -> tuple[bytes, int]:
+        """Return the token of a feed that has every change from an operation time on, and its earliest millisecond.
 
         Raises:
             Compacted: the change log does not reach back that far.
         """
-        groups, skew_ms = await self._groups(request, database), self._node.clock_spread_ms()
-        indexes = await self._dispatcher.do_in_each(groups, rpcs.START_AT, request.step(), database, time, skew_ms)
-        first, *_ = reached = tuple([Reached(end_of(index)) for index in indexes])
-        return first if len(groups) == 1 else Joint(first.position, None, None, reached), ms_of(time) - skew_ms
+        skew_ms = self._node.clock_spread_ms()
+        find = partial(self._token_at, request, database, time, skew_ms)
+        return await self._placements.in_newest(request, database, find), ms_of(time) - skew_ms
+
+    async def _token_at(self, request: Request, database: str, time: int, skew_ms: int) -> bytes:
+        """Return a token of the latest layout whose change logs reach back to a time.
+
+        Safety: a token of an earlier layout hides no gap. Its feed reads the later shards from their opening, or fails.
+        """
+        record = await self._record(request, database)
+        layout = record.layout
+        while True:
+            groups = record.group, *shards_of(record, layout)
+            kind = rpcs.START_AT if layout == record.layout else rpcs.EARLIER_START_AT
+            try:
+                starts = await self._dispatcher.do_in_each(groups, kind, request.step(), database, time, skew_ms)
+            except Compacted:
+                if not layout or record.resharding.layouts[layout - 1].is_forgotten:
+                    raise
+                layout -= 1
+            else:
+                return token_at(record, layout, [(Reached(end_of(index)), above) for index, above in starts])
 
     def time_here(self, database: str) -> int:
         """Return a time up to which this node has applied every group of a database. 0: it lacks one."""
@@ -135,10 +157,13 @@ class History:
         return min([0 if replica is None else _time_of(replica) for replica in replicas], default=0)
 
     async def _groups(self, request: Request, database: str) -> Sequence[GroupId]:
+        record = await self._record(request, database)
+        return record.group, *record.parts
+
+    async def _record(self, request: Request, database: str) -> DatabaseRecord:
         if self._directory.level < TIMES_SINCE:
             raise UpgradeUnfinished(TIMES_SINCE, self._directory.level)
-        record = await self._placements.record(database, deadline_ns=request.deadline_ns)
-        return record.group, *record.parts
+        return await self._placements.record(database, deadline_ns=request.deadline_ns)
 
     # The node that has a group --------------------------------------------------------------------
 
@@ -162,8 +187,19 @@ class History:
             replica = await self._logged(request, database)
         return _look_up(replica, lambda timeline: timeline.state_at(time))
 
-    async def start_at_here(self, request: Request, database: str, time: int, skew_ms: int) -> Index:
-        return _look_up(await self._logged(request, database), lambda timeline: timeline.start_at(time, skew_ms))
+    async def start_at_here(self, request: Request, database: str, time: int, skew_ms: int) -> tuple[Index, int]:
+        """Return the entry after which a feed begins in a group, and the `revisions_above` of the group."""
+        return _start_in(await self._logged(request, database), time, skew_ms)
+
+    async def earlier_start_at_here(
+        self, request: Request, database: str, time: int, skew_ms: int
+    ) -> tuple[Index, int]:
+        """Return the same for a group of an earlier layout. Its change log stays as it is."""
+        assert request.shard is not None, database
+        replica = await self._router.read_barrier(request.shard, request.deadline_ns)
+        if database_machine(replica).change_log is None:
+            raise Compacted(0, 0, f"the change log was off when {database} got other shards, after that time")
+        return _start_in(replica, time, skew_ms)
 
     async def _logged(self, request: Request, database: str) -> Replica:
         """Return the replica after its barrier, with a change log that keeps old documents."""
@@ -177,6 +213,11 @@ class History:
 
 def _time_of(replica: Replica) -> int:
     return operation_time(replica.group, replica.machine.applied_index, replica.machine.log_time_ms)
+
+
+def _start_in(replica: Replica, time: int, skew_ms: int) -> tuple[Index, int]:
+    index = _look_up(replica, lambda timeline: timeline.start_at(time, skew_ms))
+    return index, database_machine(replica).revisions_above
 
 
 def _look_up(replica: Replica, find: Callable[[Timeline], T]) -> T:

@@ -66,6 +66,7 @@ def rpc_handlers(the: Components) -> dict[Kind[Any], Handlers]:
         INVENTORY: Handlers(the.group_reports.inventory),
         EXPORT: Handlers(the.group_reports.export),
         rpcs.EARLIER_REQUEST: Handlers(the.statuses.get),
+        rpcs.EARLIER_START_AT: Handlers(the.history.earlier_start_at_here),
         DRAIN: Handlers(partial(the.feeds.follow, drains=True)),
         # On a node
         rpcs.RESULT_PAGE: Handlers(the.results.page_here),

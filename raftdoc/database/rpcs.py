@@ -15,7 +15,7 @@
     ARE_WRITING     open transactions                            whether the node still has one of them
     STATE           -                                            the last entry of a group: see `history`
     STATE_AT        an operation time                            the entry whose state the group had then
-    START_AT        an operation time, the skew of the clocks    the entry after which a feed begins
+    START_AT        an operation time, the skew of the clocks    the entry after which a feed begins, and its epoch
     UNSETTLED       -                                            the collections that shards have yet to follow
     TAKE_SNAPSHOT   -                                            a consistent snapshot
     HOLD, PIN       the name of a snapshot, ...                  see `consistent_snapshots`
@@ -193,7 +193,9 @@ UNSETTLED: Final[Kind[Unsettled]] = Kind("unsettled", unchanged, lambda value: (
 DECISIONS: Final[Kind[Sequence[int | None]]] = Kind("decisions", unchanged, unchanged)
 STATE: Final[Kind[tuple[Index, int, bool]]] = Kind("state", unchanged, unchanged)
 STATE_AT: Final[Kind[Index]] = Kind("state_at", unchanged, unchanged)
-START_AT: Final[Kind[Index]] = Kind("start_at", unchanged, unchanged)
+START_AT: Final[Kind[tuple[Index, int]]] = Kind("start_at", unchanged, unchanged)
+EARLIER_START_AT: Final[Kind[tuple[Index, int]]] = Kind("earlier_start_at", unchanged, unchanged)
+"""The same in a group of an earlier layout."""
 OUTDATED: Final[Kind[bool]] = Kind("outdated", unchanged, unchanged)
 HOLDERS: Final[Kind[Sequence[bytes | None]]] = Kind("holders", unchanged, unchanged)
 INTEND: Final[Kind[bool]] = Kind("intend", unchanged, unchanged, is_of_node=True)

@@ -161,6 +161,16 @@ def shards_of(record: DatabaseRecord, layout: int) -> tuple[GroupId, ...]:
     return record.parts if layout == record.layout else record.resharding.layouts[layout].parts
 
 
+def token_at(record: DatabaseRecord, layout: int, starts: Sequence[tuple[Reached, int]]) -> bytes:
+    """Return a token of a layout. `starts` has the position and `revisions_above` of each group, the primary first."""
+    reached = tuple([each for each, _ in starts])
+    epochs = [epoch_of(record.group, record.created_ms, above) for _, above in starts]
+    if len(starts) == 1:
+        return encode_token(epochs[0], b"", reached[0])
+    epoch = joint_epoch_of(record.group, record.created_ms, epochs, layout)
+    return encode_token(epoch, b"", Joint(reached[0].position, None, None, reached))
+
+
 def epoch_in(token: bytes) -> bytes:
     """Return the epoch that a token names. Empty: it names none."""
     try:

@@ -291,7 +291,7 @@ class Reads:
         """Return the replica when it has the snapshot of a request, and its entry in that. This needs no leader.
 
         Raises:
-            Compacted: the snapshot is of another database.
+            Compacted: the snapshot is of another database, or of the shards before a split.
         """
         replica, at = await self.find(request, database), dict(request.at)
         if replica.group not in at or replica.machine.applied_index < at[replica.group]:
@@ -300,7 +300,8 @@ class Reads:
         check_layout(request, replica)
         index = at.get(replica.group)
         if index is None or index > replica.machine.applied_index:
-            raise Compacted(0, 0, f"the snapshot is of another database than the one that is called {database} now")
+            detail = f"the snapshot is of another database than the one that is called {database} now"
+            raise Compacted(0, 0, f"{detail}, or of the shards that it had before a split")
         self._note(request, replica)
         request.indexes = ((replica.group, index),)
         return replica, index

@@ -158,10 +158,6 @@ class ShardedFeeds:
         if isinstance(since, bytes):
             number = layout_of(record, epoch_in(since))
             epoch, reached = _decoded(record, number, scope, since) if number < record.layout else (None, None)
-        elif isinstance(since, Reached | Joint):
-            reached = since.groups if isinstance(since, Joint) else (since,)
-            # A split has come since the caller found this position. Each one changes the number of shards.
-            number -= len(reached) != 1 + len(record.parts)
         elif since == "start":
             number, reached = await self._earlier.oldest(request, record, scope) or (number, None)
         if reached is None:

@@ -1,0 +1,85 @@
+"""What a driver gets if it names a time from before a split."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from bson.timestamp import Timestamp
+from pymongo.errors import OperationFailure
+
+from raftdoc.gateway.request.operation_times import time_of
+from raftdoc.statemachine.operation_time import ms_of
+from tests.database.resharding.shop import NAME, Shop
+from tests.database.world import World
+
+pytestmark = pytest.mark.extended
+
+HISTORY_LOST, SNAPSHOT_TOO_OLD = 286, 239
+
+
+async def insert(orders: Any, id: object) -> Any:
+    """Return the time of an insert."""
+    return (await orders.database.command("insert", orders.name, documents=[{"_id": id}]))["operationTime"]
+
+
+@pytest.mark.parametrize("counts", [(1, 3), (2, 4, 2)])
+async def test_a_stream_starts_at_a_time_of_any_layout(world: World, orders: Any, counts: tuple[int, ...]) -> None:
+    shop, times = Shop(world), []
+    await shop.create(counts[0])
+    await shop.database.keep_changes(shop.request(), NAME, old=True, keep_ms=None)
+    for parts in (*counts[1:], None):
+        for _ in range(3):
+            times.append(await insert(orders, len(times)))
+        if parts:
+            await shop.split(parts)
+    await orders.drop()
+    for position, time in enumerate(times):
+        for start, first in ((time, position), (Timestamp(time.time, time.inc + 1), position + 1)):
+            async with await orders.watch(start_at_operation_time=start) as stream:
+                *inserts, drop, _ = [event async for event in stream]
+            assert drop["operationType"] == "drop"
+            seen = sorted((event["documentKey"]["_id"], event["clusterTime"]) for event in inserts)
+            assert [each for each in seen if each[0] >= first] == [*enumerate(times)][first:]
+            # Another shard cannot order its writes of the same millisecond.
+            earlier = [its_time for id, its_time in seen if id < first]
+            assert all(each != time and ms_of(time_of(each)) == ms_of(time_of(time)) for each in earlier)
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+@pytest.mark.parametrize("was_on", [False, True])
+async def test_a_stream_is_refused_if_the_change_log_was_off_since_its_time(
+    world: World, orders: Any, parts: int, was_on: bool
+) -> None:
+    shop = Shop(world)
+    await shop.create(parts, 1)
+    if was_on:
+        await shop.database.keep_changes(shop.request(), NAME, old=True, keep_ms=None)
+    time = await insert(orders, 1)
+    await shop.split(3)
+    await shop.database.stop_changes(shop.request(), NAME)
+    await insert(orders, 2)
+    with pytest.raises(OperationFailure) as refusal:
+        await orders.watch(start_at_operation_time=time)
+    assert refusal.value.code == HISTORY_LOST
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_a_snapshot_from_before_a_split_is_too_old(world: World, client: Any, orders: Any, parts: int) -> None:
+    shop = Shop(world)
+    await shop.create(parts, 4)
+    async with client.start_session(snapshot=True) as session:
+        assert await orders.count_documents({}, session=session) == 4
+        at_write = {"level": "snapshot", "atClusterTime": await insert(orders, 1)}
+        await shop.split(3)
+        for read in (
+            orders.find_one({"_id": "o0001"}, session=session),
+            orders.count_documents({}, session=session),
+            orders.distinct("n", session=session),
+            orders.database.command("find", "orders", readConcern=at_write),
+        ):
+            with pytest.raises(OperationFailure) as refusal:
+                await read
+            assert refusal.value.code == SNAPSHOT_TOO_OLD
+    async with client.start_session(snapshot=True) as session:
+        assert await orders.count_documents({}, session=session) == 5
