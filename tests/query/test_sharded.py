@@ -107,6 +107,15 @@ def test_counts_and_different_values_are_those_of_one_shard(
     pair.check("distinct", {"filter": filter, "field": field})
 
 
+@pytest.mark.parametrize("indexes", [[], [{"fields": {"a": 1, "b": -1}}]], ids=["scan", "index"])
+def test_of_equal_strings_that_of_the_lowest_id_is_the_different_value(indexes: list[Body]) -> None:
+    spellings = ["{}é", "{}e", "{}E", "{}É"]
+    documents = [{"_id": n, "a": spellings[n // 5].format(n % 5), "b": n} for n in range(20)]
+    pair, body = Pair(documents, indexes), {"field": "a", "collation": {"locale": "en", "strength": 1}}
+    pair.check("distinct", body)
+    assert ask(pair.many, "distinct", body).members == {"values": [f"{n}é" for n in range(5)]}
+
+
 _operands = st.sampled_from(["$a", "$b", "$a.b", 1, None, {"$ifNull": ["$c", 2.5]}, {"$add": ["$a", 1]}])
 _keys = st.sampled_from([None, "$a", "$b", "$a.b", {"x": "$a"}, {"x": "$a", "y": "$b"}])
 _accumulated = st.one_of(

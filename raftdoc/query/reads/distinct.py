@@ -2,12 +2,15 @@
 
 An index that has the path is read from value to value. Of equal values, such as 1 and 1.0, the shortest is answered. So
 the entries of a value are only left out once its shortest form is known.
+
+Of strings that are equal under a collation, that of the lowest id is answered, whatever the plan and the shards are. So
+such a read looks at the documents.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from itertools import islice
 from typing import Any, Final
 
@@ -50,24 +53,35 @@ def distinct(
     Raises:
         QueryOverBudget: they are larger than DISTINCT_BYTES_MAX.
     """
+    values = DistinctValues(collation)
+    plan, counters = yield from collect(values, query, path, reader, context)
+    for found in values.in_order():
+        yield None if found is None else (found, plan, counters)
+
+
+def collect(
+    values: DistinctValues, query: Selection, path: Path, reader: DocumentReader, context: Context
+) -> Generator[None, None, tuple[Plan, Counters]]:
+    """Add the values at a path, and return how they were read. Raises as `distinct` does."""
+    is_plain = not values.is_collated
     wanted = PlanRequirements(
-        query.filter, paths=(path,), hint=query.hint, is_ordered=False, is_distinct=True, context=context
+        query.filter, paths=(path,), hint=query.hint, is_ordered=False, is_distinct=is_plain, context=context
     )
     plans = plans_for(query, reader, wanted)
     counters = Counters(documents_max=query.documents_max, budget=context.budget)
-    values = DistinctValues(collation)
     if plans.chosen.values_field is not None:
         yield from _add_entries(values, plans.chosen, path, reader, counters)
-    elif (scan := scan_for(plans, query, reader, context, counters)) is not None and (
-        batches := (yield from scan.columns.values(scan, path))
-    ) is not None:
+    elif (
+        is_plain
+        and (scan := scan_for(plans, query, reader, context, counters)) is not None
+        and (batches := (yield from scan.columns.values(scan, path))) is not None
+    ):
         for batch in batches:
             values.add_all(batch)
             yield None
     else:
         yield from _add_rows(values, Run(plans, query, reader, context, counters).rows(None), path)
-    for found in values.in_order():
-        yield None if found is None else (found, plans.chosen, counters)
+    return plans.chosen, counters
 
 
 def _add_rows(values: DistinctValues, rows: Rows, path: Path) -> Iterator[None]:
@@ -75,7 +89,7 @@ def _add_rows(values: DistinctValues, rows: Rows, path: Path) -> Iterator[None]:
         if row is None:
             yield
         else:
-            values.add_all(elements_at(row.decoded(), path))
+            values.add_all(elements_at(row.decoded(), path), row.position.id_key)
 
 
 def _add_entries(
@@ -134,11 +148,14 @@ class DistinctValues:
     """Different values: each once, in its shortest form."""
 
     def __init__(self, collation: Collation | None = None) -> None:
+        self.is_collated = collation is not None
         self._key_of = under(collation, sort_key)
         self._values: dict[tuple[object, ...], JsonValue] = {}
+        self._origins: dict[tuple[object, ...], bytes] = {}
+        """Under a collation: the id key of the document of each string."""
         self._byte_count = 0
 
-    def _add(self, value: JsonValue) -> None:
+    def _add(self, value: JsonValue, origin: bytes) -> None:
         key = self._key_of(value)
         known = self._values.get(key, MISSING)
         if known is MISSING:
@@ -146,19 +163,26 @@ class DistinctValues:
             self._byte_count += len(encode_result(value)) + VALUE_BYTES
         elif type(value) is not type(known) or type(value) is dict or type(value) is list:
             self._values[key] = _plainer(known, value)
+        if self.is_collated and type(value) is str and (known is MISSING or origin < self._origins.get(key, b"")):
+            self._byte_count += len(origin) - len(self._origins.get(key, b""))
+            self._values[key], self._origins[key] = value, origin
 
-    def add_all(self, values: Iterable[JsonValue]) -> None:
-        """Add the values of one document.
+    def add_all(self, values: Iterable[JsonValue], origin: bytes = b"") -> None:
+        """Add the values of one document. `origin` is its id key, which only a collation needs.
 
         Raises:
             QueryOverBudget: the values are larger than DISTINCT_BYTES_MAX.
         """
         for value in values:
-            self._add(value)
+            self._add(value, origin)
         if self._byte_count > DISTINCT_BYTES_MAX:
             raise QueryOverBudget(
                 f"the values are more than {DISTINCT_BYTES_MAX} bytes", pointer="/field", mongo_code=NO_DISK_USE_ALLOWED
             )
+
+    def with_origins(self) -> Iterator[tuple[JsonValue, bytes]]:
+        """Yield the values in no order, each with the origin that `add_all` needs."""
+        return ((value, self._origins.get(key, b"")) for key, value in self._values.items())
 
     def in_order(self) -> Iterator[list[JsonValue] | None]:
         """Yield None as pauses, and at last the values in their order."""

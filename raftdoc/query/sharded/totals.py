@@ -8,7 +8,7 @@ from raftdoc.query.context import Context
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import Stats, Steps, ValuesAnswer
 from raftdoc.query.reads.count import count
-from raftdoc.query.reads.distinct import DistinctValues, distinct
+from raftdoc.query.reads.distinct import DistinctValues, collect
 from raftdoc.query.reads.requests import DistinctQuery
 from raftdoc.query.reads.selection import Selection, seen
 from raftdoc.query.sharded.plans import ShardPlans
@@ -46,20 +46,19 @@ def split_distinct(query: DistinctQuery, shards: Shards) -> ShardedQuery[ValuesA
 
 
 def distinct_share(query: DistinctQuery) -> ShareWork:
-    """Return the work of one shard. A row has one value, and no merge key: the merge puts them in order."""
+    """Return the work of one shard. A row has one value, and no merge key: the merge puts them in order.
+
+    A string under a collation also has its origin.
+    """
 
     def work(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
-        for step in distinct(seen(query.selection, reader), query.path, reader, context, query.collation):
-            if step is None:
+        values, packer = DistinctValues(query.collation), Packer("/field")
+        plan, counters = yield from collect(values, seen(query.selection, reader), query.path, reader, context)
+        for row_count, (value, origin) in enumerate(values.with_origins(), 1):
+            packer.add((b"", value, origin) if origin else (b"", value))
+            if not row_count % PAUSE_ROWS:
                 yield None
-                continue
-            values, plan, counters = step
-            packer = Packer("/field")
-            for merge_key, value in enumerate(values, 1):
-                packer.add((b"", value))
-                if not merge_key % PAUSE_ROWS:
-                    yield None
-            yield ShareAnswer(packer.chunks(), Stats.of(plan, counters))
+        yield ShareAnswer(packer.chunks(), Stats.of(plan, counters))
 
     return work
 
@@ -72,6 +71,6 @@ def _merge_distinct(query: DistinctQuery, answers: Answers, context: Context) ->
         if row is None:
             yield None
             continue
-        values.add_all([row[1]])
+        values.add_all([row[1]], *row[2:])
     for found in values.in_order():
         yield None if found is None else ValuesAnswer({"values": found}, stats)
