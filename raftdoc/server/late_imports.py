@@ -24,7 +24,7 @@ LATE_MODULES: Final = (
     "raftdoc.database.read_set",
 )
 """Together with what they import. The earlier ones are below the later ones, which keeps each import short."""
-PAUSE_S: Final = 0.05
+PAUSE_S: Final = 0.1
 
 
 def import_now() -> None:

@@ -9,7 +9,8 @@ version can still tell each other so. A frame of messages has the version that i
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from functools import cache
 from typing import Any, Final, TypeAlias
 
 import msgpack
@@ -26,7 +27,7 @@ from raftdoc.wire.messages import (
     HandshakeMessage,
     Refuse,
 )
-from raftdoc.wire.shapes import Check, check_group, check_of, describe
+from raftdoc.wire.shapes import check_group, check_of, describe
 
 MAGIC: Final = "raftdoc"
 HANDSHAKE_BYTES_MAX: Final = 4096
@@ -60,8 +61,8 @@ class Handshake(NamedTuple):
 
 _NUMBER_OF: Final = {cls: number for number, cls in MESSAGE_NUMBERS.items()}
 _HANDSHAKE_NUMBER_OF: Final = {cls: number for number, cls in HANDSHAKE_NUMBERS.items()}
-_CHECKS: Final[Mapping[int, Check]] = {number: check_of(cls) for number, cls in MESSAGE_NUMBERS.items()}
-_HANDSHAKE_CHECKS: Final[Mapping[int, Check]] = {number: check_of(cls) for number, cls in HANDSHAKE_NUMBERS.items()}
+_check_of: Final = cache(check_of)
+"""A check is built for the first message of its class: a cluster of one needs none."""
 
 
 def spoken_at(version: int, items: list[Item]) -> list[Item]:
@@ -103,10 +104,10 @@ def _item(row: Any) -> Item:
     if type(row) is not tuple or len(row) != 3:
         raise WireError("a message is not [group, number, fields]")
     group, number, fields = row
-    check = _CHECKS.get(number) if type(number) is int else None
-    if check is None:
+    cls = MESSAGE_NUMBERS.get(number) if type(number) is int else None
+    if cls is None:
         raise WireError(f"there is no message number {describe(number)}")
-    return check_group(group), check(fields)
+    return check_group(group), _check_of(cls)(fields)
 
 
 def encode_handshake(message: HandshakeMessage, versions: Versions = SPOKEN) -> bytes:
@@ -132,10 +133,10 @@ def decode_handshake(body: Body, versions: Versions = SPOKEN) -> Handshake:
     if not is_shared and HANDSHAKE_NUMBERS.get(number) is not Refuse:
         theirs, ours = f"{version_min} to {version_max}", f"{versions.lowest} to {versions.highest}"
         raise VersionMismatch(f"no wire version in common: {theirs} against {ours} here")
-    check = _HANDSHAKE_CHECKS.get(number)
-    if check is None:
+    cls = HANDSHAKE_NUMBERS.get(number)
+    if cls is None:
         raise WireError(f"there is no handshake message number {number}")
-    return Handshake(version_min, version_max, check(fields))
+    return Handshake(version_min, version_max, _check_of(cls)(fields))
 
 
 def _unpack(body: Body, bytes_max: int) -> Any:

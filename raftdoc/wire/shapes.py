@@ -1,4 +1,4 @@
-"""Checks that are built once, at import, from the annotations of the message classes.
+"""Checks that are built from the annotations of the message classes.
 
 A check takes the value that msgpack made of a peer's bytes. It returns it as the annotated type, or raises WireError.
 The types are few: int and the NewTypes over it, bool, str and the NewTypes over it, bytes, None as the other half of a

@@ -55,5 +55,5 @@ def test_it_then_loads_all_of_the_query_language(start: Any) -> None:
 
 
 def test_a_node_compiles_the_methods_of_few_classes_at_its_start(start: Any) -> None:
-    """With `NamedTuple` and `dataclass` of the standard library, and not of `raftdoc.deferred`, it takes 2,500."""
+    """With `NamedTuple` and `dataclass` of the standard library, and not of `raftdoc.deferred`, it takes over 2,000."""
     assert start["compiled"] < 500
