@@ -47,6 +47,8 @@ class Programs:
 
     def __init__(self, first: socket.socket, data: Path, sockets: Path) -> None:
         self._first = first
+        # A program may ask for a second lease as soon as it has heard the first line.
+        self._listener = socket.create_server(os.fspath(sockets / names.PROGRAMS_SOCKET), family=socket.AF_UNIX)
         self._data = data
         self._sockets = sockets
         self._is_ready = self._is_stopping = False
@@ -91,7 +93,7 @@ class Programs:
                 tasks.create_task(self._serve(runtime, stop, reader, writer))
 
             lease(*await asyncio.open_unix_connection(sock=self._first.dup()))
-            with closing(await asyncio.start_unix_server(lease, self._sockets / names.PROGRAMS_SOCKET)):
+            with closing(await asyncio.start_unix_server(lease, sock=self._listener)):
                 while True:
                     self._check_folder()
                     await asyncio.sleep(FOLDER_POLL_S)

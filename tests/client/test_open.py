@@ -21,6 +21,8 @@ import pytest
 
 import raftdoc
 from raftdoc.client.errors import CannotOpen, InvalidUse, Unreachable
+from raftdoc.client.lease import take_lease
+from raftdoc.folder_names import PROGRAMS_SOCKET
 from raftdoc.program import own_command
 from raftdoc.testing.cluster import hold_port
 
@@ -121,6 +123,12 @@ class TestWithNode:
                 ours.recv(1, socket.MSG_PEEK)
                 ours.close()
         assert node.returncode == 0
+
+    def test_a_node_takes_a_second_lease_as_soon_as_it_has_given_the_first(self, tmp_path: Path) -> None:
+        """The node of a used folder is ready within its first turns."""
+        for _ in range(3):
+            with closing(take_lease(tmp_path, 60, lambda: None)) as lease, socket.socket(socket.AF_UNIX) as second:
+                assert second.connect_ex(str(lease.sockets / PROGRAMS_SOCKET)) == 0
 
     def test_a_second_program_shares_the_node_and_keeps_it(self, tmp_path: Path) -> None:
         with ExitStack() as clients:
