@@ -101,7 +101,8 @@ async def test_a_schedule_keeps_the_time_up_to_the_switch_and_goes_on(
         await shop["old"].delete_one({"_id": 0})
         await shop["old"].create_index({"n": 1}, unique=True)
         earlier, earlier_ms = await _contents(client, name), time.time_ns() // 1_000_000
-        await asyncio.sleep(0.01)
+        while time.time_ns() // 1_000_000 <= earlier_ms:  # noqa: ASYNC110  # no event tells
+            await asyncio.sleep(0.001)
         await shop["new"].insert_one({"_id": "a"})
         at_switch = await _contents(client, name)
         await _split(served, name, 3)

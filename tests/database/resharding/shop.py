@@ -18,6 +18,7 @@ from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import ChangeKind
 from raftdoc.statemachine.outcome import Outcome, StoredDocument
+from raftdoc.statemachine.resharding import retiring
 from tests.database.world import World
 
 NAME = "shop"
@@ -87,6 +88,13 @@ class Shop:
         await self.begin(parts)
         await self.ended()
         assert len(self.record.parts) == parts, self.record.resharding
+
+
+def notice_refusals(monkeypatch: Any) -> list[Outcome]:
+    """Return a list that gets the outcome of each command that a frozen group refuses from now on."""
+    refusals, undecided = [], retiring.Undecided
+    monkeypatch.setattr(retiring, "Undecided", lambda outcome: (refusals.append(outcome), undecided(outcome))[1])
+    return refusals
 
 
 class Gate:

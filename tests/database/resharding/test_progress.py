@@ -16,7 +16,7 @@ from raftdoc.ids import NodeId
 from raftdoc.limits import DOCUMENT_BYTES_MAX, KIB, MIB
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.resharding import export
-from tests.database.resharding.shop import NAME, Gate, Shop, increment
+from tests.database.resharding.shop import NAME, Gate, Shop, increment, notice_refusals
 from tests.database.world import World
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.extended]
@@ -64,6 +64,7 @@ async def test_no_transaction_keeps_its_locks_while_it_waits_for_a_frozen_shard(
     await shop.put("a", "other", n=0)
     request, tell, committing = shop.request("key" if keyed else None), Copy.tell, []
     request.validates = validates
+    refusals = notice_refusals(monkeypatch)
     writes = [TransactionWrite("orders", increment(id)) for id in ids] + [TransactionWrite("other", increment("a"))]
 
     async def freeze_the_last_first(copy: Copy, groups: Any, command: bytes) -> Any:
@@ -71,7 +72,7 @@ async def test_no_transaction_keeps_its_locks_while_it_waits_for_a_frozen_shard(
             await tell(copy, groups[-1:], command)
             commit = shop.database.commit_transaction(request, NAME, [], writes, bytes_max=MIB)
             committing.append(asyncio.ensure_future(commit))
-            await asyncio.sleep(0.2)
+            await shop.world.until("a frozen group has refused it", lambda: refusals)
         return await tell(copy, groups, command)
 
     monkeypatch.setattr(Copy, "tell", freeze_the_last_first)
@@ -91,8 +92,9 @@ async def test_settings_of_the_change_log_that_come_at_the_switch_reach_the_new_
     gate = Gate(monkeypatch, "drain")
     await shop.begin(3)
     await gate.reached.wait()
+    refusals = notice_refusals(monkeypatch)
     setting = asyncio.ensure_future(keep(shop.request(), keep_ms=3_600_000))
-    await asyncio.sleep(0.1)
+    await shop.world.until("a frozen group has refused it", lambda: refusals)
     gate.open()
     await setting
     await shop.ended()
@@ -104,7 +106,8 @@ async def test_shards_that_were_made_while_a_node_was_down_have_as_many_replicas
         shop = Shop(world)
         await shop.create(1, 10)
         await world.stop(NodeId("n3"))
-        await asyncio.sleep(5)
+        views = shop.database.components.views
+        await world.until("n3 counts as down", lambda: not views.view().nodes[NodeId("n3")].is_alive, 30)
         await shop.split(2)
         await world.start(NodeId("n3"))
         await world.kill(NodeId("n2"))
