@@ -42,6 +42,8 @@ SWEEP_DOCUMENTS = 256
 FOUNDING_MS_MAX = 5000
 """How long a new cluster waits for the last of its first nodes before it takes requests at an older cluster version."""
 SWEEPS_PER_ROUND = 100
+SWEEPS_PER_ROUND_BUSY = 8
+"""The same while clients write to this node. Sweeps that follow each other leave them little of its time."""
 CLOSED_MS_MAX = 5000
 """How long a drop may take to close a collection in every shard."""
 CAPPING_NAME = re.compile(f"{CAPPING_PREFIX}[0-9a-f]{{{2 * CAPPING_BYTES}}}")
@@ -223,8 +225,12 @@ class Janitor:
     async def _sweep(self, replica: Replica, machine: DatabaseMachine) -> None:
         """Remove through the log what was dropped or is to be forgotten, a slice at a time, for some rounds."""
         command = commands.sweep(SWEEP_DOCUMENTS)
-        for _ in range(SWEEPS_PER_ROUND):
+        applied = self._node.metrics.applied_entries
+        applied_before = applied.value
+        for count in range(SWEEPS_PER_ROUND):
             if not machine.has_to_forget(self._node.entry_time_ms()) or not replica.is_leader:
+                return
+            if count >= SWEEPS_PER_ROUND_BUSY and applied.value - applied_before > count:
                 return
             await self._router.write(replica.group, command, self._deadline_ns(), has_key=True)
 
