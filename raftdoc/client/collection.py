@@ -902,7 +902,8 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
 
     async def _query(self, name: str, body: Mapping[str, Any]) -> Response:
         try:
-            return await self._call("POST", f"{self._path}/{name}", body=self._encode(body))
+            path, text = f"{self._path}/{name}", self._encode(body)
+            return await self._caller.call("POST", path, self._options, database=self.database, body=text)
         except NotFound as error:
             return empty_result(error, self._options, body)
 

@@ -34,6 +34,11 @@ class ResponseFields(Mapping[str, str]):
     def __getitem__(self, name: str) -> str:
         return self._fields[name.lower().encode()].decode("latin-1")
 
+    def find(self, name: str) -> str | None:
+        """Do the same as `get`, without its second call and its KeyError."""
+        value = self._fields.get(name.lower().encode())
+        return None if value is None else value.decode("latin-1")
+
     def __iter__(self) -> Iterator[str]:
         return (name.decode() for name in self._fields)
 
@@ -49,7 +54,7 @@ class Head(NamedTuple):
     payload: Body
 
     def field(self, name: str) -> str | None:
-        return self.fields.get(name)
+        return self.fields.find(name)
 
 
 class Connection(asyncio.Protocol):

@@ -165,10 +165,12 @@ def list_of(values: Iterable[T], rule: str) -> list[T]:
     Raises:
         InvalidUse: they are not valid; the message states the rule.
     """
+    if isinstance(values, (list, tuple)):
+        return list(values)
     if isinstance(values, str | bytes | Mapping) or not isinstance(values, Iterable):
         raise InvalidUse(f"{rule}, not {values!r:.60}")
     # A generator may yield one dict again and again.
-    return list(values if isinstance(values, list | tuple) else map(copied, values))
+    return list(map(copied, values))
 
 
 def patch_content(patch: Mapping[str, Any] | Sequence[Mapping[str, Any]]) -> tuple[str, Json]:

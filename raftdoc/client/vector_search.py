@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import base64
+from binascii import b2a_base64
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -16,7 +16,8 @@ def _as_sent(vector: Any) -> object:
     """Return a float32 numpy vector as a binary vector, a quarter of its JSON. Return other values unchanged."""
     if type(vector).__module__ != "numpy" or getattr(vector, "ndim", 0) != 1 or vector.dtype.str != "<f4":
         return vector
-    return {BINARY_TAG: {"base64": base64.b64encode(FLOATS_HEAD + vector.tobytes()).decode(), "subType": "09"}}
+    text = b2a_base64(FLOATS_HEAD + vector.tobytes(), newline=False).decode()
+    return {BINARY_TAG: {"base64": text, "subType": "09"}}
 
 
 def nearest_stages(

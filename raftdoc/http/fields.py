@@ -89,12 +89,13 @@ def read_header(text: bytes) -> Header:
             fields[name] = value.strip(b" \t")
     if repeated and not repeated.isdisjoint(_SENT_ONCE):
         raise MalformedHttp("Host, Content-Length and Transfer-Encoding can be sent only once")
-    codings = _elements(fields.get(b"transfer-encoding"))
+    codings = _elements(fields[b"transfer-encoding"]) if b"transfer-encoding" in fields else ()
     if not codings and b"transfer-encoding" in fields:
         # Safety: the message would seem to have no body, and an upload would empty its file.
         raise MalformedHttp("Transfer-Encoding must be chunked, not empty")
     length = _bytes_of(fields.get(b"content-length"), codings)
-    return Header(fields, repeated, length, codings, frozenset(_elements(fields.get(b"connection"))), len(text))
+    options = frozenset(_elements(fields[b"connection"])) if b"connection" in fields else _NONE
+    return Header(fields, repeated, length, codings, options, len(text))
 
 
 def unquoted(value: bytes) -> bytes:
@@ -109,10 +110,8 @@ def _checked(name: bytes, colon: bytes) -> bytes:
     return name.lower()
 
 
-def _elements(value: bytes | None) -> tuple[bytes, ...]:
+def _elements(value: bytes) -> tuple[bytes, ...]:
     """Return the elements of a list in lower case, without the empty ones."""
-    if value is None:
-        return ()
     return tuple([element for part in value.lower().split(b",") if (element := part.strip(b" \t"))])
 
 
