@@ -12,15 +12,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import partial
 from itertools import dropwhile
 from typing import Final
 
-import orjson
-
 from raftdoc.deferred import dataclass
 from raftdoc.document.path import is_object
-from raftdoc.errors import InvalidQuery, escaped, shown
+from raftdoc.errors import escaped, shown
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.limits import PIPELINE_STAGES_MAX
 from raftdoc.query.context import Context
@@ -55,7 +53,7 @@ from raftdoc.query.stages.stage import (
     with_yield_points,
 )
 from raftdoc.query.stages.unwind import build_unwind
-from raftdoc.query.stages.vector_search import before_stages, build_vector_search, shape_of, with_arguments
+from raftdoc.query.stages.vector_search import before_stages, build_vector_search
 from raftdoc.query.stages.windows.fill import build_fill
 from raftdoc.query.stages.windows.stage import build_set_window_fields
 from raftdoc.query.values.collation import Collation
@@ -97,8 +95,6 @@ _ELSEWHERE: Final = frozenset(
 OTHER_STAGES: Final = WRITING | _ELSEWHERE | {"$search", "$vectorSearch", RANK_FUSION}
 """Every stage of MongoDB that raftdoc does not have."""
 
-_SHAPES_MAX: Final = 128
-"""The number of parsed shapes of vector searches in the cache."""
 _SHORT: Final = 8
 """The number of stages that a document of any size passes without a pause."""
 _STAGES_IN_ONE_GO: Final = 4
@@ -178,21 +174,7 @@ def parse_pipeline(
         InvalidQuery: the specification is not a valid pipeline.
     """
     check_spec_size(spec, pointer)
-    setting = Setting(_parse, variables, Reading(collation))
-    shape = shape_of(spec) if collation is None and not variables else None
-    if shape is not None and (stages := _stages_of_shape(shape, pointer)) is not None:
-        return Pipeline(with_arguments(stages, spec, setting))
-    return _parse(spec, pointer, setting)
-
-
-@lru_cache(_SHAPES_MAX)
-def _stages_of_shape(shape: bytes, pointer: str) -> tuple[Stage, ...] | None:
-    """Return the stages that all pipelines of a shape share. None: each pipeline has to be parsed as a whole."""
-    try:
-        return _parse(orjson.loads(shape), pointer, Setting(_parse)).stages
-    except InvalidQuery:
-        # The pipeline may have an earlier fault, in its vector or its filter.
-        return None
+    return _parse(spec, pointer, Setting(_parse, variables, Reading(collation)))
 
 
 def _parse(spec: Value, pointer: str, setting: Setting) -> Pipeline:

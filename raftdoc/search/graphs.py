@@ -63,12 +63,12 @@ class Graph:
         assert data is not None, path
         path.write_bytes(data)
 
-    def candidates(self, vector: Array, count: int) -> Array:
+    def candidates(self, vector: Array, count: int) -> list[int]:
         """Return about the nearest rows, from the nearest on."""
         with self._lock:
             return self._search(vector, count)
 
-    def candidates_at_once(self, vector: Array, count: int) -> Array | None:
+    def candidates_at_once(self, vector: Array, count: int) -> list[int] | None:
         """Return the `candidates` without blocking.
 
         None: it would have to wait for another thread, or probably for the disk.
@@ -80,11 +80,12 @@ class Graph:
         finally:
             self._lock.release()
 
-    def _search(self, vector: Array, count: int) -> Array:
+    def _search(self, vector: Array, count: int) -> list[int]:
         reads_before = resource.getrusage(resource.RUSAGE_SELF).ru_majflt
         found = self._index.search(self._stored_query(vector), count, threads=1)
         self._is_in_memory = resource.getrusage(resource.RUSAGE_SELF).ru_majflt == reads_before
-        return found.keys.view(np.int64)
+        rows: list[int] = found.keys.tolist()
+        return rows
 
     def _stored(self, vectors: Array) -> Array:
         if not self._has_bytes:

@@ -69,12 +69,26 @@ def scores(matrix: Array, rows: Array, vector: Array, field: VectorField) -> Arr
         some = rows[start : start + step]
         first, last = some.item(0), some.item(-1)
         block = matrix[first : last + 1] if last - first + 1 == len(some) else matrix.take(some, 0)
-        # Unlike BLAS, `einsum` starts no threads, and the sum of a row does not depend on the rows beside it.
-        if field.similarity == "euclidean":
-            differences = block - vector
-            sums[start : start + step] = np.einsum("ij,ij->i", differences, differences)
-        else:
-            sums[start : start + step] = np.einsum("ij,j->i", block, vector)
+        sums[start : start + step] = _sums(block, vector, field)
     if field.similarity == "euclidean":
         return 1 / (1 + np.sqrt(sums))
     return (1 + (np.minimum(np.maximum(sums, -1.0), 1.0) if field.similarity == "cosine" else sums)) / 2
+
+
+def negated_scores_of_few(matrix: Array, rows: list[int], vector: Array, field: VectorField) -> list[float]:
+    """Return exactly `-scores` of some rows in any order. For a few numbers, Python is quicker than calls of numpy."""
+    sums: list[float] = _sums(matrix.take(rows, 0), vector, field).tolist()
+    if field.similarity == "euclidean":
+        return [-1 / (1 + sqrt(each)) for each in sums]
+    if field.similarity == "cosine":
+        return [-1.0 if each > 1 else -0.0 if each < -1 else (1 + each) / -2 for each in sums]
+    return [(1 + each) / -2 for each in sums]
+
+
+def _sums(block: Array, vector: Array, field: VectorField) -> Any:
+    """Return the square of each row's distance from a vector, or its product with it."""
+    # Unlike BLAS, `einsum` starts no threads, and the sum of a row does not depend on the rows beside it.
+    if field.similarity != "euclidean":
+        return np.einsum("ij,j->i", block, vector)
+    differences = block - vector
+    return np.einsum("ij,ij->i", differences, differences)

@@ -10,6 +10,7 @@ The matrix gives every score. A graph only chooses the rows that are scored firs
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 from math import ceil
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
@@ -28,7 +29,7 @@ from raftdoc.query.indexes.vector import VectorField, filter_paths, vector_field
 from raftdoc.search.arrays import Array, ArrayFile, write_arrays
 from raftdoc.search.filter_columns import Column, ColumnWriter, chosen_rows
 from raftdoc.search.graphs import CANDIDATES_MIN, VERSION, Graph
-from raftdoc.search.similarity import prepared_query, scores, vectors_of
+from raftdoc.search.similarity import negated_scores_of_few, prepared_query, scores, vectors_of
 from raftdoc.storage.segments import content_of
 
 COLUMNS: Final = "columns"
@@ -207,14 +208,21 @@ class _Query:
                 yield None
             if rows is None:
                 continue
-            negated = -scores(vectors.matrix, rows, self._vector, self._field)
-            for part in _ascending(negated, rows, self._search.limit):
-                for negated_score, row in part:
-                    is_match = certain is None or bool(certain[row])
-                    yield Neighbour(negated_score, id_key(row), is_match, bool(shown_ids and shown_ids[row]))
+            for negated_score, row in self._ranked(vectors.matrix, rows):
+                is_match = certain is None or bool(certain[row])
+                yield Neighbour(negated_score, id_key(row), is_match, bool(shown_ids and shown_ids[row]))
 
-    def _rounds(self, graph: Graph | None, rows_left: _Flagged) -> Iterator[Array | None]:
-        """Yield some rows in ascending parts: the candidates of the graph, more of them, and then all others.
+    def _ranked(self, matrix: Array, rows: Array | list[int]) -> Iterable[tuple[float, int]]:
+        """Return the negated scores of rows in order, with their rows. An array of rows has to be ascending."""
+        if len(rows) <= PART_ROWS:
+            few = rows if isinstance(rows, list) else rows.tolist()
+            return sorted(zip(negated_scores_of_few(matrix, few, self._vector, self._field), few, strict=True))
+        rows = np.sort(rows) if isinstance(rows, list) else rows
+        negated = -scores(matrix, rows, self._vector, self._field)
+        return chain.from_iterable(_ascending(negated, rows, self._search.limit))
+
+    def _rounds(self, graph: Graph | None, rows_left: _Flagged) -> Iterator[Array | list[int] | None]:
+        """Yield some rows in parts: the candidates of the graph, more of them, and then all others.
 
         Only a filter that needs the documents asks for a second round. None: as in `neighbours`.
         """
@@ -229,13 +237,12 @@ class _Query:
                 if (rows := graph.candidates_at_once(self._vector, count) if is_brief else None) is None:
                     yield None
                     rows = graph.candidates(self._vector, count)
-                rows, count = rows[left[rows]], 4 * count
+                rows, count = [*filter(left.data.__getitem__, rows)], 4 * count
                 # With few of them, the filter has taken the neighbourhood, and the graph is poor at its edge.
                 if taken or len(rows) >= max(limit, wanted // 2):
                     # The order of the graph is nearly that of the scores, so most searches score only the first part.
-                    for part in rows[: SCORED_FOR_EACH * limit], rows[SCORED_FOR_EACH * limit :]:
-                        part.sort()
-                        yield part
+                    yield rows[: SCORED_FOR_EACH * limit]
+                    yield rows[SCORED_FOR_EACH * limit :]
                     # Safety: other searches may have the same flags.
                     left = left.copy()
                     left[rows], taken = False, taken + len(rows)
@@ -244,9 +251,6 @@ class _Query:
 
 def _ascending(values: Array, rows: Array, first_count: int) -> Iterator[Iterable[tuple[float, int]]]:
     """Yield the values of ascending rows in order, with their rows, in parts. Later ones are sorted only if needed."""
-    if len(values) <= PART_ROWS:
-        yield sorted(zip(values.tolist(), rows.tolist(), strict=True))
-        return
 
     def at(positions: Array) -> Iterable[tuple[float, int]]:
         return zip(values[positions].tolist(), rows[positions].tolist(), strict=True)

@@ -13,11 +13,13 @@ import pytest
 from raftdoc.document.tagged import binary_value
 from raftdoc.errors import InvalidQuery
 from raftdoc.query.context import Budget, Context
-from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.query.indexes.vector import SIMILARITIES, VectorField
 from raftdoc.query.plans.inline_cost import VECTOR_ELEMENTS_MAX, bson_vector_bytes, is_brief, vector_bytes
-from raftdoc.query.reads.prepared import KINDS
+from raftdoc.query.reads.prepared import KINDS, prepare_read
 from raftdoc.search import vector_index
+from raftdoc.search.similarity import negated_scores_of_few, scores
 from tests.search.lagging import Lagging
 
 NAN = {"$numberDouble": "NaN"}
@@ -79,15 +81,15 @@ def test_a_search_finds_the_nearest_matches_while_the_index_lags(tmp_path, simil
         asked, filter_ = [random.uniform(-1, 1) for _ in range(3)], some_filter(random)
         row_filter = parse_filter(some_filter(random)) if random.random() < 0.3 else None
         seen = parse_filter(filter_).within(row_filter)
-        scores = {
+        plain = {
             id_: plain_score(similarity, asked, vector)
             for id_, (document, vector) in stored.items()
             if vector is not None and seen.matches(document)
         }
         found = collection.aggregate(search(asked, filter=filter_), SCORE, row_filter=row_filter)
-        assert [each["s"] for each in found] == pytest.approx(sorted(scores.values(), reverse=True)[:5], abs=1e-5)
+        assert [each["s"] for each in found] == pytest.approx(sorted(plain.values(), reverse=True)[:5], abs=1e-5)
         assert {each["_id"]: each["s"] for each in found} == pytest.approx(
-            {each["_id"]: scores[each["_id"]] for each in found}, abs=1e-5
+            {each["_id"]: plain[each["_id"]] for each in found}, abs=1e-5
         )
         assert len({each["_id"] for each in found}) == len(found)
 
@@ -141,6 +143,7 @@ def test_a_graph_finds_nearly_all_neighbours_with_any_filter(tmp_path, monkeypat
         ([search([1, 2])], "must have 3 elements"),
         ([search([1, 2, NAN])], "not nan"),
         ([search([1, 2, 1e300])], "not inf"),
+        ([search([1, 2, -1.1e15])], "not -1.1e"),
         ([search([0, 0, 0])], "only zeros"),
         ([search("cafe")], "array of numbers"),
         ([search("cafe"), {"$project": {}}], "array of numbers"),
@@ -188,6 +191,7 @@ def test_a_fusion_adds_the_weighted_ranks_of_what_the_caller_may_see(tmp_path):
 @pytest.mark.parametrize(
     "stages",
     [
+        [],
         [{"$project": {"v": 0}}],
         [{"$project": {"v": 1}}],
         [{"$project": {"o": 1}}],
@@ -208,7 +212,11 @@ def test_a_vector_is_left_undecoded_only_if_no_stage_can_tell(tmp_path, stages):
     others = [1, {"v": [1]}, {"v": [[1], "]"]}, {"v": []}, {'x"v': [2]}]
     documents = [{"_id": n, "o": other, "v": [1, n], "z": [n]} for n, other in enumerate(others)]
     collection, first = Lagging(tmp_path, index_of(2), documents), search([1, 0])
-    assert collection.aggregate(first, *stages) == collection.aggregate(first, {"$skip": 0}, *stages)
+    # The `$skip` leaves the pipeline to the planner, with whole documents.
+    for row_filter in None, parse_filter({"z": {"$ne": 1}}):
+        assert collection.aggregate(first, *stages, row_filter=row_filter) == collection.aggregate(
+            first, {"$skip": 0}, *stages, row_filter=row_filter
+        )
 
 
 @pytest.mark.parametrize(
@@ -228,6 +236,9 @@ def test_ids_and_scores_need_no_documents_if_the_keys_show_the_ids(tmp_path, id_
     fetched = collection.answer("aggregate", {"pipeline": [search([1, 0]), {"$skip": 0}, SCORE]})
     assert covered.documents == fetched.documents
     assert (covered.stats.documents_examined, fetched.stats.documents_examined) == (fetch_count, 2)
+    ids = collection.answer("aggregate", {"pipeline": [search([1, 0]), {"$project": {"_id": 1}}]})
+    assert ids.documents == [b'{"_id":1}', orjson.dumps({"_id": id_})]
+    assert ids.stats == covered.stats
     collection.delete(1)
     assert collection.answer("aggregate", {"pipeline": [search([1, 0]), SCORE]}).documents == fetched.documents[1:]
 
@@ -237,6 +248,33 @@ def test_searches_of_one_shape_keep_their_own_vectors_and_filters(tmp_path):
     searches = search([2], 1), search([5], 1, filter={"_id": {"$gt": 6}}), search([5], 1)
     found = [collection.aggregate(each, {"$unset": "v"}) for each in searches]
     assert found == [[{"_id": 2}], [{"_id": 7}], [{"_id": 5}]]
+
+
+def test_a_search_of_a_shape_is_brief_if_its_request_is():
+    many = {"$project": {f"a{n}": 1 for n in range(50)}}
+    long, slow = [0.5] * (VECTOR_ELEMENTS_MAX + 1), {"a": {"$regex": "a.*b"}}
+    pipelines = [search([0.5]), SCORE], [search([0.5]), many], [search(long)], [search([0.5], filter=slow)]
+    found = [prepare_read(("aggregate", {"pipeline": each}, None, None)).is_brief for each in pipelines]
+    assert found == [True, False, False, False]
+
+
+def test_the_filter_of_a_shape_has_all_that_a_new_one_has():
+    filter_ = prepare_read(("aggregate", {"pipeline": [search([0.5])]}, None, None)).query.selection.filter
+    new = Filter(filter_.root)
+    assert all(getattr(filter_, name) == getattr(new, name) for name in Filter.__slots__)
+
+
+def test_an_element_just_below_the_limit_is_taken(tmp_path):
+    collection = Lagging(tmp_path, index_of(2), [{"_id": 1, "v": [-1, 0]}])
+    assert collection.aggregate(search([-9.9e14, 0]), SCORE) == [{"_id": 1, "s": 1.0}]
+
+
+@pytest.mark.parametrize("similarity", SIMILARITIES)
+def test_a_few_rows_get_the_very_scores_that_many_get(similarity):
+    matrix, field = np.random.default_rng(1).normal(size=(50, 7)).astype(np.float32), VectorField("v", 7, similarity)
+    many = (-scores(matrix, np.arange(50), matrix[0], field)).tolist()
+    for rows in [], [*range(49, -1, -1)]:
+        assert negated_scores_of_few(matrix, rows, matrix[0], field) == [many[row] for row in rows]
 
 
 def test_only_a_short_vector_of_numbers_is_brief():

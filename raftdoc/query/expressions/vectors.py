@@ -23,11 +23,13 @@ from raftdoc.query.values.extent import TOO_LARGE, VALUES_MAX
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_float, is_number, untagged
 from raftdoc.query.values.type_names import type_name
+from raftdoc.tags import BINARY_TAG
 
 VECTOR_SUBTYPE: Final = 9
 _BITS: Final = 0x10
 _INT8: Final = 0x03
 _FLOAT32: Final = 0x27
+_FLOATS_HEAD: Final = bytes([_FLOAT32, 0])
 _BITS_PER_ELEMENT: Final = {_BITS: 1, _INT8: 8, _FLOAT32: 32}
 
 Vector: TypeAlias = list[float]
@@ -70,10 +72,10 @@ def floats_of(value: Value) -> array.array[float] | None:
             return array.array("f", value)
         except TypeError:
             return array.array("f", map(as_float, value)) if all(map(is_number, value)) else None
-    if type_name(value) != "binData":
+    if not isinstance(value, dict) or len(value) != 1 or BINARY_TAG not in value:
         return None
     subtype, data = binary_of(value)
-    if (subtype, data[:2], len(data) % 4) == (VECTOR_SUBTYPE, bytes([_FLOAT32, 0]), 2):
+    if subtype == VECTOR_SUBTYPE and data[:2] == _FLOATS_HEAD and len(data) % 4 == 2:
         return _in_byte_order(array.array("f", data[2:]), is_big=False)
     try:
         return array.array("f", vector_as_array(value, ""))

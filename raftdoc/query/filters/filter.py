@@ -159,6 +159,15 @@ class Filter:
         """Return the filter with a node in the place of its `$text`."""
         return Filter(_with_text(self.root, node), position_root=self._position_root)
 
+    def with_search(self, root: Node) -> Filter:
+        """Return the filter of a root that differs only in the search of its Nearest. It is not examined again."""
+        other = Filter.__new__(Filter)
+        other.root = other._position_root = root
+        other._fault, other._is_at_apply, other._idle = self._fault, self._is_at_apply, []
+        other.condition_count, other.uses_expressions = self.condition_count, self.uses_expressions
+        other.text, other.spatial = self.text, self.spatial
+        return other
+
     @property
     def near(self) -> Near | None:
         return self.spatial if type(self.spatial) is Near else None

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import sys
 from array import array
-from math import hypot
 from typing import Any, Final, Literal, TypeAlias
 
 from raftdoc.deferred import NamedTuple
@@ -22,6 +22,10 @@ CANDIDATES_FOR_EACH: Final = 10
 """Without `numCandidates`, there are this many for each document that is asked for."""
 ELEMENT_MAX: Final = 1e15
 """Up to this size, no sum of squares overflows in single precision."""
+_HIGH_BYTES: Final = slice(3 if sys.byteorder == "little" else 0, None, 4)
+"""The byte of each element that has its sign, and all but the last bit of its exponent."""
+_SMALL_HIGH_BYTES: Final = bytes(byte for byte in range(256) if byte & 0x7F < 0x58)
+"""An element with one of these is below 2^49, and so below ELEMENT_MAX."""
 
 Needs: TypeAlias = Literal["all", "all but the vector", "id"]
 """What the later stages of a pipeline need of each document."""
@@ -71,8 +75,9 @@ def parse_query_vector(spec: dict[str, Any], pointer: str) -> array[float]:
     if vector is None:
         detail = f"queryVector must be an array of numbers or a binary vector, not {shown(value)}"
         raise fault(detail, pointer, TYPE_MISMATCH)
-    # No comparison with NaN holds. No element exceeds the vector's norm, which is much faster to compute.
-    if not hypot(*vector) < ELEMENT_MAX and not all(map(ELEMENT_MAX.__gt__, map(abs, vector))):
+    may_be_large = vector.tobytes()[_HIGH_BYTES].translate(None, _SMALL_HIGH_BYTES)
+    # No comparison with NaN holds.
+    if may_be_large and not all(map(ELEMENT_MAX.__gt__, map(abs, vector))):
         wrong = next(each for each in vector if not abs(each) < ELEMENT_MAX)
         detail = f"the elements of queryVector must be between -{ELEMENT_MAX:g} and {ELEMENT_MAX:g}, not {wrong:g}"
         raise fault(detail, pointer, BAD_VALUE)

@@ -96,5 +96,10 @@ def vector_fields(index: IndexDefinition) -> list[VectorField]:
     return [VectorField(path, **described) for path, described in vectors.items()]
 
 
+def vector_field(index: IndexDefinition, path: str) -> VectorField | None:
+    vectors: Any = index.options["vectors"]
+    return None if (found := vectors.get(path)) is None else VectorField(path, found["dimensions"], found["similarity"])
+
+
 def filter_paths(index: IndexDefinition) -> list[str]:
     return [path for path, word in index.fields if word == FILTER_WORD]

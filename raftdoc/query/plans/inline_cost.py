@@ -67,7 +67,7 @@ def is_brief(asked: Any) -> bool:
                 continue
             for name in node:
                 if name[:1] == "$" and name not in BRIEF_OPERATORS and not _is_prefix(node, name):
-                    if name != "$vectorSearch" or len(node) > 1 or not _has_short_vector(search := node[name]):
+                    if name != "$vectorSearch" or len(node) > 1 or not has_short_vector(search := node[name]):
                         return False
                     parts.append({**search, "queryVector": None})
                     break
@@ -76,13 +76,15 @@ def is_brief(asked: Any) -> bool:
     return True
 
 
-def _has_short_vector(search: Any) -> bool:
-    match search:
-        case {"queryVector": list(elements)}:
-            return len(elements) <= VECTOR_ELEMENTS_MAX
-        case {"queryVector": {"$binary": {"base64": str(text)}}}:
-            return len(text) <= VECTOR_BYTES_MAX
-    return False
+def has_short_vector(search: Any) -> bool:
+    """Return whether the operand of a `$vectorSearch` has a vector that counts as one part."""
+    # A `match` with patterns of mappings takes several times as long.
+    vector = search.get("queryVector") if isinstance(search, dict) else None
+    if isinstance(vector, list):
+        return len(vector) <= VECTOR_ELEMENTS_MAX
+    binary = vector.get("$binary") if isinstance(vector, dict) else None
+    text = binary.get("base64") if isinstance(binary, dict) else None
+    return isinstance(text, str) and len(text) <= VECTOR_BYTES_MAX
 
 
 def vector_bytes(body: bytes) -> int:
@@ -97,7 +99,7 @@ def vector_bytes(body: bytes) -> int:
 def bson_vector_bytes(pipeline: Any) -> int:
     """Return about how many bytes of a pipeline's BSON are the numbers of a short `queryVector`."""
     match pipeline:
-        case [{"$vectorSearch": search}, *_] if _has_short_vector(search):
+        case [{"$vectorSearch": search}, *_] if has_short_vector(search):
             vector = search["queryVector"]
             if not isinstance(vector, list):
                 return len(vector["$binary"]["base64"]) * 3 // 4

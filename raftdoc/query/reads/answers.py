@@ -208,15 +208,17 @@ def get_each(query: GetManyQuery, reader: DocumentReader, context: Context) -> I
 
 def aggregate_work(query: AggregateQuery, paging: Paging | None = None) -> Work[FindAnswer]:
     """Return the work of a pipeline. Without `paging`, its whole result is the answer."""
-    # Late: see `server.late_imports`.
-    from raftdoc.query.reads.by_index import ByIndex
-    from raftdoc.query.reads.head import decoded
 
     def work(reader: DocumentReader, context: Context) -> Steps[FindAnswer]:
+        # Late: see `server.late_imports`.
+        from raftdoc.query.reads.by_index import ByIndex
+        from raftdoc.query.reads.head import decoded
+        from raftdoc.query.reads.vector_pipelines import SearchRun, is_plain_search
+
         if query.pipeline.is_source:
             context.own = ByIndex(reader)
             return pipeline_answer(query.pipeline.run((), context), lambda: Stats(0, 0, None), paging, context.budget)
-        run = _head_run(query, reader, context)
+        run = (SearchRun if is_plain_search(query.pipeline) else _head_run)(query, reader, context)
         rows, rest = run.output()
         documents, write = (rest.run(decoded(rows), context), encode_result) if rest.stages else (rows, Row.text)
         return pipeline_answer(documents, lambda: Stats.of(run.plan, run.counters), paging, context.budget, write)

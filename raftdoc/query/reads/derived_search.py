@@ -50,9 +50,12 @@ def fetched_hits(
     reader: DocumentReader,
     predicate: Predicate | None,
     counters: Counters,
-    decode: Callable[[bytes], Document] = orjson.loads,
+    decode: Callable[[bytes], Document] | None = None,
 ) -> Rows:
-    """Yield the rows of the hits that match. None is a pause. A row with metadata has no body, which would lack it."""
+    """Yield the rows of the hits that match. None is a pause. A row with metadata has no body, which would lack it.
+
+    `decode` leaves out what no later stage needs. Without it, a document is decoded only if that is necessary here.
+    """
     budget, row_count, byte_count = counters.budget, 0, 0
     for hit in hits:
         if hit is None:
@@ -65,7 +68,7 @@ def fetched_hits(
         counters.examine()
         if len(body) > LARGE_DOCUMENT_BYTES:
             yield from budget.leave_loop()
-        document = None if predicate is None and metadata is None else decode(body)
+        document = None if predicate is None and metadata is None and decode is None else (decode or orjson.loads)(body)
         if document is not None and metadata is not None:
             document[METADATA] = metadata
         if predicate is None or document is None or predicate(document):

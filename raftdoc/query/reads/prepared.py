@@ -15,6 +15,7 @@ from typing import Any, Final, Generic
 
 from raftdoc.deferred import NamedTuple, dataclass
 from raftdoc.query.context import Context
+from raftdoc.query.plans.inline_cost import is_brief
 from raftdoc.query.plans.position_token import decode_position
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads import answers, requests
@@ -22,7 +23,7 @@ from raftdoc.query.reads.answers import Answer, Steps, Work
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.long_finds import long_find_work
 from raftdoc.query.reads.paging import KEPT_SINCE, Paging
-from raftdoc.query.reads.requests import Query, ReadRequest, ViolationsQuery
+from raftdoc.query.reads.requests import AggregateQuery, Query, ReadRequest, ViolationsQuery
 
 WITH_COLLATION: Final = frozenset({"find", "count", "distinct", "aggregate", "explain"})
 """The kinds of reads that compare strings under a collation."""
@@ -73,6 +74,12 @@ class PreparedRead(Generic[Answer]):
         elif isinstance(query, ViolationsQuery):
             page = Page(None if query.after is None else query.after.encode(), query.limit, 0)
         return cls(work(query), ReadSpec(request.kind, request.body, page, request.pending), query)
+
+    @property
+    def is_brief(self) -> bool:
+        """Whether it may begin on the event loop: see `plans.inline_cost`."""
+        query = self.query
+        return (type(query) is AggregateQuery and query.is_known_brief) or is_brief(self.value.body)
 
     def paged(self, paging: Paging, level: int = KEPT_SINCE) -> PreparedRead[Any]:
         """Return the same find or pipeline for a caller that can read a kept result, if the cluster version allows."""

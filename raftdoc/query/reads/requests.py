@@ -83,6 +83,8 @@ class AggregateQuery:
     selection: Selection
     """The selection of the pipeline's input: with a leading `$match`, only the documents that match it."""
     pipeline: Pipeline
+    is_known_brief: bool = False
+    """Whether parsing has shown already that it is brief: see `plans.inline_cost`."""
 
     def __post_init__(self) -> None:
         # Safety: nothing but the selection does the leading `$match`.
@@ -197,13 +199,18 @@ def parse_aggregate(body: Body) -> ReadRequest[AggregateQuery]:
     """Return the request of `C/aggregate`. Raises the same errors as `parse_find`."""
     # Late: see `server.late_imports`.
     from raftdoc.query.aggregate import parse_pipeline
+    from raftdoc.query.reads.vector_shapes import parse_shaped
 
     check_members(body, AGGREGATE_MEMBERS)
     if "pipeline" not in body:
         raise _wrong("the member pipeline is missing", "/pipeline", TYPE_MISMATCH)
-    pipeline = parse_pipeline(body["pipeline"], "/pipeline", collation=collation_in(body))
-    selection = _selection(body, pipeline.filter or parse_filter({}))
-    return ReadRequest(AggregateQuery(selection, pipeline), _time(body), None, "aggregate", body)
+    has_options = len(body) > 1
+    specs, collation = body["pipeline"], collation_in(body) if has_options else None
+    shaped = parse_shaped(specs) if collation is None else None
+    pipeline, is_known_brief = shaped or (parse_pipeline(specs, "/pipeline", collation=collation), False)
+    filter = pipeline.filter or parse_filter({})
+    selection, time_ms = (_selection(body, filter), _time(body)) if has_options else (Selection(filter=filter), None)
+    return ReadRequest(AggregateQuery(selection, pipeline, is_known_brief), time_ms, None, "aggregate", body)
 
 
 def split_page(body: Body) -> tuple[Body, int | None, str | None]:
@@ -212,6 +219,8 @@ def split_page(body: Body) -> tuple[Body, int | None, str | None]:
     Raises as `parse_find` does.
     """
     check_members(body, (*AGGREGATE_MEMBERS, *PAGE_MEMBERS, "pending", "at"))
+    if body.keys().isdisjoint(PAGE_MEMBERS):
+        return body, None, None
     limit, cursor = _integer(body, "limit", 1, LIST_LIMIT_MAX), _cursor(body)
     rest = {name: value for name, value in body.items() if name not in PAGE_MEMBERS}
     return rest, limit or (None if cursor is None else LIST_LIMIT_DEFAULT), cursor

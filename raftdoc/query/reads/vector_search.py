@@ -19,12 +19,12 @@ from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.query.context import Budget, Context
 from raftdoc.query.derived.vectors import Neighbour, VectorLibrary, VectorQuery
 from raftdoc.query.derived.view import Split
-from raftdoc.query.filters.ast import And, Nearest
+from raftdoc.query.filters.ast import And, Nearest, Node
 from raftdoc.query.filters.fields import flattened
 from raftdoc.query.filters.filter import EVERYTHING, Filter
 from raftdoc.query.filters.nearest import VECTOR_METADATA, VectorSearch
 from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.query.indexes.vector import VECTOR, VectorField, vector_fields
+from raftdoc.query.indexes.vector import VECTOR, VectorField, vector_field, vector_fields
 from raftdoc.query.metadata import METADATA
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.execute import PAUSE_ROWS, Document, Predicate, Row, Rows
@@ -54,6 +54,13 @@ class VectorRead:
 
     def rows(self, reader: DocumentReader, context: Context, counters: Counters, after: Position | None) -> Rows:
         assert after is None, after
+        return self.found(reader, context, counters, has_scores=True)
+
+    def found(self, reader: DocumentReader, context: Context, counters: Counters, *, has_scores: bool) -> Rows:
+        """Yield the rows from the nearest on. `has_scores`: their documents have the scores as metadata.
+
+        If the search needs only ids, the documents have no other member.
+        """
         view, budget = reader.derived(self.index), counters.budget
         predicate = None if self.filter.is_everything else self.filter.bind(context)
         split = yield from view.split(budget)
@@ -71,12 +78,13 @@ class VectorRead:
         nearest = sorted((yield from self._first_matches(merged, reader, predicate, counters)))
         needs = self.search.needs if predicate is None else "all"
         if needs == "id" and all(each.shows_id for each in nearest):
-            yield from _rows_of_keys(nearest, counters)
+            yield from _rows_of_keys(nearest, counters, has_scores=has_scores)
             return
-        hits = [Hit(each.id_key, _metadata_of(each)) for each in nearest]
+        hits = [Hit(each.id_key, _metadata_of(each) if has_scores else None) for each in nearest]
         is_read = needs == "all" or "." in self.field.path
-        decode = orjson.loads if is_read else partial(without_vector, self.field.path)
-        yield from fetched_hits(hits, reader, predicate, counters, decode)
+        decode = None if is_read else partial(without_vector, self.field.path)
+        rows = fetched_hits(hits, reader, predicate, counters, decode)
+        yield from map(_with_only_id, rows) if self.search.needs == "id" else rows
 
     def count(self, reader: DocumentReader, context: Context, counters: Counters) -> Generator[None, None, int | None]:
         yield from ()
@@ -136,11 +144,19 @@ def _metadata_of(neighbour: Neighbour) -> dict[str, Any]:
     return dict.fromkeys(VECTOR_METADATA, -neighbour.negated_score)
 
 
-def _rows_of_keys(nearest: list[Neighbour], counters: Counters) -> Rows:
-    """Yield rows that have only the id and the score. No document is read."""
+def _with_only_id(row: Row | None) -> Row | None:
+    if row is None:
+        return None
+    return Row(row.position, None, {name: value for name, value in row.decoded().items() if name in ("_id", METADATA)})
+
+
+def _rows_of_keys(nearest: list[Neighbour], counters: Counters, *, has_scores: bool) -> Rows:
+    """Yield rows that have only the id, and perhaps the score. No document is read."""
     counters.keys_examined += len(nearest)
     for number, each in enumerate(nearest, 1):
-        document: Document = {"_id": decode_key(each.id_key)[0], METADATA: _metadata_of(each)}
+        document: Document = {"_id": decode_key(each.id_key)[0]}
+        if has_scores:
+            document[METADATA] = _metadata_of(each)
         yield Row(Position("p", 0, b"", each.id_key), None, document)
         if not number % PAUSE_ROWS:
             yield None
@@ -165,34 +181,46 @@ def vector_plan(wanted: PlanRequirements, reader: DocumentReader) -> tuple[Plan,
     Raises:
         InvalidQuery: no index has the path, or the vector does not fit it.
     """
-    conditions = [*flattened(wanted.filter.root)]
-    (search,) = [each.search for each in conditions if isinstance(each, Nearest)]
+    search, others = _taken_apart(wanted.filter.root)
     if wanted.hint is not None:
         raise fault("a pipeline with $vectorSearch cannot have a hint", wanted.hint_pointer, BAD_VALUE)
     index, field = _index_for(search, reader)
-    at = f"{search.pointer}/queryVector"
     if len(search.vector) != field.dimensions:
         detail = f"queryVector must have {field.dimensions} elements, as the index says, not {len(search.vector)}"
-        raise fault(detail, at, BAD_VALUE)
+        raise fault(detail, f"{search.pointer}/queryVector", BAD_VALUE)
     if field.similarity == "cosine" and not any(search.vector):
-        raise fault("queryVector has only zeros, so it has no cosine with another vector", at, BAD_VALUE)
-    others = tuple([each for each in conditions if not isinstance(each, Nearest)])
+        detail = "queryVector has only zeros, so it has no cosine with another vector"
+        raise fault(detail, f"{search.pointer}/queryVector", BAD_VALUE)
     is_covered = search.needs == "id" and not others
     plan = Plan(index, (), True, False, "none" if wanted.sort is None else "index", is_covered, is_exact=False)
     return plan, VectorRead(index, field, search, Filter(And(others)) if others else EVERYTHING)
 
 
+def _taken_apart(root: Node) -> tuple[VectorSearch, tuple[Node, ...]]:
+    """Return the search of a filter, and its other conditions."""
+    first, rest = root.children if type(root) is And and len(root.children) == 2 else (None, None)
+    if type(first) is Nearest and rest is EVERYTHING.root:
+        return first.search, ()
+    conditions = [*flattened(root)]
+    (search,) = [each.search for each in conditions if isinstance(each, Nearest)]
+    return search, tuple([each for each in conditions if not isinstance(each, Nearest)])
+
+
 def _index_for(search: VectorSearch, reader: DocumentReader) -> tuple[IndexDefinition, VectorField]:
-    indexes = [each for each in reader.indexes if each.kind is VECTOR and search.index_name in (None, each.name)]
+    indexes, found = [], []
+    for index in reader.indexes:
+        if index.kind is VECTOR and search.index_name in (None, index.name):
+            indexes.append(index)
+            if (field := vector_field(index, search.path)) is not None:
+                found.append((index, field))
+    if len(found) == 1:
+        return found[0]
     if not indexes:
         named = "" if search.index_name is None else f" named {shown(search.index_name)}"
         raise fault(f"the collection has no vector index{named}", f"{search.pointer}/index", INDEX_NOT_FOUND)
-    found = [(index, field) for index in indexes for field in vector_fields(index) if field.path == search.path]
     if not found:
-        paths = ", ".join([field.path for index in indexes for field in vector_fields(index)])
+        paths = ", ".join([each.path for index in indexes for each in vector_fields(index)])
         detail = f"path must be a field that is indexed as a vector ({paths}), not {shown(search.path)}"
         raise fault(detail, f"{search.pointer}/path", BAD_VALUE)
-    if len(found) > 1:
-        detail = f"the indexes {', '.join([index.name for index, _ in found])} have this path: name one of them"
-        raise fault(detail, f"{search.pointer}/index", BAD_VALUE)
-    return found[0]
+    detail = f"the indexes {', '.join([index.name for index, _ in found])} have this path: name one of them"
+    raise fault(detail, f"{search.pointer}/index", BAD_VALUE)

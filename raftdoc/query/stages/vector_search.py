@@ -1,9 +1,6 @@
 """`$vectorSearch`. It is three ordinary stages, so plans and shards treat it as they treat those.
 
 [$match with a Nearest, $sort by the score, $limit]
-
-A program sends the same pipeline again and again, with another vector and filter. The rest is its *shape*, which is
-parsed once: see `shape_of` and `with_arguments`.
 """
 
 from __future__ import annotations
@@ -12,14 +9,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final, cast
 
-import orjson
-
-from raftdoc.document.json_writer import encode_to_keep
 from raftdoc.document.path import is_object
-from raftdoc.query.expressions.scope import Value
+from raftdoc.query.expressions.scope import Reading, Value
 from raftdoc.query.filters.ast import Always, And, Nearest
 from raftdoc.query.filters.filter import Filter, parse_filter
-from raftdoc.query.filters.nearest import VECTOR_METADATA, Needs, VectorSearch, parse_query_vector, parse_vector_search
+from raftdoc.query.filters.nearest import VECTOR_METADATA, Needs, VectorSearch, parse_vector_search
 from raftdoc.query.metadata import METADATA, SCORE
 from raftdoc.query.sort import Sort, SortField
 from raftdoc.query.stages.facet import NOT_IN_FACET
@@ -32,9 +26,7 @@ from raftdoc.query.values.literals import fault
 NOT_FIRST: Final = 40602
 NOT_IN_LOOKUP: Final = 51047
 BY_SCORE: Final = Sort((SortField((METADATA, SCORE), is_descending=True),))
-SHAPE_BYTES_MAX: Final = 1024
-_IN_SHAPES: Final = frozenset({"$project", "$set", "$addFields", "$unset", "$limit"})
-"""The stages that seldom differ between the requests of a program."""
+STAGE_COUNT: Final = 3
 
 
 def build_vector_search(spec: Value, pointer: str, setting: Setting) -> Several:
@@ -48,50 +40,19 @@ def build_vector_search(spec: Value, pointer: str, setting: Setting) -> Several:
         optional=("index", "numCandidates", "exact", "filter"),
     )
     search = parse_vector_search(members, pointer)
-    match = _match(search, setting)
+    match = match_of(search, setting.variables, setting.reading)
     setting.reading.metadata = VECTOR_METADATA
     return Several((match, SortStage(BY_SCORE, pointer), Limit(search.limit)))
 
 
-def _match(search: VectorSearch, setting: Setting) -> Match:
+def match_of(search: VectorSearch, variables: frozenset[str], reading: Reading) -> Match:
+    """Return the first of the stages. Raises InvalidQuery if the filter is not valid."""
     pointer = search.pointer
     if "filter" not in search.spec:
         return Match(Filter(And((Nearest(search), Always(True)))), {}, pointer, None)
     conditions = typed_member(search.spec, "filter", pointer, is_object, "an object")
-    own = parse_filter(conditions, f"{pointer}/filter", variables=setting.variables, reading=setting.reading).checked()
+    own = parse_filter(conditions, f"{pointer}/filter", variables=variables, reading=reading).checked()
     return Match(Filter(And((Nearest(search), own.root))), conditions, pointer, None)
-
-
-def shape_of(specs: Value) -> bytes | None:
-    """Return the JSON of a short pipeline with an empty vector and no filter. None: it has no such shape."""
-    match specs:
-        case [{"$vectorSearch": {"queryVector": _} as members} as first, *later] if len(first) == 1:
-            if not all(map(_fits_shape, later)):
-                return None
-            emptied = {**members, "queryVector": []}
-            emptied.pop("filter", None)
-            try:
-                shape = encode_to_keep([{"$vectorSearch": emptied}, *later])
-            except orjson.JSONEncodeError:
-                return None
-            return shape if len(shape) <= SHAPE_BYTES_MAX else None
-    return None
-
-
-def _fits_shape(spec: Value) -> bool:
-    """Return whether a stage may stay parsed. One with operators may hold much memory, such as automata of patterns."""
-    if type(spec) is not dict or not spec.keys() <= _IN_SHAPES:
-        return False
-    values = [value for operand in spec.values() if type(operand) is dict for value in operand.values()]
-    return all(value.keys() == {"$meta"} if type(value) is dict else type(value) is not list for value in values)
-
-
-def with_arguments(stages: Sequence[Stage], specs: Sequence[Value], setting: Setting) -> tuple[Stage, ...]:
-    """Return the stages of a shape with the vector and the filter of a pipeline. Raises if these are not valid."""
-    nearest, _ = cast(And, cast(Match, stages[0]).filter.root).children
-    search, members = cast(Nearest, nearest).search, specs[0]["$vectorSearch"]
-    vector = parse_query_vector(members, search.pointer)
-    return _match(search._replace(vector=vector, spec=members), setting), *stages[1:]
 
 
 def before_stages(stage: Stage, later: Sequence[Value]) -> Stage:

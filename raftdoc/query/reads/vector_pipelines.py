@@ -1,0 +1,62 @@
+"""Runs the usual pipeline of a `$vectorSearch`: its later stages only change each document that was found.
+
+Such a pipeline has one plan, and no stage that could move. So it needs neither `rewritten` nor a `HeadRun`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftdoc.query.aggregate import Pipeline
+from raftdoc.query.context import Context
+from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.execute import Rows
+from raftdoc.query.plans.requirements import PlanRequirements
+from raftdoc.query.projections.projection import WITHOUT_METADATA
+from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.requests import AggregateQuery
+from raftdoc.query.reads.selection import seen
+from raftdoc.query.reads.vector_search import vector_plan
+from raftdoc.query.stages.fields import Set
+from raftdoc.query.stages.plain import Match, Project
+from raftdoc.query.stages.sort import SortStage
+from raftdoc.query.stages.vector_search import BY_SCORE, STAGE_COUNT
+
+_NO_STAGES: Final = Pipeline(())
+_CHANGING: Final = frozenset({Project, Set})
+
+
+def is_plain_search(pipeline: Pipeline) -> bool:
+    """Return whether a pipeline is a `$vectorSearch`, followed only by `$project`, `$set` and `$unset`."""
+    stages = pipeline.stages
+    if len(stages) <= STAGE_COUNT or type(second := stages[1]) is not SortStage or second.sort is not BY_SCORE:
+        return False
+    # `$search` has the same sort.
+    is_of_vectors = type(first := stages[0]) is Match and first.filter.text is None
+    return is_of_vectors and _CHANGING.issuperset(map(type, stages[STAGE_COUNT:]))
+
+
+class SearchRun:
+    """One run of such a pipeline over one collection. It is used as a `HeadRun` is."""
+
+    def __init__(self, query: AggregateQuery, reader: DocumentReader, context: Context) -> None:
+        """Raises as `vector_plan` does."""
+        selection = seen(query.selection, reader)
+        self._reader, self._context = reader, context
+        self._later = query.pipeline.stages[STAGE_COUNT:]
+        self.plan, self._read = vector_plan(PlanRequirements(selection.filter, BY_SCORE, hint=selection.hint), reader)
+        self.counters = Counters(documents_max=selection.documents_max, budget=context.budget)
+
+    def output(self) -> tuple[Rows, Pipeline]:
+        """Return rows, and the stages that make the result of the whole pipeline from them."""
+        first = self._later[0]
+        # If no stage reads the scores, the first one removes them. Without both, a document may stay undecoded.
+        drops_scores = type(first) is Project and first.projection is WITHOUT_METADATA
+        self.counters.begin(self.plan)
+        rows = self._read.found(self._reader, self._context, self.counters, has_scores=not drops_scores)
+        if not drops_scores:
+            return rows, Pipeline(self._later)
+        last = self._later[-1]
+        is_id = self._read.search.needs == "id" and type(last) is Project and not last.projection.may_refuse
+        # The rows have only the ids already, so `{"$project": {"_id": 1}}` has nothing to do.
+        return rows, _NO_STAGES if is_id and len(self._later) == 2 else Pipeline(self._later[1:])
