@@ -11,7 +11,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from raftdoc.access.caller import Caller
 from raftdoc.access.tokens import CLUSTER
@@ -32,14 +32,14 @@ from raftdoc.api.protocol.bodies import (
 )
 from raftdoc.api.protocol.credentials import credential_of
 from raftdoc.api.protocol.errors import problem_response
-from raftdoc.api.protocol.exchange import Call, Channel, Handler, Later, Reply, Response, Route, Streamed
+from raftdoc.api.protocol.exchange import Call, Channel, Handler, HandlerResult, Later, Reply, Response, Route, Streamed
 from raftdoc.api.protocol.idempotency import note_key
 from raftdoc.api.protocol.known_header import KnownHeader, Terms
 from raftdoc.api.protocol.longs import with_wanted_longs
 from raftdoc.api.protocol.names import checked_database
 from raftdoc.api.protocol.origin_checks import OriginChecks
 from raftdoc.api.protocol.packing import may_be_packed, packed
-from raftdoc.api.protocol.parsing import settle
+from raftdoc.api.protocol.parsing import settled
 from raftdoc.api.protocol.pretty import NAME, prettified, take_pretty
 from raftdoc.api.protocol.refusals import RefusalLog
 from raftdoc.api.protocol.request_fields import AcceptedCoding, accepted_coding, accepted_media, media_type
@@ -91,8 +91,6 @@ from raftdoc.routing.requests import Request
 from raftdoc.transport.pause_detector import GIVEN_UP
 
 log = logging.getLogger("raftdoc.api")
-
-HandlerResult: TypeAlias = "Reply | Later | Awaitable[Reply]"
 
 JSON_ONLY: Final = (JSON,)
 VERSIONS: Final = ("1.1", "1.0")
@@ -372,7 +370,7 @@ class Dispatcher:
         return self._authenticate_later(call, admission)
 
     async def _authenticate_later(self, call: Call, caller: Awaitable[Caller | None]) -> Reply:
-        return await _settled(call, self._admitted(call, await caller))
+        return await settled(call, self._admitted(call, await caller))
 
     def _admitted(self, call: Call, caller: Caller | None) -> HandlerResult:
         if caller is None:
@@ -406,7 +404,7 @@ class Dispatcher:
 
     async def _take_in_after(self, call: Call, route: Route, step: Callable[[], Awaitable[None]]) -> Reply:
         await step()
-        return await _settled(call, self._take_in_now(call, route))
+        return await settled(call, self._take_in_now(call, route))
 
     def _take_in_now(self, call: Call, route: Route) -> HandlerResult:
         if route.is_bodiless:
@@ -478,11 +476,11 @@ class Dispatcher:
 
     async def _handle_if_finished(self, call: Call, route: Route) -> Reply:
         await self._database.refuse_unfinished(call.request, call.parameters[0])
-        return await _settled(call, self._forwarding.forward(call) or route.handler(call))
+        return await settled(call, self._forwarding.forward(call) or route.handler(call))
 
     async def _receive(self, call: Call, route: Route, limit: int, room: int) -> Reply:
         call.body = await read_whole(call, limit, self._now_ns, room)
-        return await _settled(call, self._call(call, route))
+        return await settled(call, self._call(call, route))
 
     async def _discard(self, call: Call, error: RaftdocError) -> Reply:
         """Answer with a problem, and let the rest of a small body arrive first, so that the connection stays usable.
@@ -555,12 +553,6 @@ def _check_patch_media(fields: Fields) -> None:
     except UnsupportedMediaType as error:
         error.accept_patch = PATCH_MEDIA
         raise
-
-
-async def _settled(call: Call, result: HandlerResult) -> Reply:
-    if isinstance(result, Later):
-        return await settle(call, result)
-    return result if isinstance(result, Response | Streamed) else await result
 
 
 def _as_it_is(call: Call, reply: Reply) -> Reply:

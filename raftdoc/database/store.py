@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from functools import partial
@@ -24,6 +24,7 @@ from raftdoc.database.components import Components
 from raftdoc.database.descriptions import DatabaseInfo, IndexStatus, RequestStatus
 from raftdoc.database.indexes.changes import ChangedIndex, CreatedIndexes
 from raftdoc.database.indexes.indexes import index_of
+from raftdoc.database.reads.at_once import Paused, begin
 from raftdoc.database.reads.documents import Page
 from raftdoc.database.reads.views import KINDS as VIEWED_KINDS
 from raftdoc.database.reads.views import Views
@@ -246,6 +247,24 @@ class Store:
         run = partial(self.run_without_views, request, database, max_time_ms=max_time_ms)
         found: Found = await self.views.read(run, request, database, collection, work)
         return found
+
+    def query_at_once(
+        self, request: Request, database: str, collection: str, work: PreparedRead[Found], *, max_time_ms: int | None
+    ) -> Found | Paused[Found] | None:
+        """Do what `run_query` does, or begin it, if the query is brief and this node may answer without waiting.
+
+        None: nothing was done, and the caller has to call `run_query`.
+        """
+        if work.value.pending is not None or self._directory.level < max(KINDS_SINCE, COLLATIONS_SINCE):
+            return None
+        machine = self._reads.leading_machine(request, database, collection)
+        # A brief query has no join, so it meets no view and no other shard later.
+        if machine is None or not work.is_brief:
+            return None
+        query: Coroutine[Any, None, Any] = self.results.query_here(
+            request, database, collection, work, max_time_ms, machine
+        )
+        return begin(query)
 
     async def run_without_views(
         self, request: Request, database: str, collection: str, work: Work[Found], *, max_time_ms: int | None

@@ -19,6 +19,8 @@ LATE_MODULES: Final = (
     "raftdoc.query.reads.geo_plans",
     "raftdoc.query.reads.ranked_search",
     "raftdoc.query.reads.vector_search",
+    "raftdoc.query.reads.vector_shapes",
+    "raftdoc.query.reads.vector_pipelines",
     "raftdoc.query.validation.schema",
     "raftdoc.query.values.backtracking",
     "raftdoc.database.read_set",

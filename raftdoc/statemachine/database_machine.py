@@ -97,7 +97,7 @@ from raftdoc.statemachine.pieces import are_abandoned
 from raftdoc.statemachine.reader import DatabaseReader
 from raftdoc.statemachine.resharding.export import Export
 from raftdoc.statemachine.resharding.inventory import decode_inventory, inventory_name
-from raftdoc.statemachine.resharding.state import Stage, hide_remains, load_participation
+from raftdoc.statemachine.resharding.state import UNINVOLVED, Stage, hide_remains, load_participation
 from raftdoc.statemachine.resharding.survey import Survey, holdings_of, shapes_of
 from raftdoc.statemachine.shards.handlers import describe, describe_log
 from raftdoc.statemachine.shards.service import (
@@ -483,6 +483,13 @@ class DatabaseMachine:
         """Return whether a collection has a default collation. None: it does not exist."""
         found = self._collections.get(collection)
         return None if found is None else found.has_collation
+
+    def is_plain(self, collection: str) -> bool:
+        """Return whether a query can read a collection as it stands: no view, collation, shard, split or lock."""
+        found = self._collections.get(collection)
+        if found is None or found.has_collation or found.is_view or self.has_locks:
+            return False
+        return self._closed is None and self._service is None and self.participation is UNINVOLVED
 
     def look_up(self, collection: str, filter: Mapping[str, JsonValue]) -> Lookup | None:
         """Return which document a unique index has for a filter; None: that needs a query."""

@@ -7,6 +7,8 @@ from urllib.parse import quote
 
 import pytest
 
+from raftdoc.database.reads import queries
+
 from .conftest import Api
 from .observed import Observed
 
@@ -32,6 +34,25 @@ async def test_query_filters_sorts_projects_and_counts_its_cost(shop: Api) -> No
     assert page["documents"] == [{"_id": 23, "qty": 3}, {"_id": 19, "qty": 4}]
     assert page["stats"] | {"time_ms": 0} == {"docs_examined": 7, "keys_examined": 0, "index": None, "time_ms": 0}
     assert page["stats"]["time_ms"] >= 0
+
+
+async def test_a_query_answers_alike_at_once_after_a_pause_and_with_a_task(
+    shop: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await fill(shop, 300)
+    chosen = {"qty": 3}
+    bodies = {"query": {"filter": chosen, "limit": 59}, "count": {"filter": chosen}}
+    bodies["aggregate"] = {"pipeline": [{"$match": chosen}, {"$project": {"tags": 0}}]}
+
+    async def answers(**headers: str) -> list[Any]:
+        found = [(await shop("POST", f"{C}/{name}", body, **headers)).json() for name, body in bodies.items()]
+        rest = await ask(shop, "query", bodies["query"] | {"cursor": found[0].pop("cursor")})
+        return [each | {"stats": each["stats"] | {"time_ms": 0}} for each in (*found, rest)]
+
+    expected = await answers(Raftdoc_Consistency="stale")
+    for slice_ns in 10**12, 0:
+        monkeypatch.setattr(queries, "SLICE_NS", slice_ns)
+        assert await answers() == expected
 
 
 @pytest.mark.parametrize("sort", [None, {"_id": -1}, {"qty": 1}, {"qty": -1, "_id": 1}, {"tags": 1}])

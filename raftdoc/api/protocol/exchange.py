@@ -54,7 +54,8 @@ class Later(NamedTuple):
     finish: Callable[[Call, Any], Reply]
 
 
-Handler: TypeAlias = "Callable[[Call], Reply | Later | Awaitable[Reply]]"
+HandlerResult: TypeAlias = "Reply | Later | Awaitable[Reply]"
+Handler: TypeAlias = "Callable[[Call], HandlerResult]"
 
 
 class Channel(Protocol):

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from raftdoc.api.protocol.exchange import Call, Later, Reply
+from raftdoc.api.protocol.exchange import Call, HandlerResult, Later, Reply, Response, Streamed
 from raftdoc.node.parser import Parser as BodyParser
 from raftdoc.node.parser import is_large
 
 T = TypeVar("T")
 
-__all__ = ["Parser", "is_large", "settle"]
+__all__ = ["Parser", "is_large", "settle", "settled"]
 
 
 class Parser(BodyParser):
@@ -30,3 +30,10 @@ class Parser(BodyParser):
 async def settle(call: Call, later: Later) -> Reply:
     """Return the reply that continues when the result is there."""
     return later.finish(call, await later.awaitable)
+
+
+async def settled(call: Call, result: HandlerResult) -> Reply:
+    """Return the reply of whatever a handler has returned."""
+    if isinstance(result, Later):
+        return await settle(call, result)
+    return result if isinstance(result, Response | Streamed) else await result

@@ -28,8 +28,18 @@ from raftdoc.api.operation import (
 )
 from raftdoc.api.protocol.bodies import parse_object
 from raftdoc.api.protocol.errors import describe
-from raftdoc.api.protocol.exchange import JSON_FIELD, NDJSON_FIELD, Call, Reply, Response, Streamed
+from raftdoc.api.protocol.exchange import (
+    JSON_FIELD,
+    NDJSON_FIELD,
+    Call,
+    HandlerResult,
+    Later,
+    Reply,
+    Response,
+    Streamed,
+)
 from raftdoc.api.protocol.names import checked_collection, checked_database, checked_namespace
+from raftdoc.api.protocol.parsing import settled
 from raftdoc.api.protocol.responses import replay_fields
 from raftdoc.api.routes.arrow_streams import MEDIA, ArrowStreams, result_media
 from raftdoc.api.routes.dependencies import Dependencies
@@ -41,6 +51,7 @@ from raftdoc.api.routes.transactions import read_pending, read_snapshot
 from raftdoc.auth.permissions import reads_all
 from raftdoc.collators import tables_version
 from raftdoc.database.outputs.spec import Output, split_output
+from raftdoc.database.reads.at_once import Paused
 from raftdoc.database.reads.results import STREAMED
 from raftdoc.document import DocumentId, encode_json
 from raftdoc.errors import (
@@ -52,7 +63,7 @@ from raftdoc.errors import (
     UnknownOption,
     UpgradeUnfinished,
 )
-from raftdoc.limits import BODY_DEPTH_MAX, NS_PER_MS, QUERY_PARSED_AT_ONCE_BYTES_MAX
+from raftdoc.limits import BODY_DEPTH_MAX, NS_PER_MS, NS_PER_US, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.query.plans.inline_cost import vector_bytes
 from raftdoc.query.plans.position_token import decode_position
 from raftdoc.query.reads import answers, requests
@@ -61,15 +72,17 @@ from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.paging import KEPT_SINCE, NO_LIMIT, Paging
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import AggregateQuery, ReadRequest
+from raftdoc.query.reads.selection import Selection
 from raftdoc.routing.cancellation import Cancellation, report_cancellation
 from raftdoc.statemachine.operation_time import TIMES_SINCE
 from raftdoc.statemachine.outcome import Outcome
 
 JsonObject: TypeAlias = dict[str, Any]
+Aggregation: TypeAlias = tuple[ReadRequest[AggregateQuery], Output | None, int | None, str | None]
+"""A pipeline without its `$out` or `$merge`, that stage, and the limit and the cursor of the page."""
 Q = TypeVar("Q")
 T = TypeVar("T")
 DECIDING: Final = ("filter", "sort", "projection", "hint")
-COSTS: Final = ("docs_examined", "keys_examined", "index")
 WITH_READ_SET: Final = frozenset({"find", "aggregate"})
 _PREFERS_READ_SET: Final = re.compile(r"(?:^|,)\s*read-set\s*(?:,|$)", re.IGNORECASE)
 
@@ -303,12 +316,30 @@ class Queries:
         return Response(200, JSON_FIELD, b'{"violations":[%b],%b' % (b",".join(page.documents), rest[1:]))
 
     @_query("query_documents", "query", "Find documents.", "QueryRequest", "Page", streams=True)
-    async def query(self, call: Call) -> Reply:
-        return await self._find(call, await self._request(call, requests.parse_find))
+    def query(self, call: Call) -> HandlerResult:
+        read = partial(requests.parse_find, bytes_max=self._database.page_bytes_max)
+        return self._when_parsed(call, partial(self._with_pending, read), self._find_first)
+
+    def _find_first(self, call: Call, request: ReadRequest[FindQuery]) -> HandlerResult:
+        reads_ahead = rows_wanted(call.message.header.fields.get(b"prefer", b""), request.query.limit) is not None
+        is_plain = request.cursor is None and not reads_ahead and result_media(call) == JSON
+        begun = (
+            self._at_once(call, request, answers.find_work, partial(self._first_page, request)) if is_plain else None
+        )
+        return begun or self._find(call, request)
+
+    def _first_page(self, request: ReadRequest[FindQuery], call: Call, page: FindAnswer) -> Response:
+        is_last = page.after is None and page.rest is None
+        return self._json(call, page, None if is_last else self._cursor(self._scope(call, request.body), page))
 
     @_query("count_documents", "count", "Count documents.", "CountRequest", "Count")
-    async def count(self, call: Call) -> Reply:
-        request = await self._request(call, requests.parse_count)
+    def count(self, call: Call) -> HandlerResult:
+        return self._when_parsed(call, partial(self._with_pending, requests.parse_count), self._count)
+
+    def _count(self, call: Call, request: ReadRequest[Selection]) -> HandlerResult:
+        return self._at_once(call, request, answers.count_work, self._values) or self._count_later(call, request)
+
+    async def _count_later(self, call: Call, request: ReadRequest[Selection]) -> Reply:
         return self._values(call, await self._run(call, request, answers.count_work))
 
     @_query("distinct_values", "distinct", "List the different values at a path.", "DistinctRequest", "Values")
@@ -353,11 +384,24 @@ class Queries:
         ),
         errors=(409, 413, 422, 507),
     )
-    async def aggregate(self, call: Call) -> Reply:
+    def aggregate(self, call: Call) -> HandlerResult:
         database, collection = checked_namespace(call.parameters)
         # Safety: a pipeline that writes must be refused before it has written.
         media = result_media(call)
-        request, output, limit, cursor = await self._parse(call, partial(self._aggregation, database, collection))
+        return self._when_parsed(
+            call, partial(self._aggregation, database, collection), partial(self._aggregate, media)
+        )
+
+    def _aggregate(self, media: str, call: Call, aggregation: Aggregation) -> HandlerResult:
+        request, output, limit, _ = aggregation
+        is_plain = output is None and limit is None and call.request.idempotency is None and media == JSON
+        paging = Paging(NO_LIMIT, self._database.page_bytes_max)
+        begun = self._at_once(call, request, answers.aggregate_work, self._all_json, paging) if is_plain else None
+        return begun or self._aggregate_later(media, call, aggregation)
+
+    async def _aggregate_later(self, media: str, call: Call, aggregation: Aggregation) -> Reply:
+        database, collection = checked_namespace(call.parameters)
+        request, output, limit, cursor = aggregation
         if output is not None:
             if limit is not None:
                 raise InvalidRequest(f"{output.name} has no pages: leave out limit and cursor", pointer="/limit")
@@ -372,12 +416,17 @@ class Queries:
         if limit is not None:
             return await self._page_of_pipeline(call, request, limit, cursor)
         first = await self._run(call, request, answers.aggregate_work, Paging(NO_LIMIT, self._database.page_bytes_max))
+        if media == JSON:
+            return self._all_json(call, first)
         if first.rest is None:
             return await self._whole(call, first)
         if media == ARROW:
             return await self._arrow.of(call, self._all_pages(call, first), self._end(call, None, first.stats))
-        if media == NDJSON:
-            return Streamed(200, NDJSON_FIELD, self._long_lines(call, first))
+        return Streamed(200, NDJSON_FIELD, self._long_lines(call, first))
+
+    def _all_json(self, call: Call, first: FindAnswer) -> Reply:
+        if first.rest is None:
+            return self._json(call, first, None)
         return Streamed(200, JSON_FIELD, self._long_json(call, first))
 
     async def _page_of_pipeline(
@@ -578,12 +627,36 @@ class Queries:
 
     def _about(self, call: Call, stats: Stats) -> JsonObject:
         """Return the members that follow a result."""
-        costs = (stats.documents_examined, stats.keys_examined, stats.index_name) if _knows_costs(call) else (None,) * 3
-        time_ms = round((self._database.now_ns() - call.started_ns) / NS_PER_MS, 3)
-        about: JsonObject = {"stats": {**dict(zip(COSTS, costs, strict=True)), "time_ms": time_ms}}
+        documents, keys, index = stats if _knows_costs(call) else (None, None, None)
+        time_ms = (self._database.now_ns() - call.started_ns) // NS_PER_US / (NS_PER_MS // NS_PER_US)
+        costs = {"docs_examined": documents, "keys_examined": keys, "index": index, "time_ms": time_ms}
+        about: JsonObject = {"stats": costs}
         if call.read_set is not None:
             about["read_set"] = [{"collection": name, "filter": filter} for name, filter in call.read_set]
         return about
+
+    def _at_once(
+        self,
+        call: Call,
+        request: ReadRequest[Q],
+        work: Callable[[Q], answers.Work[answers.Answer]],
+        respond: Callable[[Call, answers.Answer], Reply],
+        paging: Paging | None = None,
+    ) -> Reply | Later | None:
+        """Answer a query without a task, or begin it. None: nothing was done, and it needs `_run`."""
+        is_of_transaction = b"prefer" in call.fields and _PREFERS_READ_SET.search(call.header(b"prefer"))
+        if is_of_transaction or request.at or request.body.get("max_docs_examined") is not None:
+            return None
+        asked = PreparedRead.of(request, work)
+        answer = self._database.query_at_once(
+            call.request,
+            *checked_namespace(call.parameters),
+            asked if paging is None else asked.paged(paging, self._database.level),
+            max_time_ms=request.max_time_ms,
+        )
+        if answer is None:
+            return None
+        return Later(answer, respond) if isinstance(answer, Paused) else respond(call, answer)
 
     def _run(
         self,
@@ -625,6 +698,20 @@ class Queries:
     def _request(self, call: Call, read: Callable[[JsonObject], ReadRequest[Q]]) -> Awaitable[ReadRequest[Q]]:
         return self._parse(call, partial(self._with_pending, read))
 
+    def _when_parsed(
+        self, call: Call, read: Callable[[JsonObject], T], act: Callable[[Call, T], HandlerResult]
+    ) -> HandlerResult:
+        """Parse the body, and continue with the result: at once if it is short, else later."""
+        excess = len(call.body) - QUERY_PARSED_AT_ONCE_BYTES_MAX
+        if excess > 0 and excess > vector_bytes(call.body):
+            return self._after_parsing(call, read, act)
+        return act(call, read(parse_object(call.body, depth_max=BODY_DEPTH_MAX)))
+
+    async def _after_parsing(
+        self, call: Call, read: Callable[[JsonObject], T], act: Callable[[Call, T], HandlerResult]
+    ) -> Reply:
+        return await settled(call, act(call, await self._parse(call, read)))
+
     async def _parse(self, call: Call, read: Callable[[JsonObject], T]) -> T:
         return await self._parser.parse(
             lambda text: read(parse_object(text, depth_max=BODY_DEPTH_MAX)),
@@ -643,10 +730,7 @@ class Queries:
             request = replace(request, at=read_snapshot(at))
         return request if pending is None else replace(request, pending=self._read_pending(pending))
 
-    def _aggregation(
-        self, database: str, collection: str, body: JsonObject
-    ) -> tuple[ReadRequest[AggregateQuery], Output | None, int | None, str | None]:
-        """Return the pipeline without its `$out` or `$merge`, that stage, and the limit and cursor of the page."""
+    def _aggregation(self, database: str, collection: str, body: JsonObject) -> Aggregation:
         body, limit, cursor = requests.split_page(body)
         pipeline, output = split_output(body.get("pipeline"), database, collection)
         given = body if output is None else {**body, "pipeline": pipeline}

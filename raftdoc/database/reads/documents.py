@@ -156,6 +156,23 @@ class Reads:
         uses.add((replica.group, lookup.epoch, lookup.index_name))
         return [] if document is None else [document]
 
+    def leading_machine(self, request: Request, database: str, collection: str) -> DatabaseMachine | None:
+        """Return the state if a query of one collection may read it now, before the caller next waits.
+
+        None: the query needs `pinned`. That is so after any doubt, because `pinned` handles every case.
+        """
+        if request.consistency != "linearizable" or request.min_index or request.bound_to or request.at:
+            return None
+        replica = self._directory.replica(database) if request.shard is None else None
+        if replica is None or not replica.is_leader or replica.machine.applied_index < replica.core.commit_index:
+            return None
+        machine = database_machine(replica)
+        # Safety: as in `Node.read_barrier`, the lease is checked after the commit index.
+        if not machine.is_plain(collection) or not replica.core.lease_valid(self._now_ns()):
+            return None
+        self._note(request, replica)
+        return machine
+
     async def _get_from_follower(
         self, request: Request, replica: Replica, database: str, collection: str, id: DocumentId
     ) -> StoredDocument | None:

@@ -55,7 +55,7 @@ class MemoryBreaker:
         self._counted_ns: int | None = None
 
     def check(self, budget: Budget, now_ns: int) -> None:
-        """Call this before each slice of a query.
+        """Call this before each slice of a query, except the first one of a brief query.
 
         Raises:
             QueryOverBudget: the process is above the limit, and has grown while this query ran.

@@ -99,12 +99,15 @@ class Queries:
         max_time_ms: int | None,
         body: JsonValue = None,
         takes_default: bool = False,
+        machine: DatabaseMachine | None = None,
     ) -> Answer:
         """Return what the work answers over a collection as it is now.
 
         `body` is what the work was made of, where the work does not say it itself: it says whether it is brief.
         Cancelling ends the work at its next pause. One snapshot is pinned while it runs. If the answer has a `Rest`,
         the caller has to keep or close its file.
+
+        `machine` is that of `Reads.leading_machine`, for brief work. The caller then needs no task: see `at_once`.
 
         Raises:
             NotFound: the database or the collection.
@@ -118,7 +121,8 @@ class Queries:
             deadline_ns = min(deadline_ns, started_ns + max_time_ms * NS_PER_MS)
         caller = request.caller
         row_filter = None if caller is None else row_filter_of(request, database, collection)
-        reader = await self._reader(request, database, collection, work)
+        is_at_once = machine is not None
+        reader = await self._reader(request, database, collection, work) if machine is None else machine.reader()
         now: JsonValue = date_value(request.now_ms or self._wall_ms())
         # The time is as good a seed as any: what is drawn has to be even, not secret.
         context = Context(now=now, seed=started_ns, held=[])
@@ -127,7 +131,7 @@ class Queries:
         try:
             context.reader = reader if caller is None else PermittedDocuments(reader, request, database)
             request.work, context.budget.joined_reads = context.budget, request.joined_reads
-            context.budget.on_loop = is_brief(work.value.body if isinstance(work, PreparedRead) else body)
+            context.budget.on_loop = is_at_once or (work.is_brief if isinstance(work, PreparedRead) else is_brief(body))
             context.budget.can_hold_much = isinstance(work, PreparedRead) and can_hold_much(
                 work.value.kind, work.value.body
             )
@@ -140,7 +144,9 @@ class Queries:
             if isinstance(work, PreparedRead):
                 steps = computed_at(self._directory.level, work.value.body, steps)
             try:
-                answer = await self.finish(steps, context.budget, deadline_ns, request.group, request.cancellation)
+                answer = await self.finish(
+                    steps, context.budget, deadline_ns, request.group, request.cancellation, is_at_once=is_at_once
+                )
             finally:
                 steps.close()
             if request.group is not None:
@@ -286,10 +292,13 @@ class Queries:
         deadline_ns: int,
         group: GroupId | None = None,
         cancellation: Cancellation | None = None,
+        *,
+        is_at_once: bool = False,
     ) -> Answer:
         """Return what the steps come to: done at once where that is brief, else in slices.
 
         `group`: whose documents they read, for its load. `cancellation`: of the write that needs this.
+        `is_at_once`: the caller has no task before the first pause.
 
         Raises:
             DeadlineExceeded: the time is over.
@@ -297,15 +306,18 @@ class Queries:
             Cancelled: the write is to end.
         """
         try:
-            return await self._finish(steps, budget, deadline_ns, cancellation)
+            answer = self._slice(steps, budget, deadline_ns, is_first=True) if budget.on_loop else None
+            if answer is None and is_at_once:
+                await asyncio.sleep(0)
+            return await self._later_slices(steps, budget, deadline_ns, cancellation) if answer is None else answer
         finally:
             if group is not None:
                 self._reads.took(group, budget.spent_ns)
 
-    async def _finish(
+    async def _later_slices(
         self, steps: Iterator[Answer | None], budget: Budget, deadline_ns: int, cancellation: Cancellation | None
     ) -> Answer:
-        answer = self._slice(steps, budget, deadline_ns) if budget.on_loop else None
+        answer: Answer | None = None
         while answer is None:
             if cancellation is not None:
                 cancellation.check()
@@ -322,7 +334,9 @@ class Queries:
                 answer = self._slice(steps, budget, deadline_ns)
         return answer
 
-    def _slice(self, steps: Iterator[Answer | None], budget: Budget, deadline_ns: int) -> Answer | None:
+    def _slice(
+        self, steps: Iterator[Answer | None], budget: Budget, deadline_ns: int, *, is_first: bool = False
+    ) -> Answer | None:
         """Run until there is an answer, the slice is over, or the next step takes too long for the loop.
 
         Raises:
@@ -331,7 +345,9 @@ class Queries:
         """
         begins_on_loop = budget.on_loop
         started_ns = self._now_ns()
-        self._breaker.check(budget, started_ns)
+        # Most brief queries end in their first slice. It is too short to take much memory, so it is not measured.
+        if not is_first:
+            self._breaker.check(budget, started_ns)
         stop_ns = started_ns + (SLICE_NS if begins_on_loop else THREAD_SLICE_NS)
         try:
             for step in steps:

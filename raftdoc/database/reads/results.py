@@ -11,10 +11,10 @@ that it had. It is not replicated: a find can continue from its last key without
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable
+from collections.abc import AsyncGenerator, Coroutine
 from contextlib import closing, suppress
 from random import Random
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from raftdoc.access.caller import check_same_rights
 from raftdoc.database import rpcs
@@ -30,6 +30,7 @@ from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.attempts import goes_on
+from raftdoc.statemachine.database_machine import DatabaseMachine
 
 Found = TypeVar("Found")
 
@@ -138,18 +139,33 @@ class Results:
     # The node that keeps --------------------------------------------------------------------------
 
     def query_here(
-        self, request: Request, database: str, collection: str, work: Work[Found], max_time_ms: int | None
-    ) -> Awaitable[Found | FindAnswer]:
-        """Run a query on the replica here. If it is read in pages, keep what the first page does not hold."""
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        work: Work[Found],
+        max_time_ms: int | None,
+        machine: DatabaseMachine | None = None,
+    ) -> Coroutine[Any, None, Found | FindAnswer]:
+        """Run a query on the replica here. If it is read in pages, keep what the first page does not hold.
+
+        `machine`: see `Queries.run`.
+        """
         if isinstance(work, PreparedRead) and work.paging is not None:
-            return self._run_and_keep(request, database, collection, work, max_time_ms)
-        return self._queries.run(request, database, collection, work, max_time_ms=max_time_ms)
+            return self._run_and_keep(request, database, collection, work, max_time_ms, machine)
+        return self._queries.run(request, database, collection, work, max_time_ms=max_time_ms, machine=machine)
 
     async def _run_and_keep(
-        self, request: Request, database: str, collection: str, work: PreparedRead[FindAnswer], max_time_ms: int | None
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        work: PreparedRead[FindAnswer],
+        max_time_ms: int | None,
+        machine: DatabaseMachine | None,
     ) -> FindAnswer:
         self.make_room()
-        answer = await self._queries.run(request, database, collection, work, max_time_ms=max_time_ms)
+        answer = await self._queries.run(request, database, collection, work, max_time_ms=max_time_ms, machine=machine)
         return self.keep(request, answer)
 
     def keep(self, request: Request, answer: FindAnswer) -> FindAnswer:

@@ -211,11 +211,12 @@ def aggregate_work(query: AggregateQuery, paging: Paging | None = None) -> Work[
 
     def work(reader: DocumentReader, context: Context) -> Steps[FindAnswer]:
         # Late: see `server.late_imports`.
-        from raftdoc.query.reads.by_index import ByIndex
         from raftdoc.query.reads.head import decoded
         from raftdoc.query.reads.vector_pipelines import SearchRun, is_plain_search
 
         if query.pipeline.is_source:
+            from raftdoc.query.reads.by_index import ByIndex
+
             context.own = ByIndex(reader)
             return pipeline_answer(query.pipeline.run((), context), lambda: Stats(0, 0, None), paging, context.budget)
         run = (SearchRun if is_plain_search(query.pipeline) else _head_run)(query, reader, context)
