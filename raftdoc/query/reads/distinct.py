@@ -161,7 +161,8 @@ class DistinctValues:
         if known is MISSING:
             self._values[key] = value
             self._byte_count += len(encode_result(value)) + VALUE_BYTES
-        elif type(value) is not type(known) or type(value) is dict or type(value) is list:
+        elif type(value) is not type(known) or type(value) is dict or type(value) is list or value == 0:
+            # A zero may have a sign.
             self._values[key] = _plainer(known, value)
         if self.is_collated and type(value) is str and (known is MISSING or origin < self._origins.get(key, b"")):
             self._byte_count += len(origin) - len(self._origins.get(key, b""))

@@ -390,6 +390,14 @@ def test_distinct_values_come_in_order_and_in_steps() -> None:
     assert not any(pauses)
 
 
+@pytest.mark.parametrize("zeros", [(0.0, -0.0), (-0.0, 0.0)])
+def test_distinct_has_a_zero_without_its_sign_in_any_order(zeros: tuple[float, float]) -> None:
+    reader = collection([{"a": zero} for zero in zeros], [])
+    *_, last = distinct(Selection(filter=parse_filter({})), ("a",), reader, Context())
+    assert last is not None
+    assert repr(last[0]) == "[0.0]"
+
+
 def test_an_array_of_many_elements_is_found_by_one_of_many_values_once() -> None:
     documents: list[dict[str, Any]] = [{"a": list(range(start, start + 500, 2))} for start in range(0, 1000, 100)]
     reader = collection(documents, INDEXES[:2])
