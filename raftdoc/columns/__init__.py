@@ -18,10 +18,12 @@ Only `installed` is imported when a node starts. All other code runs in the thre
     installed     whether the node has the libraries
     engine        the `Columns` of a node: the entry point of reads
     stages        each stage over columns
-    groups        `$group`, `$sortByCount` and `$bucket`; `accumulators` has their fields, and `sums` adds exactly
+    groups        `$group`, `$sortByCount` and `$bucket`; `accumulators`, `sums` and `percentiles` have their fields
     joins         `$lookup` by equality
     filters       the rows that match a filter
-    expressions   the value of an expression for each row; `arithmetic`, `dates` and `loops` have its operators
+    expressions   the value of an expression for each row
+    operations    the form of its operators: `arithmetic`, `arrays`, `conversions`, `dates`, `loops` and `strings`
+    decimals      short decimals as integers
     order         comparisons, sorts and the first rows of a sort
     numbering     gives equal values the same number (factorisation)
     store         which columns the node keeps, within its budget

@@ -6,24 +6,28 @@ A field gives its results as a column. On a shard, it gives the states that `que
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import numpy as np
 
 from raftdoc.columns.column import BATCH_ROWS, NULLISH, NUMBERS, Column, Kind
-from raftdoc.columns.encoding import concatenated, encoded, integers, null_for_missing, with_nulls
+from raftdoc.columns.encoding import concatenated, encoded, integers, null_for_missing, patched, with_nulls
 from raftdoc.columns.expressions import Evaluator
-from raftdoc.columns.numbering import Numbering, equal_key, fold_at, numbered, totals_by
-from raftdoc.columns.order import not_plain, plain_key, sort_key
+from raftdoc.columns.needs import takes_documents
+from raftdoc.columns.numbering import Numbering, equal_key, fold_at, numbered, order_by, totals_by
+from raftdoc.columns.order import extreme_rows, not_plain, sort_key
+from raftdoc.columns.percentiles import Ordered
 from raftdoc.columns.steps import Declined, Mask, Numbers, Steps
 from raftdoc.columns.sums import sums_of
-from raftdoc.limits import INTEGER_MAX
 from raftdoc.query.accumulators.accumulator import Accumulator
 from raftdoc.query.stages.accumulators import SORTING, Field
 from raftdoc.query.stages.stage import Meter, evaluator
 
+Completed: TypeAlias = Callable[[Column], Steps[Column]]
+"""Returns documents with all their members, also those that have no column."""
+
 KEPT_VALUES_MAX: Final = 100_000
-"""To make a column of a longer array would hold the GIL for too long."""
+"""To make or read a longer array would hold the GIL for too long."""
 SQUARE_MAX: Final = 1e150
 
 
@@ -33,6 +37,7 @@ class Groups(NamedTuple):
     ids: Column
     id_keys: Callable[[Numbers], list[bytes]] | None
     """On a shard: returns the id keys of some rows of `documents`. The merge orders states by them."""
+    completed: Completed
 
 
 class Accumulated(NamedTuple):
@@ -49,55 +54,87 @@ def accumulated(field: Field, groups: Groups, values: Evaluator) -> Steps[Accumu
     if field.operator == "$count":
         counts = totals_by(numbers, count)
         return Accumulated(integers(counts), lambda some: counts[some].tolist())
+    if field.operator in ("$first", "$last"):
+        return (yield from _end(field, groups, values))
     column = yield from values.of(field.expression, groups.documents)
     match field.operator:
-        case "$sum" | "$avg" if (sums := sums_of(column, numbers, count)) is not None:
-            if not column.has(Kind.OTHER):
-                return Accumulated(sums.totals() if field.operator == "$sum" else sums.means(), sums.partials)
-            return (yield from _folded(field, groups, values, column, column.among(Kind.OTHER), sums.partials))
-        case "$first" | "$last":
-            return _end(column, groups, is_last=field.operator == "$last")
+        case "$sum" | "$avg":
+            return (yield from _summed(field, groups, values, column))
         case "$min" | "$max":
             return (yield from _extreme(field, groups, values, column))
         case "$stdDevPop" | "$stdDevSamp" if not column.has(Kind.OTHER) and np.abs(column.doubles()).max() < SQUARE_MAX:
             return _deviation(column, groups, is_sample=field.operator == "$stdDevSamp")
+        case "$median" | "$percentile" if not column.has(Kind.OTHER):
+            assert field.shares is not None, field.name
+            ordered = Ordered.of(column, numbers, count)
+            if (results := ordered.percentiles(field.shares, is_single=field.operator == "$median")) is not None:
+                return Accumulated(results, ordered.partials)
+        case "$push":
+            return _collected(field, groups, values, column, ~column.among(Kind.MISSING))
         case "$addToSet":
-            is_new = np.zeros(len(column), bool)
-            is_new[numbered([numbers, *(yield from equal_key(column, None))], len(column)).firsts] = True
-            return (yield from _folded(field, groups, values, column, is_new))
+            is_new, key = np.zeros(len(column), bool), (yield from equal_key(column, field.expression.collation))
+            is_new[numbered([numbers, *key], len(column)).firsts] = True
+            return _collected(field, groups, values, column, is_new & ~column.among(Kind.MISSING))
     return (yield from _folded(field, groups, values, column, np.ones(len(column), bool)))
 
 
-def _end(column: Column, groups: Groups, *, is_last: bool) -> Accumulated:
-    rows = groups.numbering.firsts
-    if is_last:
+def _summed(field: Field, groups: Groups, values: Evaluator, column: Column) -> Steps[Accumulated]:
+    numbers, count, is_rare = groups.numbering.numbers, groups.numbering.size, column.among(Kind.OTHER)
+    usual = column
+    if column.has(Kind.OTHER) and column.has(Kind.DECIMAL):
+        # A sum with a long decimal may be rounded, so the order of its terms counts.
+        is_rare |= column.among(Kind.DECIMAL) & (totals_by(numbers[is_rare], count) > 0)[numbers]
+        usual = with_nulls(column, is_rare)
+    if (sums := sums_of(usual, numbers, count)) is None:
+        return (yield from _folded(field, groups, values, column, np.ones(len(column), bool)))
+    results, is_open = sums.totals() if field.operator == "$sum" else sums.means()
+    if is_open.any() or is_rare.any():
+        return (yield from _folded(field, groups, values, column, is_rare, sums.partials))
+    return Accumulated(results, sums.partials)
+
+
+def _end(field: Field, groups: Groups, values: Evaluator) -> Steps[Accumulated]:
+    rows, documents = groups.numbering.firsts, groups.documents
+    if field.operator == "$last":
         rows = rows.copy()
-        fold_at(np.maximum, rows, groups.numbering.numbers, np.arange(len(column)))
-    return _of_rows(null_for_missing(column.take(rows)), rows, groups, lambda value: [value])
+        fold_at(np.maximum, rows, groups.numbering.numbers, np.arange(len(documents)))
+    if takes_documents(field):
+        results = yield from groups.completed(documents.take(rows))
+    else:
+        results = null_for_missing((yield from values.of(field.expression, documents)).take(rows))
+    return _of_rows(results, rows, groups, lambda value: [value])
 
 
 def _extreme(field: Field, groups: Groups, values: Evaluator, column: Column) -> Steps[Accumulated]:
     """Return the first of the least or greatest values of each group, or null."""
-    is_open, is_greatest = (
-        not_plain(column, is_collated=field.expression.collation is not None),
-        field.operator == "$max",
-    )
+    is_open = not_plain(column, is_collated=field.expression.collation is not None)
     if groups.id_keys is not None and is_open.any():
         raise Declined(f"{field.operator} meets values that only the ordinary code compares")
-    rows, count = np.flatnonzero(~(column.among(*NULLISH) | is_open)), groups.numbering.size
-    numbers, key = groups.numbering.numbers[rows], plain_key(column.take(rows))
-    while key:
-        part, least = (~key[0] if is_greatest else key[0]).astype(np.int64, copy=False), np.full(count, INTEGER_MAX)
-        fold_at(np.minimum, least, numbers, part)
-        is_least = part == least[numbers]
-        rows, numbers, key = rows[is_least], numbers[is_least], [each[is_least] for each in key[1:]]
-    chosen = np.full(count, len(column))
-    fold_at(np.minimum, chosen, numbers, rows)
+    is_plain, (numbers, firsts) = ~(column.among(*NULLISH) | is_open), groups.numbering
+    chosen = extreme_rows(column, is_plain, numbers, len(firsts), is_greatest=field.operator == "$max")
     if is_open.any():
         is_open[chosen[chosen < len(column)]] = True
         return (yield from _folded(field, groups, values, column, is_open))
-    chosen = np.where(chosen < len(column), chosen, groups.numbering.firsts)
+    chosen = np.where(chosen < len(column), chosen, firsts)
     return _of_rows(null_for_missing(column.take(chosen)), chosen, groups, lambda value: value)
+
+
+def _by_group(field: Field, groups: Groups, column: Column, is_added: Mask) -> tuple[Column, Numbers]:
+    """Return some values in the order of their groups, and how many each group has."""
+    rows, count = np.flatnonzero(is_added), groups.numbering.size
+    numbers = groups.numbering.numbers[rows]
+    counts = totals_by(numbers, count)
+    if field.grows and not field.holds_numbers and counts.max() > KEPT_VALUES_MAX:
+        raise Declined(f"{field.operator} keeps more than {KEPT_VALUES_MAX} values of one group")
+    return column.take(rows[order_by(numbers, count)]), counts
+
+
+def _collected(field: Field, groups: Groups, values: Evaluator, column: Column, is_added: Mask) -> Accumulated:
+    """Return for each group the array of some values."""
+    elements, counts = _by_group(field, groups, column, is_added)
+    if elements.written_bytes() > values.bytes_max:
+        raise Declined(f"the results of {field.operator} need too much memory")
+    return Accumulated(Column.of_arrays(elements, counts))
 
 
 def _of_rows(results: Column, rows: Numbers, groups: Groups, partial_of: Callable[[Any], Any]) -> Accumulated:
@@ -112,7 +149,7 @@ def _of_rows(results: Column, rows: Numbers, groups: Groups, partial_of: Callabl
 
 
 def _deviation(column: Column, groups: Groups, *, is_sample: bool) -> Accumulated:
-    is_number, count = column.among(*NUMBERS), groups.numbering.size
+    is_number, count = column.among(*NUMBERS, Kind.DECIMAL), groups.numbering.size
     doubles, numbers = column.doubles()[is_number], groups.numbering.numbers[is_number]
     counts = totals_by(numbers, count)
     means = totals_by(numbers, count, doubles) / np.maximum(counts, 1)
@@ -137,16 +174,20 @@ def _ranked(field: Field, groups: Groups, values: Evaluator) -> Steps[Accumulate
     if type(wanted) is not int or groups.id_keys is not None:
         raise Declined(f"{field.operator} runs on a shard, or its n is not a plain number")
     documents, numbers = groups.documents, groups.numbering.numbers
-    # The output of each document may raise an error.
-    yield from values.of(field.expression, documents)
+    if not takes_documents(field):
+        # The output of each document may raise an error.
+        yield from values.of(field.expression, documents)
     key = [~part if is_bottom else part for part in (yield from sort_key(documents, sort))]
     order, counts = np.lexsort([*key[::-1], numbers]), np.bincount(numbers)
     lasts = order[np.cumsum(counts) - counts + np.minimum(counts, min(wanted, len(order))) - 1][numbers]
     is_before, is_tied = np.zeros(len(order), bool), np.ones(len(order), bool)
     for part in key:
         is_before, is_tied = is_before | is_tied & (part < part[lasts]), is_tied & (part == part[lasts])
-    value_of = evaluator(field.expression, values.context)
-    return (yield from _folded(field, groups, values, documents, is_before | is_tied, value_of=value_of))
+    is_added, value_of = is_before | is_tied, evaluator(field.expression, values.context)
+    if takes_documents(field):
+        completed = yield from groups.completed(documents.where(is_added))
+        documents = patched(Column.filled(Kind.MISSING, len(documents)), is_added, completed)
+    return (yield from _folded(field, groups, values, documents, is_added, value_of=value_of))
 
 
 def _folded(
@@ -159,12 +200,7 @@ def _folded(
     value_of: Callable[[Any], Any] | None = None,
 ) -> Steps[Accumulated]:
     """Run the ordinary accumulator over some rows. `starts` gives the initial state of each group."""
-    rows, count = np.flatnonzero(is_added), groups.numbering.size
-    numbers = groups.numbering.numbers[rows]
-    counts = totals_by(numbers, count)
-    if field.grows and not field.holds_numbers and counts.max() > KEPT_VALUES_MAX:
-        raise Declined(f"{field.operator} keeps more than {KEPT_VALUES_MAX} values of one group")
-    in_order = column.take(rows[np.argsort(numbers.astype(np.min_scalar_type(count)), kind="stable")])
+    (in_order, counts), count = _by_group(field, groups, column, is_added), groups.numbering.size
     feed, partials, chunks = _Feed(in_order, value_of, values), list[Any](), list[Column]()
     byte_count = 0
     for start, ids in zip(range(0, count, BATCH_ROWS), groups.ids.batches(), strict=True):

@@ -1,22 +1,20 @@
-"""Arithmetic over columns, by the rules of `query.values.numbers`.
-
-Each function returns its results, and the rows that it leaves to the ordinary code: other types, overflows and errors.
-"""
+"""Arithmetic over columns, by the rules of `query.values.numbers`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial, reduce
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import numpy as np
 
+from raftdoc.columns import decimals
 from raftdoc.columns.column import DATES, INTEGERS, NULLISH, NUMBERS, Column, Kind
+from raftdoc.columns.conversions import dates_of
 from raftdoc.columns.encoding import integers, numbers, with_nulls
+from raftdoc.columns.operations import Operation, Partial, all_open, with_known
+from raftdoc.columns.order import EXACT_MAX
 from raftdoc.columns.steps import Mask
-
-Partial: TypeAlias = tuple[Column, Mask]
-Operation: TypeAlias = Callable[[Sequence[Column]], Partial]
 
 WHOLE_MAX: Final = float(1 << 62)
 PLACE_MAX: Final = 9
@@ -34,7 +32,7 @@ def _finished(operands: Sequence[Column], result: Column, is_open: Mask) -> Part
     return with_nulls(result, _any_among(operands, *NULLISH)), is_open
 
 
-def _folded(operation: Callable[[Any, Any], Any], start: int | None, operands: Sequence[Column]) -> Partial:
+def _folded(operation: np.ufunc, start: int | None, operands: Sequence[Column]) -> Partial:
     """Fold an operation over `start` and the operands. A row stays an integer until it meets a double."""
     terms = operands if start is None else [Column.of_kind(Kind.INT, np.full(len(operands[0]), start)), *operands]
     whole, doubles, is_double = terms[0].data, terms[0].doubles(), terms[0].among(Kind.DOUBLE)
@@ -47,13 +45,35 @@ def _folded(operation: Callable[[Any, Any], Any], start: int | None, operands: S
                 whole = operation(whole, term.data)
                 is_open |= ~is_double & (np.abs(doubles) >= WHOLE_MAX)
                 doubles = np.where(is_double, doubles, whole.astype(np.float64))
-    return _finished(operands, numbers(integers(whole, _any_among(operands, Kind.LONG)), doubles, is_double), is_open)
+    result = numbers(integers(whole, _any_among(operands, Kind.LONG)), doubles, is_double)
+    known = _finished(operands, result, is_open)
+    if not any(each.has(Kind.DECIMAL) for each in operands):
+        return known
+    return with_known(known, *decimals.folded(operation, operands))
+
+
+def _moved(operation: np.ufunc, dates: Column, distances: Column) -> tuple[Column, Mask]:
+    """Return dates that are moved by whole milliseconds, and the rows in which they are known."""
+    ms = distances.doubles()
+    is_whole = dates.among(*DATES) & distances.among(*NUMBERS) & (ms == np.trunc(ms)) & (np.abs(ms) < EXACT_MAX // 2)
+    results, is_known = dates_of(operation(dates.doubles() * is_whole, ms * is_whole))
+    return results, is_known & is_whole
+
+
+def _add(operands: Sequence[Column]) -> Partial:
+    known = _folded(np.add, 0, operands)
+    for dates, distances in (operands, operands[::-1]) if len(operands) == 2 else ():
+        if dates.has(*DATES):
+            known = with_known(known, *_moved(np.add, dates, distances))
+    return known
 
 
 def _subtract(operands: Sequence[Column]) -> Partial:
     left, right = operands
-    if not (left.has(*DATES) and right.has(*DATES)):
+    if not left.has(*DATES):
         return _folded(np.subtract, None, operands)
+    if not right.has(*DATES):
+        return with_known(_folded(np.subtract, None, operands), *_moved(np.subtract, left, right))
     is_null = _any_among(operands, *NULLISH)
     is_known = left.among(*DATES) & right.among(*DATES) & (np.abs(left.doubles() - right.doubles()) < WHOLE_MAX)
     return with_nulls(Column.of_kind(Kind.LONG, left.data - right.data), is_null), ~(is_known | is_null)
@@ -84,6 +104,10 @@ def _to_whole(rounding: Callable[[Any], Any], operands: Sequence[Column]) -> Par
     return _finished(operands, result, np.zeros(len(operand), bool))
 
 
+def _truncate(operands: Sequence[Column]) -> Partial:
+    return _to_whole(np.trunc, operands) if len(operands) == 1 else all_open(len(operands[0]))
+
+
 def _round(operands: Sequence[Column]) -> Partial:
     """Round to a constant place. A scaled double is not exact, so it decides only if it is clearly not a half."""
     operand, places = operands[0], operands[-1].data * (len(operands) - 1)
@@ -106,26 +130,15 @@ def _absolute(operands: Sequence[Column]) -> Partial:
     return _finished(operands, numbers(whole, doubles, operand.among(Kind.DOUBLE)), is_open)
 
 
-def _to_double(operands: Sequence[Column]) -> Partial:
-    (operand,) = operands
-    return _finished(operands, Column.of_kind(Kind.DOUBLE, operand.doubles()), np.zeros(len(operand), bool))
-
-
-def _size(operands: Sequence[Column]) -> Partial:
-    (operand,) = operands
-    return integers(operand.lengths()), ~operand.among(Kind.ARRAY)
-
-
 OPERATIONS: Final[Mapping[str, Operation]] = {
-    "$add": partial(_folded, np.add, 0),
+    "$add": _add,
     "$multiply": partial(_folded, np.multiply, 1),
     "$subtract": _subtract,
     "$divide": _divide,
     "$mod": _mod,
     "$floor": partial(_to_whole, np.floor),
     "$ceil": partial(_to_whole, np.ceil),
+    "$trunc": _truncate,
     "$round": _round,
     "$abs": _absolute,
-    "$toDouble": _to_double,
-    "$size": _size,
 }

@@ -3,9 +3,10 @@
     kind                    the 64 bits
     INT, LONG, BOOL         the number
     DOUBLE                  its bits. It is finite
+    DECIMAL                 its coefficient and its scale, if it is short: see `decimals`
     the three DATES         the milliseconds. The kind is the spelling
     TEXT, OBJECT_ID         the code of the string or of the hex digits, in `texts`
-    OTHER                   the code of its JSON: a decimal, a binary, NaN, a date in a rare spelling, ...
+    OTHER                   the code of its JSON: a long decimal, a binary, NaN, a date in a rare spelling, ...
     ARRAY                   its first row in `elements`, and its length
     OBJECT                  the code of its JSON, if the column `is_whole`. Else it consists of the `members`
     MISSING, NULL           0
@@ -16,6 +17,7 @@ A column never changes, so threads share it.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from decimal import Decimal
 from enum import IntEnum
 from typing import Any, Final
 
@@ -26,7 +28,7 @@ from raftdoc.columns.steps import Declined, Mask, Numbers
 from raftdoc.columns.texts import NO_TEXTS, Texts
 from raftdoc.document.path import MISSING
 from raftdoc.document.tagged import date_value, long_value
-from raftdoc.tags import DATE_TAG, OBJECT_ID_TAG
+from raftdoc.tags import DATE_TAG, DECIMAL_TAG, OBJECT_ID_TAG
 
 BATCH_ROWS: Final = 256
 """The number of values that become Python objects at a time."""
@@ -35,6 +37,9 @@ REPEATS_MAX: Final = 8
 """More than REPEATED_ELEMENTS_MAX elements are flattened only if each is repeated at most this often, on average."""
 LENGTH_BITS: Final = 26
 LENGTH_MASK: Final = (1 << LENGTH_BITS) - 1
+SCALE_BITS: Final = 4
+SCALE_MAX: Final = (1 << SCALE_BITS) - 1
+POWERS_OF_TEN: Final = 10 ** np.arange(SCALE_MAX + 1)
 
 
 class Kind(IntEnum):
@@ -54,7 +59,8 @@ class Kind(IntEnum):
     """`{"$date": "1970-01-01T00:00:00Z"}`"""
     DATE_IN_MS = 12
     """`{"$date": "1970-01-01T00:00:00.000Z"}`"""
-    OTHER = 13
+    DECIMAL = 13
+    OTHER = 14
 
 
 NULLISH: Final = (Kind.MISSING, Kind.NULL)
@@ -167,9 +173,13 @@ class Column:
         """Return each number as a double. Other rows have any finite value."""
         if self.has_only(Kind.DOUBLE):
             return self.data.view(np.float64)
+        doubles = self.data.astype(np.float64)
+        if self.has(Kind.DECIMAL):
+            nearest = (self.data >> SCALE_BITS) / POWERS_OF_TEN[self.data & SCALE_MAX]
+            doubles = np.where(self.among(Kind.DECIMAL), nearest, doubles)
         if not self.has(Kind.DOUBLE):
-            return self.data.astype(np.float64)
-        return np.where(self.among(Kind.DOUBLE), self.data.view(np.float64), self.data.astype(np.float64))
+            return doubles
+        return np.where(self.among(Kind.DOUBLE), self.data.view(np.float64), doubles)
 
     def take(self, rows: Numbers) -> Column:
         """Return the values of some rows, in their order."""
@@ -253,6 +263,13 @@ class Column:
         below = [*self._members.values(), *([] if self.elements is None else [self.elements])]
         return self._kinds.nbytes + self._data.nbytes + self.texts.byte_count + sum([each.byte_count for each in below])
 
+    def written_bytes(self) -> int:
+        """Return about the size of its values as JSON. Rows may share a large one. Raises as `flattened` does."""
+        below = [] if self.is_whole else list(self.members().values())
+        below += [self.flattened()[0]] if self.has(Kind.ARRAY) else []
+        own = self.data.nbytes + self.texts.bytes_at(self.data[self.among(*self.coded_kinds)])
+        return own + sum([each.written_bytes() for each in below])
+
     # Back to values -------------------------------------------------------------------------------
 
     def values(self) -> list[Any]:
@@ -281,6 +298,8 @@ class Column:
             return [{DATE_TAG: text} for text in texts.tolist()]
         data = self.data.view(np.float64) if kind == Kind.DOUBLE else self.data != 0 if kind == Kind.BOOL else self.data
         plain: list[Any] = data.tolist()
+        if kind == Kind.DECIMAL:
+            return [{DECIMAL_TAG: str(Decimal(f"{each >> SCALE_BITS}E-{each & SCALE_MAX}"))} for each in plain]
         if kind in (Kind.LONG, Kind.DATE):
             return [*map(long_value if kind == Kind.LONG else date_value, plain)]
         return plain

@@ -13,13 +13,14 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from raftdoc.columns.column import NUMBERS, Column, Kind, stacked
+from raftdoc.columns.decimals import decimals
 from raftdoc.columns.needs import Need
 from raftdoc.columns.steps import Mask, Numbers
 from raftdoc.columns.texts import STRING, Strings, Texts, as_numpy, strings_of
 from raftdoc.document.path import MISSING, Missing
 from raftdoc.document.tagged import INT32_MAX, INT32_MIN
 from raftdoc.query.values.extent import encode_result
-from raftdoc.tags import DATE_TAG, LONG_TAG, OBJECT_ID_TAG, TAGS
+from raftdoc.tags import DATE_TAG, DECIMAL_TAG, LONG_TAG, OBJECT_ID_TAG, TAGS
 
 Part: TypeAlias = tuple[Numbers, Column]
 """Some rows of a column, and their values."""
@@ -27,6 +28,9 @@ Part: TypeAlias = tuple[Numbers, Column]
 WHOLE: Final = Need(is_whole=True)
 _ISO_SECONDS_LENGTH: Final = len("1970-01-01T00:00:00Z")
 _DIGITS: Final = r"^(0|-?[1-9]\d{0,17})$"
+_DECIMAL: Final = r"^(-?[1-9]\d*(\.\d+)?|-?0\.0{0,5}[1-9]\d*|0(\.0{1,6})?)$"
+"""What `str` makes of a decimal without an exponent, except a negative zero."""
+_DECIMAL_LENGTH_MAX: Final = 15
 _HEX: Final = r"^[0-9a-f]{24}$"
 
 
@@ -61,14 +65,20 @@ def _of_integers(values: list[int], _need: Need) -> Column:
     return integers(np.fromiter(values, np.int64, len(values)))
 
 
-def _of_texts(values: list[str], _need: Need) -> Column:
-    texts, codes = Texts.of(strings_of(values))
-    return Column.of_kind(Kind.TEXT, codes, texts)
+def of_texts(strings: Strings, kind: Kind = Kind.TEXT) -> Column:
+    """Return values of a kind that has the code of a string."""
+    texts, codes = Texts.of(strings)
+    return Column.of_kind(kind, codes, texts)
+
+
+def of_json(bodies: list[bytes], kind: Kind) -> Column:
+    """Return whole objects, or values of the kind OTHER."""
+    texts, codes = Texts.of(pa.array(bodies, pa.large_binary()).view(STRING))
+    return Column(np.full(len(codes), kind, np.uint8), codes, texts, is_whole=kind is Kind.OBJECT)
 
 
 def _as_json(values: list[Any], kind: Kind = Kind.OTHER) -> Column:
-    texts, codes = Texts.of(pa.array([*map(encode_result, values)], pa.large_binary()).view(STRING))
-    return Column.of_kind(kind, codes, texts)
+    return of_json([*map(encode_result, values)], kind)
 
 
 def _of_lists(values: list[list[Any]], need: Need) -> Column:
@@ -170,9 +180,15 @@ def _iso_dates(strings: Strings) -> Column:
     return Column(has_fraction + np.uint8(Kind.DATE_IN_SECONDS), ms)
 
 
-def _object_ids(strings: Strings) -> Column:
-    texts, codes = Texts.of(strings)
-    return Column.of_kind(Kind.OBJECT_ID, codes, texts)
+def _are_short_decimals(strings: Strings) -> Mask:
+    are_short: Mask = _matching(_DECIMAL)(strings) & (as_numpy(pc.binary_length(strings)) <= _DECIMAL_LENGTH_MAX)
+    return are_short
+
+
+def _short_decimals(strings: Strings) -> Column:
+    points, lengths = as_numpy(pc.find_substring(strings, ".")), as_numpy(pc.binary_length(strings))
+    coefficients = as_numpy(pc.replace_substring(strings, ".", "").cast(pa.int64()))
+    return decimals(coefficients, np.where(points < 0, 0, lengths - points - 1))[0]
 
 
 _FORMS: Final[Mapping[str, tuple[Callable[[Strings], Mask], Callable[[Strings], Column]]]] = {
@@ -182,7 +198,8 @@ _FORMS: Final[Mapping[str, tuple[Callable[[Strings], Mask], Callable[[Strings], 
         lambda strings: Column.of_kind(Kind.DATE, as_numpy(strings.cast(pa.int64()))),
     ),
     LONG_TAG: (_matching(_DIGITS), lambda strings: Column.of_kind(Kind.LONG, as_numpy(strings.cast(pa.int64())))),
-    OBJECT_ID_TAG: (_matching(_HEX), _object_ids),
+    DECIMAL_TAG: (_are_short_decimals, _short_decimals),
+    OBJECT_ID_TAG: (_matching(_HEX), lambda strings: of_texts(strings, Kind.OBJECT_ID)),
 }
 _OF_TYPE: Final[Mapping[type, Callable[[list[Any], Need], Column]]] = {
     Missing: lambda values, _: Column.filled(Kind.MISSING, len(values)),
@@ -190,7 +207,7 @@ _OF_TYPE: Final[Mapping[type, Callable[[list[Any], Need], Column]]] = {
     bool: lambda values, _: Column.of_kind(Kind.BOOL, np.array(values)),
     int: _of_integers,
     float: lambda values, _: Column.of_kind(Kind.DOUBLE, np.fromiter(values, np.float64, len(values))),
-    str: _of_texts,
+    str: lambda values, _: of_texts(strings_of(values)),
     list: _of_lists,
     dict: _of_dicts,
 }

@@ -4,25 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 import numpy as np
 
+from raftdoc.columns.accumulators import Completed
 from raftdoc.columns.column import BATCH_ROWS, Column, Kind
 from raftdoc.columns.encoding import encoded, member_of
-from raftdoc.columns.extraction import NotKept, Table, ascending, extracted_by_id
+from raftdoc.columns.extraction import NotKept, Table, ascending, extracted_by_id, whole_documents
 from raftdoc.columns.filters import matching
 from raftdoc.columns.groups import groups_of_shard
 from raftdoc.columns.needs import CLOSING, Need, add_filter, has_position, need_of, until_closed
 from raftdoc.columns.numbering import numbered, written_key
 from raftdoc.columns.stages import NAMES, Runner, documents_of, reason_of
 from raftdoc.columns.steps import GIVEN_UP, Declined, Numbers, Steps
-from raftdoc.columns.store import ColumnStore
+from raftdoc.columns.store import ColumnStore, refusing
 from raftdoc.document.path import Path
 from raftdoc.limits import SCAN_SLICE_BYTES
 from raftdoc.query.context import ColumnUse
 from raftdoc.query.plans.execute import PAUSE_ROWS, Row, Rows, entries_of
 from raftdoc.query.plans.position_token import Position
+from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.columnar import Computed, Scan
 from raftdoc.query.sharded.groups import GROUPING, keeps_many
 from raftdoc.query.stages.plain import Limit, Skip
@@ -32,7 +35,7 @@ from raftdoc.query.stages.stage import Stage
 FOUND_MAX: Final = 200_000
 """The most documents that a read finds by an index, to build temporary columns of them."""
 FOUND_SHARE: Final = 8
-"""Such columns may take the budget divided by this."""
+"""Such columns, and whole documents for a result, may take the budget divided by this."""
 _NOWHERE: Final = Position("p", 0, b"", b"")
 
 
@@ -105,6 +108,10 @@ class ColumnEngine:
             else:
                 attempt.finish(NAMES[type(stages[-1])])
                 return Computed(iter(()), len(stages), groups)
+        if need.is_whole and not attempt.runner.is_closed:
+            # The ordinary code would get documents that lack members.
+            attempt.give_up(Declined(attempt.runner.reason))
+            return None
         attempt.finish()
         return Computed(_made(attempt.documents, attempt.table if is_shard else None), count)
 
@@ -114,6 +121,8 @@ class _Attempt:
 
     table: Table
     documents: Column
+    runner: Runner
+    _completed: Completed
 
     def __init__(self, store: ColumnStore, scan: Scan) -> None:
         self._store = store
@@ -121,7 +130,6 @@ class _Attempt:
         self._row_count = 0
         self._has_all = True
         """Whether the table has all documents. If not, it has those that the plan finds."""
-        self.runner = Runner(store, scan.context)
 
     def begin(self, need: Need, after: bytes = b"") -> Steps[None]:
         """Find the matching documents after an id key. Raises one of GIVEN_UP."""
@@ -132,7 +140,12 @@ class _Attempt:
         except NotKept:
             if scan.plan.is_full_scan or scan.plan.is_covered or scan.cost > FOUND_MAX:
                 raise
-            self.table, self._has_all = (yield from self._found(need)), False
+            # A much smaller range of the index may fit.
+            with refusing(scan.reader.columns().kept, f"{need!r} {int(scan.cost).bit_length()}"):
+                self.table, self._has_all = (yield from self._found(need)), False
+        # Not a method of its own: in a circle, the columns would wait for the garbage collector.
+        self._completed = partial(_whole, scan.reader, self.table, self._store.bytes_max // FOUND_SHARE)
+        self.runner = Runner(self._store, scan.context, self._completed)
         documents = Column.of_objects(self.table.columns, len(self.table.ids))
         if after:
             documents = documents.take(np.arange(self.table.row_after(after), len(documents)))
@@ -163,7 +176,9 @@ class _Attempt:
             return iter([[b"", len(self.documents)]])
         if keeps_many(stage):
             raise Declined("an accumulator needs the values of all shards in their order")
-        return (yield from groups_of_shard(stage, self.documents, self.runner.values, self.table.id_keys))
+        return (
+            yield from groups_of_shard(stage, self.documents, self.runner.values, self._completed, self.table.id_keys)
+        )
 
     def finish(self, *names: str) -> None:
         """Note that the read has used the columns, for these further stages too."""
@@ -221,6 +236,10 @@ def _elements_at(column: Column, path: Path) -> Iterator[Column]:
 def _id_keys(table: Table, rows: Numbers) -> Iterator[bytes]:
     for start in range(0, len(rows), BATCH_ROWS):
         yield from table.id_keys(rows[start : start + BATCH_ROWS])
+
+
+def _whole(reader: DocumentReader, table: Table, bytes_max: int, documents: Column) -> Steps[Column]:
+    return whole_documents(reader, _id_keys(table, documents.data), bytes_max)
 
 
 def _fetched(scan: Scan, table: Table, rows: Numbers) -> Rows:

@@ -7,8 +7,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from raftdoc.columns import dates, loops
-from raftdoc.columns.arithmetic import OPERATIONS, Partial
+from raftdoc.columns import arithmetic, arrays, conversions, dates, loops, strings
 from raftdoc.columns.column import DATES, NULLISH, NUMBERS, Column, Kind
 from raftdoc.columns.encoding import (
     Part,
@@ -20,11 +19,11 @@ from raftdoc.columns.encoding import (
     patched,
     with_nulls,
 )
-from raftdoc.columns.needs import Need, add_expression, path_of
+from raftdoc.columns.needs import OF_THE_TYPE, Need, add_expression, path_of
 from raftdoc.columns.numbering import Numbering, each_different, numbered, written_key
+from raftdoc.columns.operations import Operation, Partial, all_open
 from raftdoc.columns.order import COMPARISONS, compared
 from raftdoc.columns.steps import Declined, Mask, Numbers, Steps
-from raftdoc.columns.sums import sums_of
 from raftdoc.document.field_names import is_operator_name
 from raftdoc.document.path import Path, is_object
 from raftdoc.limits import MIB
@@ -38,14 +37,10 @@ from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.order import is_true
 
+OPERATIONS: Final = {**arithmetic.OPERATIONS, **arrays.OPERATIONS, **conversions.OPERATIONS, **strings.OPERATIONS}
 OF_OPERANDS: Final = frozenset(
-    {
-        *OPERATIONS, *COMPARISONS, "$cmp", "$in", "$sum", "$avg", "$min", "$max", "$trunc", "$pow", "$sqrt",
-        "$concat", "$toLower", "$toUpper", "$substr", "$substrBytes", "$substrCP", "$strLenCP", "$strLenBytes",
-        "$split", "$toString", "$toInt", "$toLong", "$toBool", "$toDecimal", "$toDate", "$type", "$isNumber",
-        "$isArray", "$arrayElemAt", "$first", "$last",
-    }
-)  # fmt: skip
+    {*OPERATIONS, *COMPARISONS, *OF_THE_TYPE, "$cmp", "$pow", "$sqrt", "$concat", "$toString", "$toBool", "$toDecimal"}
+)
 """Operators whose result depends only on the values of a list of operands. Those are computed first."""
 BRANCHES_MAX: Final = 64
 """With more branches, the ordinary code is faster: it looks them up in an index."""
@@ -72,8 +67,8 @@ def at_path(column: Column, path: Path) -> Column:
 def truth_of(column: Column) -> Steps[Mask]:
     """Return where a value counts as true."""
     is_false = column.among(*NULLISH)
-    if column.has(Kind.BOOL, *NUMBERS):
-        is_false |= column.among(Kind.BOOL, *NUMBERS) & (column.doubles() == 0)
+    if column.has(Kind.BOOL, Kind.DECIMAL, *NUMBERS):
+        is_false |= column.among(Kind.BOOL, Kind.DECIMAL, *NUMBERS) & (column.doubles() == 0)
     if column.has(Kind.OTHER):
         is_other = column.among(Kind.OTHER)
         results, positions = yield from each_different(column.where(is_other), is_true)
@@ -115,7 +110,7 @@ class Evaluator:
             return encoded([self._constant(spec)]).repeated(len(documents))
         yield
         if isinstance(spec, list):
-            return (yield from self._array(spec, documents))
+            return arrays.arrays_of((yield from self._values(spec, documents)))
         if not is_operator_name(name := next(iter(spec))):
             members = {}
             for name, member in spec.items():
@@ -129,12 +124,6 @@ class Evaluator:
 
     def _constant(self, spec: Any) -> Any:
         return evaluate(self._parsed(spec), {}, self.context)
-
-    def _array(self, specs: list[Any], documents: Column) -> Steps[Column]:
-        elements = concatenated((yield from self._values(specs, documents)))
-        order = np.arange(len(elements)).reshape(len(specs), len(documents)).T.ravel()
-        elements = null_for_missing(elements).take(order)
-        return Column.of_arrays(elements, np.full(len(documents), len(specs)))
 
     def _values(self, specs: Sequence[Any], documents: Column) -> Steps[list[Column]]:
         if len(specs) > BRANCHES_MAX:
@@ -168,6 +157,13 @@ class Evaluator:
                 return Column.of_kind(Kind.BOOL, ~(yield from self.truth(specs[0], documents)))
             case "$map" | "$filter" if loops.is_simple(name, operand):
                 return (yield from self._looped(name, operand, documents))
+            case "$reduce" if loops.is_simple(name, operand):
+                return (yield from self._reduced(operand, documents))
+            case "$convert" if operand.keys() <= {"input", "to", "onError", "onNull"} and type(operand["to"]) is str:
+                conversion = conversions.CONVERSIONS.get(operand["to"])
+                return (yield from self._of_member(name, operand, "input", conversion, documents))
+            case "$dateFromString" if operand.keys() <= {"dateString", "onError", "onNull"}:
+                return (yield from self._of_member(name, operand, "dateString", conversions.parsed_dates, documents))
             case "$dateDiff":
                 return (yield from self._date_difference(operand, documents))
         return None
@@ -210,25 +206,27 @@ class Evaluator:
             columns = yield from self._values(specs, documents)
         operands = {f"o{place}": each for place, each in enumerate(columns) if not _is_constant(specs[place])}
         spec = {name: [f"$o{place}" if f"o{place}" in operands else each for place, each in enumerate(specs)]}
-        known = self._vectorised(name, columns)
-        if known is None:
-            return (yield from self._ordinary(spec, Column.of_objects(operands, len(documents))))
-        return (yield from self._completed(known, spec, operands))
+        if name not in OF_THE_TYPE:
+            return (yield from self._completed(self._vectorised(name, columns, len(documents)), spec, operands))
+        by_type = numbered([columns[0].kinds, columns[0].data * columns[0].among(Kind.OTHER)], len(documents))
+        return (yield from self._ordinary(spec, Column.of_objects(operands, len(documents)), by_type))
 
-    def _vectorised(self, name: str, operands: list[Column]) -> Partial | None:
-        first = operands[0]
-        if name in OPERATIONS:
-            return OPERATIONS[name](operands)
-        if name in COMPARISONS and self._collation is None:
+    def _vectorised(self, name: str, operands: list[Column], count: int) -> Partial:
+        if self._collation is not None and (name in COMPARISONS or name in arrays.COMPARING):
+            return all_open(count)
+        if name in COMPARISONS:
             holds, is_open = compared(name, *operands)
             return Column.of_kind(Kind.BOOL, holds), is_open
-        if name in ("$sum", "$avg") and len(operands) == 1 and first.has(Kind.ARRAY):
-            elements, parents = first.flattened()
-            if (sums := sums_of(elements, parents, len(first))) is not None:
-                is_open = ~first.among(Kind.ARRAY)
-                is_open[parents[elements.among(Kind.OTHER)]] = True
-                return sums.totals() if name == "$sum" else sums.means(), is_open
-        return None
+        return OPERATIONS[name](operands) if name in OPERATIONS else all_open(count)
+
+    def _of_member(
+        self, name: str, members: Mapping[str, Any], varying: str, operation: Operation | None, documents: Column
+    ) -> Steps[Column | None]:
+        """Return the results of an operator with named operands. None: a second one is not a constant."""
+        if operation is None or self._options(members, varying) is None:
+            return None
+        column = yield from self._value(members[varying], documents)
+        return (yield from self._completed(operation([column]), {name: {**members, varying: "$o"}}, {"o": column}))
 
     # Conditions -----------------------------------------------------------------------------------
 
@@ -268,23 +266,47 @@ class Evaluator:
         results[left] = not by
         return Column.of_kind(Kind.BOOL, results)
 
-    def _looped(self, name: str, loop: Mapping[str, Any], documents: Column) -> Steps[Column]:
-        arrays = yield from self._value(loop["input"], documents)
-        if not arrays.has_only(Kind.ARRAY, *NULLISH):
+    # Loops ----------------------------------------------------------------------------------------
+
+    def _input(self, name: str, loop: Mapping[str, Any], documents: Column) -> Steps[Column]:
+        inputs = yield from self._value(loop["input"], documents)
+        if not inputs.has_only(Kind.ARRAY, *NULLISH):
             raise Declined(f"the input of {name} is not always an array")
-        (elements, parents), body = arrays.flattened(), loop[loops.BODIES[name]]
-        field = "_" * (1 + max(map(len, fields_read(body) or ()), default=0))
+        return inputs
+
+    def _looped(self, name: str, loop: Mapping[str, Any], documents: Column) -> Steps[Column]:
+        inputs = yield from self._input(name, loop, documents)
+        elements, parents = inputs.flattened()
+        body, field = loops.bound(loop[loops.BODIES[name]], loops.variable_of(loop))
         each = documents.take(parents)
         each = each.with_members({**each.members(), field: elements})
-        body = loops.with_field(body, loops.variable_of(loop), field)
         if name == "$map":
             elements = null_for_missing((yield from self._value(body, each)))
         else:
             holds = yield from self.truth(body, each)
             elements, parents = elements.where(holds), parents[holds]
         return with_nulls(
-            Column.of_arrays(elements, np.bincount(parents, minlength=len(arrays))), arrays.among(*NULLISH)
+            Column.of_arrays(elements, np.bincount(parents, minlength=len(inputs))), inputs.among(*NULLISH)
         )
+
+    def _reduced(self, loop: Mapping[str, Any], documents: Column) -> Steps[Column | None]:
+        """Return the results, with a step for each position in the arrays. None: one is long, or a value may grow."""
+        inputs = yield from self._input("$reduce", loop, documents)
+        if (step_count := int(inputs.lengths().max())) > BRANCHES_MAX:
+            return None
+        body, element_field = loops.bound(loop["in"], "$$this")
+        body, value_field = loops.bound(body, "$$value")
+        left, parts = np.arange(len(documents)), list[Part]()
+        values = with_nulls((yield from self._value(loop["initialValue"], documents)), inputs.among(*NULLISH))
+        for position in range(step_count):
+            goes_on = inputs.lengths() > position
+            parts.append((left[~goes_on], values.where(~goes_on)))
+            left, inputs, documents = left[goes_on], inputs.where(goes_on), documents.where(goes_on)
+            bound = {element_field: arrays.at_position(position, [inputs])[0], value_field: values.where(goes_on)}
+            values = yield from self._value(body, documents.with_members({**documents.members(), **bound}))
+            if values.has(Kind.TEXT, Kind.ARRAY, Kind.OBJECT):
+                return None
+        return merged([*parts, (left, values)])
 
     # Dates ----------------------------------------------------------------------------------------
 
@@ -298,8 +320,10 @@ class Evaluator:
         if (options := self._options(members, "date")) is None or (zone := zone_of(options, "")) is None:
             return None
         column = yield from self._value(members["date"], documents)
-        spec, is_date = {name: {**members, "date": "$date"}}, _usual_dates(column)
-        dated = column.where(is_date)
+        moments = conversions.moments_of(column) if column.has(Kind.OBJECT_ID) else None
+        spec, dated = {name: {**members, "date": "$date"}}, column if moments is None else moments[0]
+        is_date = _usual_dates(dated) if moments is None else _usual_dates(dated) & ~moments[1]
+        dated = dated.where(is_date)
         numbering = numbered((yield from dates.key_of_results(name, options, dated.data, zone)), len(dated))
         results = yield from self._ordinary(spec, Column.of_objects({"date": dated}, len(dated)), numbering)
         if len(dated) == len(column):

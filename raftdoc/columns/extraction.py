@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgspec
 import numpy as np
 
-from raftdoc.columns.column import Column
-from raftdoc.columns.encoding import attribute_of, concatenated, members_of_structs
+from raftdoc.columns.column import Column, Kind
+from raftdoc.columns.encoding import attribute_of, concatenated, members_of_structs, of_json
 from raftdoc.columns.needs import Need
 from raftdoc.columns.steps import Declined, Numbers, Steps
 from raftdoc.document.json_writer import encode_json
@@ -214,6 +214,23 @@ def extracted_by_id(
             raise too_large(bytes_max)
         yield
     return Table(_as_ids(found), (yield from extractor.columns()))
+
+
+def whole_documents(reader: DocumentReader, id_keys: Iterable[bytes], bytes_max: int) -> Steps[Column]:
+    """Return stored documents as whole objects. Raises Declined if they are too large."""
+    chunks, bodies, waiting_bytes, byte_count = list[Column](), list[bytes](), 0, 0
+    for id_key in id_keys:
+        body = reader.get(id_key)
+        assert body is not None, id_key
+        bodies.append(body)
+        waiting_bytes, byte_count = waiting_bytes + len(body), byte_count + len(body)
+        if len(body) > MEMBERS_BYTES_MAX or byte_count > bytes_max:
+            raise Declined("the whole documents in the result are too large")
+        if waiting_bytes >= BATCH_BYTES:
+            chunks.append(of_json(bodies, Kind.OBJECT))
+            bodies, waiting_bytes = [], 0
+            yield
+    return concatenated([*chunks, of_json(bodies, Kind.OBJECT)])
 
 
 def with_delta(

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from raftdoc.columns.accumulators import Accumulated, Groups, accumulated
+from raftdoc.columns.accumulators import Accumulated, Completed, Groups, accumulated
 from raftdoc.columns.column import BATCH_ROWS, Column, Kind
 from raftdoc.columns.encoding import concatenated, encoded, member_of, null_for_missing, patched
 from raftdoc.columns.expressions import Evaluator
@@ -22,11 +22,11 @@ BOUNDARIES_MAX: Final = 100
 """Up to this number of boundaries are compared one by one."""
 
 
-def grouped(stage: Grouping, documents: Column, values: Evaluator) -> Steps[Column]:
+def grouped(stage: Grouping, documents: Column, values: Evaluator, completed: Completed) -> Steps[Column]:
     """Return the output of a stage. Raises Declined, or an error of the ordinary code."""
     if not len(documents):
         return documents
-    groups, fields = yield from _accumulated(stage, documents, values, None)
+    groups, fields = yield from _accumulated(stage, documents, values, completed, None)
     members = {"_id": groups.ids}
     for field, each in zip(stage.fields, fields, strict=True):
         assert each.results is not None, field.name
@@ -39,13 +39,17 @@ def grouped(stage: Grouping, documents: Column, values: Evaluator) -> Steps[Colu
 
 
 def groups_of_shard(
-    stage: Grouping, documents: Column, values: Evaluator, id_keys: Callable[[Numbers], list[bytes]]
+    stage: Grouping,
+    documents: Column,
+    values: Evaluator,
+    completed: Completed,
+    id_keys: Callable[[Numbers], list[bytes]],
 ) -> Steps[Iterator[list[Any] | None]]:
     """Return what `query.sharded.groups.groups_of_shard` yields. `id_keys` takes the data of documents."""
     if not len(documents):
         return iter(())
     origins = documents.data
-    return _rows(*(yield from _accumulated(stage, documents, values, lambda rows: id_keys(origins[rows]))))
+    return _rows(*(yield from _accumulated(stage, documents, values, completed, lambda rows: id_keys(origins[rows]))))
 
 
 def _rows(groups: Groups, fields: list[Accumulated]) -> Iterator[list[Any] | None]:
@@ -58,7 +62,11 @@ def _rows(groups: Groups, fields: list[Accumulated]) -> Iterator[list[Any] | Non
 
 
 def _accumulated(
-    stage: Grouping, documents: Column, values: Evaluator, id_keys: Callable[[Numbers], list[bytes]] | None
+    stage: Grouping,
+    documents: Column,
+    values: Evaluator,
+    completed: Completed,
+    id_keys: Callable[[Numbers], list[bytes]] | None,
 ) -> Steps[tuple[Groups, list[Accumulated]]]:
     ids = yield from values.of(stage.key, documents)
     if isinstance(stage, GroupStage):
@@ -70,7 +78,7 @@ def _accumulated(
         ids = yield from _buckets(stage, ids)
         key = yield from equal_key(ids, None)
     numbering = numbered(key, len(ids))
-    groups, fields = Groups(documents, numbering, ids.take(numbering.firsts), id_keys), []
+    groups, fields = Groups(documents, numbering, ids.take(numbering.firsts), id_keys, completed), []
     for field in stage.fields:
         yield
         fields.append((yield from accumulated(field, groups, values)))

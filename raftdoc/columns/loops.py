@@ -1,13 +1,16 @@
-"""`$map` and `$filter` over columns: the body runs over one row for each element, and reads the element as a field."""
+"""Loops over columns: the body runs over one row for each element, and reads the element as a field."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-BODIES: Final[Mapping[str, str]] = {"$map": "in", "$filter": "cond"}
+from raftdoc.query.expressions.fields_read import fields_read
+from raftdoc.query.values.numbers import is_number
+
+BODIES: Final[Mapping[str, str]] = {"$map": "in", "$filter": "cond", "$reduce": "in"}
 """The member of each loop that sees the element."""
-_BINDING: Final = frozenset({"$let", "$reduce", *BODIES})
+_BINDING: Final = frozenset({"$let", *BODIES})
 
 
 def variable_of(loop: Mapping[str, Any]) -> str:
@@ -30,17 +33,28 @@ def is_use_of(part: Any, variable: str) -> bool:
 
 
 def is_simple(name: str, loop: Mapping[str, Any]) -> bool:
-    """Return whether a loop has only one variable in its body, and runs to the end of its array."""
+    """Return whether a loop has only its own variables in its body, and runs to the end of its array.
+
+    A `$reduce` must begin with a number: each step would copy an array or a string that grows.
+    """
     parts = list(parts_of(loop[BODIES[name]]))
     binds = any(isinstance(part, dict) and not _BINDING.isdisjoint(part) for part in parts)
-    has_index = any(is_use_of(part, "$$IDX") for part in parts)
-    return loop.keys() <= {"input", "as", BODIES[name]} and loop.get("as") != "CURRENT" and not binds and not has_index
+    if binds or any(is_use_of(part, "$$IDX") for part in parts):
+        return False
+    if name == "$reduce":
+        return loop.keys() == {"input", "initialValue", "in"} and is_number(loop["initialValue"])
+    return loop.keys() <= {"input", "as", BODIES[name]} and loop.get("as") != "CURRENT"
 
 
-def with_field(spec: Any, variable: str, field: str) -> Any:
-    """Return an expression that reads a field instead of a variable."""
+def bound(body: Any, variable: str) -> tuple[Any, str]:
+    """Return an expression that reads a new field instead of a variable, and the name of that field."""
+    field = "_" * (1 + max(map(len, fields_read(body) or ()), default=0))
+    return _with_field(body, variable, field), field
+
+
+def _with_field(spec: Any, variable: str, field: str) -> Any:
     if isinstance(spec, list):
-        return [with_field(each, variable, field) for each in spec]
+        return [_with_field(each, variable, field) for each in spec]
     if isinstance(spec, dict):
-        return {name: each if name == "$literal" else with_field(each, variable, field) for name, each in spec.items()}
+        return {name: each if name == "$literal" else _with_field(each, variable, field) for name, each in spec.items()}
     return f"${field}{spec.removeprefix(variable)}" if is_use_of(spec, variable) else spec

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Any, Final
 
 from raftdoc.columns.loops import BODIES, is_simple, is_use_of, parts_of, variable_of
@@ -15,6 +16,7 @@ from raftdoc.query.expressions.scope import VARIES
 from raftdoc.query.filters import ast
 from raftdoc.query.projections.tree import Branch, Computed, Keep
 from raftdoc.query.sort import Sort
+from raftdoc.query.stages.accumulators import Field
 from raftdoc.query.stages.facet import Facet
 from raftdoc.query.stages.fields import Plan, Set
 from raftdoc.query.stages.group import Bucket, GroupStage
@@ -26,6 +28,11 @@ from raftdoc.query.stages.unwind import Unwind
 
 CLOSING: Final = (GroupStage, Bucket, Count, Facet)
 """Stages that build new documents. Later stages cannot read any other path of the collection."""
+KEEPING: Final = (Match, SortStage, Skip, Limit)
+"""Stages whose output consists of stored documents, if their input does."""
+OF_THE_TYPE: Final = frozenset({"$type", "$isNumber", "$isArray"})
+"""Operators whose result depends only on the type of their operand."""
+FACET_DOCUMENTS_MAX: Final = 5000
 PATHS_MAX: Final = 100
 DEPTH_MAX: Final = 16
 
@@ -34,7 +41,10 @@ DEPTH_MAX: Final = 16
 class Need:
     members: dict[str, Need] = field(default_factory=dict)
     is_whole: bool = False
-    """Whether an object is needed with all its members. If not, it has only `members`."""
+    """Whether an object is needed with all its members. If not, it has only `members`.
+
+    For documents: whether a stage fetches some of them. Their columns have only `members` all the same.
+    """
 
     def at(self, path: Path) -> Need:
         """Return the need below a path, after adding the path.
@@ -87,6 +97,20 @@ def until_closed(stages: Sequence[Stage]) -> Sequence[Stage]:
     raise Declined("the result has whole documents")
 
 
+def page_of(stages: Sequence[Stage]) -> Sequence[Stage]:
+    """Return the first stages of a pipeline in `$facet`, if they leave few stored documents, and nothing groups."""
+    if not any(isinstance(stage, CLOSING) for stage in stages):
+        for position, stage in enumerate(takewhile(lambda each: isinstance(each, KEEPING), stages)):
+            if isinstance(stage, Limit) and stage.count <= FACET_DOCUMENTS_MAX:
+                return stages[: position + 1]
+    return ()
+
+
+def takes_documents(field: Field) -> bool:
+    """Return whether an accumulator keeps a few whole documents of each group."""
+    return field.expression.spec == "$$ROOT" and (field.operator in ("$first", "$last") or field.ranking is not None)
+
+
 def need_of(stages: Sequence[Stage]) -> tuple[Need, dict[int, Need]]:
     """Return what stages read of their input, and what each `$lookup` reads of its collection, by position.
 
@@ -97,6 +121,8 @@ def need_of(stages: Sequence[Stage]) -> tuple[Need, dict[int, Need]]:
     """
     need, joined = Need(), {}
     for position, stage in reversed(list(enumerate(stages))):
+        if need.is_whole and not isinstance(stage, KEEPING):
+            raise Declined("a stage reads whole documents that an earlier one has changed")
         if isinstance(stage, Lookup):
             joined[position] = _add_lookup(need, stage)
         elif isinstance(stage, Project):
@@ -117,26 +143,33 @@ def _add_stage(need: Need, stage: Stage) -> None:
         case Set():
             _add_set(need, stage)
         case GroupStage() | Bucket():
-            add_expression(need, stage.key.spec)
-            for each in stage.fields:
-                add_expression(need, each.expression.spec)
-                if each.ranking is not None:
-                    add_sort(need, each.ranking.sort)
+            _add_grouping(need, stage)
         case Facet():
             for _, pipeline in stage.pipelines:
-                need.add(need_of(until_closed(pipeline.stages))[0])
+                page = page_of(pipeline.stages)
+                need.add(need_of(page or until_closed(pipeline.stages))[0]).is_whole |= bool(page)
         case Limit() | Skip() | Count():
             pass
         case _:
             raise Declined("a stage may read whole documents")
 
 
+def _add_grouping(need: Need, stage: GroupStage | Bucket) -> None:
+    add_expression(need, stage.key.spec)
+    for each in stage.fields:
+        if takes_documents(each):
+            need.is_whole = True
+        else:
+            add_expression(need, each.expression.spec)
+        if each.ranking is not None:
+            add_sort(need, each.ranking.sort)
+
+
 def _add_set(need: Need, stage: Set) -> None:
+    wanted = {name: need.members.pop(name, Need()) for name, member in stage.plan if isinstance(member, Expression)}
     for name, member in stage.plan:
-        if isinstance(member, Expression):
-            need.members.pop(name, None)
-    for expression in _expressions_of(stage.plan):
-        add_expression(need, expression.spec)
+        for expression in _expressions_of([(name, member)]):
+            add_expression(need, expression.spec, wanted.get(name))
 
 
 def _expressions_of(plan: Plan) -> Iterator[Expression]:
@@ -150,9 +183,10 @@ def _before_projection(after: Need, stage: Project) -> Need:
     if projection.mode == "include":
         kept = [name for name, member in projection.root.members.items() if isinstance(member, Keep | Branch)]
         need = Need({name: after.members[name] for name in kept if name in after.members})
-    for _, leaf in projection.root.leaves():
+    for path, leaf in projection.root.leaves():
         if isinstance(leaf, Computed):
-            add_expression(need, leaf.expression.spec)
+            is_new = projection.mode == "include" and len(path) == 1
+            add_expression(need, leaf.expression.spec, after.members.get(path[0], Need()) if is_new else None)
     return need
 
 
@@ -222,11 +256,14 @@ def _may_equal_objects(value: Any) -> bool:
     return bool(value) if type(value) is list else is_object(value)
 
 
-def add_expression(need: Need, spec: Any) -> None:
-    """Add what an expression reads. Raises Declined if that is not known."""
+def add_expression(need: Need, spec: Any, wanted: Need | None = None) -> None:
+    """Add what an expression reads, if all of its value is `wanted`, or a part. Raises Declined if that is unknown."""
     if spec is VARIES or fields_read(spec) is None:
         raise Declined("an expression reads whole documents, or depends on chance")
-    _add_operand(need, spec, Need(is_whole=True))
+    # Each stage that sets a field can double the paths.
+    if wanted is not None and wanted.path_count > PATHS_MAX:
+        raise Declined(f"the query reads more than {PATHS_MAX} fields")
+    _add_operand(need, spec, Need(is_whole=True) if wanted is None else wanted)
 
 
 def _add_operand(need: Need, spec: Any, wanted: Need) -> None:
@@ -234,18 +271,27 @@ def _add_operand(need: Need, spec: Any, wanted: Need) -> None:
     match spec:
         case {"$literal": _}:
             pass
-        case {"$size": [operand] | operand}:
-            _add_operand(need, operand, Need())
+        case {"$size": operand} | {"$type": operand} | {"$isNumber": operand} | {"$isArray": operand}:
+            _add_operand(need, _only(operand), Need())
+        case {"$first": operand} | {"$last": operand}:
+            _add_operand(need, _only(operand), wanted)
+        case {"$arrayElemAt": [array, position]}:
+            _add_operand(need, array, wanted)
+            _add_operand(need, position, Need(is_whole=True))
         case {"$ifNull": operands}:
             for operand in operands:
                 _add_operand(need, operand, wanted)
-        case {"$map": loop} | {"$filter": loop}:
+        case {"$map": loop} | {"$filter": loop} | {"$reduce": loop}:
             _add_loop(need, next(iter(spec)), loop, wanted)
         case dict() | list():
             for operand in spec.values() if isinstance(spec, dict) else spec:
                 _add_operand(need, operand, Need(is_whole=True))
         case _ if is_field_path(spec):
             need.at(path_of(spec)).add(wanted)
+
+
+def _only(operands: Any) -> Any:
+    return operands[0] if isinstance(operands, list) and len(operands) == 1 else operands
 
 
 def _add_loop(need: Need, name: str, loop: Any, wanted: Need) -> None:

@@ -18,7 +18,7 @@ from raftdoc.document.path import MISSING
 from raftdoc.query.values.collation import Collation, under
 from raftdoc.query.values.order import identity_key
 
-RANKS: Final = np.array([0, 1, 2, 2, 2, 3, 4, 5, 7, 8, 9, 9, 9, -1], np.int8)
+RANKS: Final = np.array([0, 1, 2, 2, 2, 3, 4, 5, 7, 8, 9, 9, 9, 2, -1], np.int8)
 """For each kind, the rank of its type in the order of values. That of OTHER is not known."""
 PIECE_ROWS: Final = 1 << 18
 """The rows of one call of numpy that holds the GIL: about a millisecond."""
@@ -69,6 +69,11 @@ def totals_by(numbers: Numbers, count: int, doubles: Numbers | None = None) -> N
         with np.errstate(over="ignore"):
             totals += np.bincount(numbers[piece], None if doubles is None else doubles[piece], count)
     return totals
+
+
+def order_by(numbers: Numbers, count: int) -> Numbers:
+    """Return the rows in the order of `count` numbers. Those with the same number keep their order."""
+    return np.argsort(numbers.astype(np.min_scalar_type(count)), kind="stable")
 
 
 def _by_table(small: Numbers, span: int) -> Numbering:
@@ -133,7 +138,7 @@ def each_different(column: Column, function: Callable[[Any], Any]) -> Steps[tupl
 
 def equal_key(column: Column, collation: Collation | None) -> Steps[list[Numbers]]:
     """Return a key that is equal exactly for equal values, such as 1 and 1.0. A missing value does not equal null."""
-    is_compound = column.has(Kind.ARRAY, Kind.OTHER) or (column.is_whole and column.has(Kind.OBJECT))
+    is_compound = column.has(Kind.ARRAY, Kind.DECIMAL, Kind.OTHER) or (column.is_whole and column.has(Kind.OBJECT))
     if is_compound or (collation is not None and column.has(Kind.TEXT)):
         return [(yield from _ordinary_key(column, collation))]
     ranks, data = None, _data_key(column)

@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 
 from raftdoc.columns.column import STRINGS, Column, Kind
 from raftdoc.columns.encoding import concatenated, member_of, null_for_missing
-from raftdoc.columns.numbering import RANKS, each_different
+from raftdoc.columns.numbering import RANKS, each_different, fold_at
 from raftdoc.columns.steps import Mask, Numbers, Steps
 from raftdoc.columns.texts import as_numpy, ranks_of
 from raftdoc.document.path import Path
@@ -34,6 +34,8 @@ COMPARISONS: Final[Mapping[str, tuple[Callable[[Any, Any], Any], str]]] = {
 }
 """For each comparison, its function for numbers and its name in Arrow."""
 _MANY_STRINGS: Final = 4096
+_FRACTIONS: Final = (Kind.DOUBLE, Kind.DECIMAL)
+"""With one of them, numbers are compared as doubles."""
 
 
 def beyond_doubles(column: Column) -> Mask:
@@ -53,10 +55,14 @@ def compared(op: str, left: Column, right: Column) -> tuple[Mask, Mask]:
     is_alike = left_ranks == right_ranks
     is_open = left.among(Kind.OTHER) | right.among(Kind.OTHER) | (left.among(Kind.OBJECT, Kind.ARRAY) & is_alike)
     holds = holds_for(left.data, right.data)
-    if left.has(Kind.DOUBLE) or right.has(Kind.DOUBLE):
-        has_double = left.among(Kind.DOUBLE) | right.among(Kind.DOUBLE)
-        holds = holds & ~has_double | holds_for(left.doubles(), right.doubles()) & has_double
-        is_open |= has_double & (beyond_doubles(left) | beyond_doubles(right))
+    if left.has(*_FRACTIONS) or right.has(*_FRACTIONS):
+        has_fraction, doubles = left.among(*_FRACTIONS) | right.among(*_FRACTIONS), (left.doubles(), right.doubles())
+        holds = holds & ~has_fraction | holds_for(*doubles) & has_fraction
+        is_open |= has_fraction & (beyond_doubles(left) | beyond_doubles(right))
+        if left.has(Kind.DECIMAL) or right.has(Kind.DECIMAL):
+            # A decimal may be above or below the double that is nearest to it.
+            are_unlike = left.among(*_FRACTIONS) & right.among(*_FRACTIONS) & (left.kinds != right.kinds)
+            is_open |= are_unlike & np.equal(*doubles)
     if left.has(*STRINGS) and (are_strings := left.among(*STRINGS) & is_alike).any():
         codes = left.where(are_strings).data
         if len(right) == 1:
@@ -73,23 +79,39 @@ def compared(op: str, left: Column, right: Column) -> tuple[Mask, Mask]:
 
 def not_plain(column: Column, *, is_collated: bool) -> Mask:
     mask = column.among(Kind.OTHER, Kind.OBJECT, Kind.ARRAY, *([Kind.TEXT] if is_collated else []))
-    return mask | beyond_doubles(column) if column.has(Kind.DOUBLE) else mask
+    if column.has(Kind.DOUBLE):
+        mask |= column.among(Kind.DECIMAL)
+    return mask | beyond_doubles(column) if column.has(*_FRACTIONS) else mask
 
 
 def plain_key(column: Column) -> list[Numbers]:
     """Return sort keys for plain values, the most significant first."""
     data = column.data
-    if column.has(Kind.DOUBLE):
+    if column.has(*_FRACTIONS):
         # The sum turns a negative zero into zero.
         bits = (column.doubles() + 0.0).view(np.int64)
         ordered = bits ^ (bits >> 63 & INTEGER_MAX)
         data = (
-            ordered if column.has_only(Kind.DOUBLE) else np.where(RANKS[column.kinds] == RANKS[Kind.INT], ordered, data)
+            ordered if column.has_only(*_FRACTIONS) else np.where(RANKS[column.kinds] == RANKS[Kind.INT], ordered, data)
         )
     if column.has(*STRINGS):
         data, are_strings = data.copy(), column.among(*STRINGS)
         data[are_strings] = column.texts.ranks(data[are_strings])
     return [data] if len({RANKS[kind] for kind in column.present}) <= 1 else [RANKS[column.kinds], data]
+
+
+def extreme_rows(column: Column, is_plain: Mask, numbers: Numbers, count: int, *, is_greatest: bool) -> Numbers:
+    """Return for each of `count` numbers its first row with the least or greatest plain value, or else the length."""
+    rows = np.flatnonzero(is_plain)
+    numbers, key = numbers[rows], plain_key(column.take(rows))
+    while key:
+        part, least = (~key[0] if is_greatest else key[0]).astype(np.int64, copy=False), np.full(count, INTEGER_MAX)
+        fold_at(np.minimum, least, numbers, part)
+        is_least = part == least[numbers]
+        rows, numbers, key = rows[is_least], numbers[is_least], [each[is_least] for each in key[1:]]
+    chosen = np.full(count, len(column))
+    fold_at(np.minimum, chosen, numbers, rows)
+    return chosen
 
 
 def through_objects(documents: Column, path: Path) -> tuple[Column, Mask]:

@@ -10,13 +10,14 @@ from typing import Final
 
 import numpy as np
 
+from raftdoc.columns.accumulators import Completed
 from raftdoc.columns.column import NULLISH, Column, Kind
 from raftdoc.columns.encoding import concatenated, encoded, member_of, patched, with_nulls
 from raftdoc.columns.expressions import Evaluator
 from raftdoc.columns.filters import matching
 from raftdoc.columns.groups import grouped
 from raftdoc.columns.joins import joined
-from raftdoc.columns.needs import CLOSING, Need, add_filter, need_of, until_closed
+from raftdoc.columns.needs import CLOSING, FACET_DOCUMENTS_MAX, Need, add_filter, need_of, page_of, until_closed
 from raftdoc.columns.order import sorted_rows, through_objects
 from raftdoc.columns.steps import GIVEN_UP, Declined, Steps
 from raftdoc.columns.store import ColumnStore
@@ -40,8 +41,8 @@ from raftdoc.query.stages.unwind import Unwind
 ROW_BYTES: Final = 32
 """The memory for a row that `$unwind` or `$lookup` makes, while later stages work on it."""
 FEW_ROWS: Final = 32
-"""The ordinary code is faster for so few groups."""
-FACET_DOCUMENTS_MAX: Final = 5000
+FEW_ELEMENTS: Final = 1000
+"""The ordinary code is faster for so few groups, unless their arrays have more elements."""
 NAMES: Final[Mapping[type, str]] = {
     Match: "$match",
     Set: "$set",
@@ -62,8 +63,10 @@ NAMES: Final[Mapping[type, str]] = {
 class Runner:
     """One run of a pipeline."""
 
-    def __init__(self, store: ColumnStore, context: Context) -> None:
+    def __init__(self, store: ColumnStore, context: Context, fetched: Completed) -> None:
+        """`fetched` takes documents that no stage has changed."""
         self._store = store
+        self._fetched = fetched
         self._context = context
         self._rows_max = store.bytes_max // ROW_BYTES
         self.values = Evaluator(context, store.bytes_max // 4)
@@ -78,7 +81,7 @@ class Runner:
     def run(self, stages: Sequence[Stage], documents: Column, joined: Mapping[int, Need]) -> Steps[Column]:
         """Return the output of as many stages as can run. `names` and `reason` then say how far they have come."""
         for position, stage in enumerate(stages):
-            if self.is_closed and len(documents) <= FEW_ROWS and not self._store.is_forced:
+            if self.is_closed and not self._store.is_forced and _are_few(documents):
                 self.reason = "few documents are left"
                 break
             yield
@@ -104,7 +107,7 @@ class Runner:
             case Count(name):
                 return Column.of_objects({name: encoded([len(documents)])}, 1) if len(documents) else documents
             case GroupStage() | Bucket():
-                return (yield from grouped(stage, documents, self.values))
+                return (yield from grouped(stage, documents, self.values, self._completed))
             case Facet() if not self.is_closed:
                 return (yield from self._faceted(stage, documents))
             case Unwind():
@@ -117,12 +120,19 @@ class Runner:
                 return (yield from self._looked_up(stage, documents, joined_need))
         raise Declined("the stage has no vectorised form here")
 
+    def _completed(self, documents: Column) -> Steps[Column]:
+        return documents if self.is_closed else (yield from self._fetched(documents))
+
     def _faceted(self, stage: Facet, documents: Column) -> Steps[Column]:
         members = {}
         for name, pipeline in stage.pipelines:
-            branch, found = Runner(self._store, self._context), list[Document]()
-            output = yield from branch.run(pipeline.stages, documents, need_of(until_closed(pipeline.stages))[1])
-            if not branch.is_closed:
+            branch, found = Runner(self._store, self._context, self._fetched), list[Document]()
+            page = page_of(pipeline.stages)
+            joined = need_of(page or until_closed(pipeline.stages))[1]
+            output = yield from branch.run(page or pipeline.stages, documents, joined)
+            if page and branch.reason is None:
+                output = yield from self._fetched(output)
+            elif not branch.is_closed:
                 raise Declined(branch.reason)
             rest = Pipeline(pipeline.stages[len(branch.names) :])
             for document in rest.run(documents_of(output), self._context):
@@ -212,6 +222,15 @@ class Runner:
         output = output if stage.unwind is None else self._unwound(stage.unwind, output)
         self.joined_count += int(arrays.lengths().sum())
         return output
+
+
+def _are_few(documents: Column) -> bool:
+    if len(documents) > FEW_ROWS:
+        return False
+    return (
+        sum([int(each.lengths().sum()) for each in documents.members().values() if each.has(Kind.ARRAY)])
+        <= FEW_ELEMENTS
+    )
 
 
 def reason_of(error: Exception) -> str:

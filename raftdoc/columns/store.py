@@ -32,6 +32,8 @@ BUILDS_MAX: Final = 2
 REFUSED_QUERIES: Final = 64
 """After columns did not fit, this number of queries for the same paths do not try again."""
 REFUSALS_MAX: Final = 64
+DOUBLINGS_MAX: Final = 6
+"""Each eviction doubles the price of a column, this number of times at most."""
 ROW_BYTES: Final = 9
 
 
@@ -73,40 +75,37 @@ class ColumnStore:
             Declined: the ordinary way costs less, or the columns do not fit.
         """
         view = reader.columns()
-        self._check(view, need, cost, reader.document_count)
-        view.ask_for_notes(reader.document_count)
-        yield from budget.leave_loop()
-        try:
-            held = yield from self._current(view, reader, need, budget)
-        except TooLarge:
-            refusals = view.kept.refusals if len(view.kept.refusals) < REFUSALS_MAX else {}
-            view.kept.refusals = {**refusals, repr(need): REFUSED_QUERIES}
-            raise
-        finally:
-            self._drop_outdated(view, reader.document_count)
+        self._check(need, reader.document_count)
+        with refusing(view.kept, repr(need)):
+            if not self.is_forced and not self.is_worth(view, need, cost, reader.document_count):
+                raise NotKept("the plan costs less than building the columns")
+            view.ask_for_notes(reader.document_count)
+            yield from budget.leave_loop()
+            try:
+                held = yield from self._current(view, reader, need, budget)
+            finally:
+                self._drop_outdated(view, reader.document_count)
         ids = next(iter(held.values())).ids
         assert len(ids) == reader.document_count, (len(ids), reader.document_count)
         return Table(ids, {name: _narrowed(held[name].column, below) for name, below in need.members.items()})
 
-    def _check(self, view: ColumnsView, need: Need, cost: float, document_count: int) -> None:
-        kept = view.kept
+    def _check(self, need: Need, document_count: int) -> None:
         if not 0 < need.path_count <= PATHS_MAX:
             raise Declined(f"the query reads no field, or more than {PATHS_MAX}")
         if need.path_count * ROW_BYTES * document_count > self.bytes_max:
             raise too_large(self.bytes_max)
-        if kept.refusals and kept.refusals.get(key := repr(need), 0) > 0:
-            kept.refusals[key] -= 1
-            raise NotKept("the columns were too large for an earlier query")
-        if not self.is_forced and not self.is_worth(view, need, cost, document_count):
-            raise NotKept("the plan costs less than building the columns")
 
     def is_worth(self, view: ColumnsView, need: Need, cost: float, document_count: int) -> bool:
         """Return whether to use columns. They are built once queries without them have cost as much as the build."""
         if cost * COST_SHARE < document_count:
             return False
         usable = _usable(view, need, document_count)
-        lags = [view.lag(each.mark) or 0 for each in usable.values()]
-        price = max(lags) if len(usable) == len(need.members) else document_count / BUILD_SHARE
+        if len(usable) == len(need.members):
+            price: float = max([view.lag(each.mark) or 0 for each in usable.values()])
+        else:
+            # A build is faster than a scan. Against an index, it only pays if the columns stay.
+            doublings = max([view.kept.evictions.get(name, 0) for name in need.members]) if cost < document_count else 0
+            price = document_count / BUILD_SHARE * 2**doublings
         if cost < price:
             view.kept.missed_cost += cost
             if view.kept.missed_cost < price:
@@ -146,6 +145,8 @@ class ColumnStore:
     ) -> Steps[dict[str, Held]]:
         """Return the usable columns at the snapshot, and build the missing ones from it."""
         held: dict[str, Held] = {}
+        for name in usable:
+            view.kept.evictions.pop(name, None)
         for mark in dict.fromkeys([each.mark for each in usable.values()]):
             same = {name: each for name, each in usable.items() if each.mark is mark}
             held |= yield from self._advanced(view, reader, same, mark)
@@ -204,6 +205,22 @@ class ColumnStore:
             seen.add(id(each.ids))
             if byte_count > self.bytes_max:
                 kept.held = {other: held for other, held in kept.held.items() if other != name}
+                if len(kept.evictions) >= PATHS_MAX:
+                    kept.evictions.clear()
+                kept.evictions[name] = min(kept.evictions.get(name, 0) + 1, DOUBLINGS_MAX)
+
+
+@contextmanager
+def refusing(kept: KeptColumns, key: str) -> Iterator[None]:
+    """Guard an attempt to build columns. If they are too large, the next attempts with that key raise NotKept."""
+    if (left := kept.refusals.get(key, 0)) > 0:
+        kept.refusals[key] = left - 1
+        raise NotKept("the columns were too large for an earlier query")
+    try:
+        yield
+    except TooLarge:
+        kept.refusals = {**(kept.refusals if len(kept.refusals) < REFUSALS_MAX else {}), key: REFUSED_QUERIES}
+        raise
 
 
 def _held(need: Need, table: Table, name: str, mark: Mark, lost_count: int = 0) -> Held:

@@ -13,9 +13,11 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from raftdoc.columns.column import INTEGERS, NUMBERS, Column, Kind
+from raftdoc.columns.column import INTEGERS, NUMBERS, POWERS_OF_TEN, Column, Kind
+from raftdoc.columns.decimals import COEFFICIENT_STOP, decimals, parts_of
 from raftdoc.columns.encoding import integers, numbers, with_nulls
 from raftdoc.columns.numbering import fold_at, totals_by
+from raftdoc.columns.operations import Partial, with_known
 from raftdoc.columns.order import EXACT_MAX, beyond_doubles
 from raftdoc.columns.steps import Mask, Numbers
 from raftdoc.tags import LONG_TAG
@@ -34,19 +36,35 @@ class Sums(NamedTuple):
     high: Numbers
     """With `low`, the sum of all numbers of a group that has a double."""
     low: Numbers
+    coefficients: Numbers
+    """With `scales`, the sum of the decimals. The other fields do not have them, except `counts`."""
+    scales: Numbers
+    """-1: the group has no decimal."""
 
-    def totals(self) -> Column:
-        return numbers(integers(self.whole, self.is_long), self.high + self.low, self.is_double)
+    def totals(self) -> Partial:
+        """Return the sums. Open groups need their `partials`."""
+        has_decimal = self.scales >= 0
+        known = numbers(integers(self.whole, self.is_long), self.high + self.low, self.is_double), has_decimal
+        if not has_decimal.any():
+            return known
+        scales = self.scales * has_decimal
+        others = self.whole.astype(np.float64) * POWERS_OF_TEN[scales]
+        results, is_short = decimals(self.coefficients + others, scales)
+        return with_known(
+            known, results, has_decimal & is_short & ~self.is_double & (np.abs(others) < COEFFICIENT_STOP)
+        )
 
-    def means(self) -> Column:
+    def means(self) -> Partial:
         totals = np.where(self.is_double, self.high + self.low, self.whole.astype(np.float64))
-        return with_nulls(Column.of_kind(Kind.DOUBLE, totals / np.maximum(self.counts, 1)), self.counts == 0)
+        means = Column.of_kind(Kind.DOUBLE, totals / np.maximum(self.counts, 1))
+        return with_nulls(means, self.counts == 0), self.scales >= 0
 
     def partials(self, groups: slice) -> Iterator[list[Any]]:
         """Yield the `Total.partial` of some groups."""
-        for count, whole, is_long, is_double, high, low in zip(*[each[groups].tolist() for each in self], strict=True):
-            digits = str(0 if is_double else whole)
-            yield [count, {LONG_TAG: digits} if is_long else digits, is_double, high, low, None]
+        for sums in zip(*[each[groups].tolist() for each in self], strict=True):
+            count, whole, is_long, is_double, high, low, coefficient, scale = sums
+            digits, exact = str(0 if is_double else whole), None if scale < 0 else f"{coefficient}E-{scale}"
+            yield [count, {LONG_TAG: digits} if is_long else digits, is_double, high, low, exact]
 
 
 def _any_in(groups: Numbers, mask: Mask, count: int) -> Mask:
@@ -54,12 +72,27 @@ def _any_in(groups: Numbers, mask: Mask, count: int) -> Mask:
 
 
 def sums_of(column: Column, groups: Numbers, count: int) -> Sums | None:
-    """Return the sums of the plain numbers of `count` groups, given the group of each row. None: one may overflow."""
+    """Return the sums of `count` groups, given the group of each row. None: one may overflow. OTHER is left out."""
+    sums = _without_decimals(column, groups, count)
+    if sums is None or not column.has(Kind.DECIMAL):
+        return sums
+    is_decimal = column.among(Kind.DECIMAL)
+    (coefficients, scales), groups = parts_of(column.where(is_decimal)), groups[is_decimal]
+    totals, widest = np.zeros(count, np.int64), np.full(count, -1)
+    fold_at(np.maximum, widest, groups, scales)
+    factors = POWERS_OF_TEN[widest[groups] - scales]
+    if totals_by(groups, count, np.abs(coefficients.astype(np.float64)) * factors).max() >= WHOLE_SUM_MAX:
+        return None
+    fold_at(np.add, totals, groups, coefficients * factors)
+    return sums._replace(counts=sums.counts + totals_by(groups, count), coefficients=totals, scales=widest)
+
+
+def _without_decimals(column: Column, groups: Numbers, count: int) -> Sums | None:
     if not column.has_only(*NUMBERS):
         is_number = column.among(*NUMBERS)
         column, groups = column.where(is_number), groups[is_number]
     counts, whole, zeros = totals_by(groups, count), np.zeros(count, np.int64), np.zeros(count)
-    is_long = _any_in(groups, column.among(Kind.LONG), count)
+    is_long, no_decimals = _any_in(groups, column.among(Kind.LONG), count), (np.zeros_like(whole), np.full(count, -1))
     if column.has(*INTEGERS):
         terms = column.data * column.among(*INTEGERS) if column.has(Kind.DOUBLE) else column.data
         bound = max(int(terms.max()), -int(terms.min())) * int(counts.max())
@@ -67,7 +100,7 @@ def sums_of(column: Column, groups: Numbers, count: int) -> Sums | None:
             return None
         fold_at(np.add, whole, groups, terms)
     if not column.has(Kind.DOUBLE):
-        return Sums(counts, whole, is_long, np.zeros(count, bool), zeros, zeros)
+        return Sums(counts, whole, is_long, np.zeros(count, bool), zeros, zeros, *no_decimals)
     doubles = column.doubles()
     bounds = totals_by(groups, count, np.abs(doubles))
     if bounds.max() > DOUBLE_SUM_MAX or beyond_doubles(column).any():
@@ -76,4 +109,4 @@ def sums_of(column: Column, groups: Numbers, count: int) -> Sums | None:
     highs = (doubles + shifts) - shifts
     is_double = counts > 0 if column.has_only(Kind.DOUBLE) else _any_in(groups, column.among(Kind.DOUBLE), count)
     high, low = totals_by(groups, count, highs), totals_by(groups, count, doubles - highs)
-    return Sums(counts, whole, is_long, is_double, high, low)
+    return Sums(counts, whole, is_long, is_double, high, low, *no_decimals)

@@ -89,10 +89,14 @@ class Texts:
         positions = np.where(is_late, len(early) + np.cumsum(is_late), np.cumsum(~is_late)) - 1
         return pa.concat_arrays([early, late]).take(positions)
 
+    def bytes_at(self, codes: Numbers) -> int:
+        """Return the size of what `at` would return."""
+        lengths = np.concatenate([as_numpy(pc.binary_length(piece)) for piece in self._pieces()])
+        return int(lengths[codes].sum())
+
     def is_much_at(self, codes: Numbers) -> bool:
         """Return whether `at` would take much more memory than all strings do: many rows can share a long one."""
-        lengths = np.concatenate([as_numpy(pc.binary_length(piece)) for piece in self._pieces()])
-        return bool(lengths[codes].sum() > self.byte_count + REPEATED_BYTES_MAX)
+        return self.bytes_at(codes) > self.byte_count + REPEATED_BYTES_MAX
 
     def used_by(self, codes: Numbers) -> tuple[Strings, Numbers]:
         """Return the strings of some codes, each code once, and the position of each code among them."""

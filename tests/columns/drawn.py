@@ -8,6 +8,7 @@ from __future__ import annotations
 from random import Random
 
 ISO = ["2024-03-31T00:59:59Z", "2024-03-31T01:00:00Z", "2024-10-27T00:30:00.250Z", "2024-10-27T01:30:00.000Z"]
+DECIMALS = ["1", "2.5", "2.50", "-0.5", "0.00", "2.675", "999999999999999", "0.000001", "0.1234567890123", "-7", "0"]
 TYPES = {
     "int": [0, 1, 2, 3, -1, 7, 100, 2**31 - 1, -(2**31)],
     "long": [{"$numberLong": "1"}, {"$numberLong": "-3"}, 2**31, 2**53 + 1, 2**62, 2**63 - 1, -(2**63)],
@@ -16,9 +17,10 @@ TYPES = {
     "odd": [
         {"$numberDouble": "NaN"},
         {"$numberDouble": "-Infinity"},
-        {"$numberDecimal": "1"},
-        {"$numberDecimal": "2.5"},
+        *[{"$numberDecimal": text} for text in ["1E+1", "-0.0", "0.0000001", "2.500000000000000000000000000000001"]],
     ],
+    "decimal": [{"$numberDecimal": text} for text in [*DECIMALS, *DECIMALS[:6]]],
+    "spelled": [*ISO, "2024-02-30T00:00:00Z", "1969-01-01T00:00:00Z", "-0", "2.675", "07", "1e3", "a b  c", "É b"],
     "text": ["", "a", "A", "ab", "b", "é", "a\n", "a\0b", "1", "\U0001f600", "\uffff"],
     "bool": [True, False],
     "null": [None],
@@ -30,7 +32,7 @@ TYPES = {
         *[{"$date": {"$numberLong": ms}} for ms in ["1711846800000", "-1", "1729992600000", "1704063600000"]],
     ],
     "rare date": [{"$date": "2024-03-31T03:00:00+02:00"}, {"$date": {"$numberLong": str(2**63 - 1)}}],
-    "id": [{"$oid": "65" + digit * 22} for digit in "0aA9"],
+    "id": [{"$oid": "65" + digit * 22} for digit in "0aA9"] + [{"$oid": "f" * 24}],
     "other": [
         {"$minKey": 1},
         {"$maxKey": 1},
@@ -49,6 +51,8 @@ class Drawn(Random):
         super().__init__(seed)
         self._types = {}
         self._mixed = self.choice([0, 0.3, 0.8])
+        self._favourites = FAVOURITES | self.choice([{}, {"m": ["decimal"]}, {"n": ["int", "decimal"]}])
+        self._favourites |= self.choice([{}, {}, {"t": ["text", "spelled"], "d": ["date", "id"]}])
 
     def some(self, draw, least, most):
         return [draw() for _ in range(self.randint(least, most))]
@@ -60,7 +64,7 @@ class Drawn(Random):
 
     def value(self, path):
         if path not in self._types:
-            usual = ["object"] if path == "l[]" else FAVOURITES.get(path.rpartition(".")[2])
+            usual = ["object"] if path == "l[]" else self._favourites.get(path.rpartition(".")[2])
             usual = ["array"] if path == "v" else usual or [self.choice(ALL)]
             others = self.sample(ALL, self.randint(1, 3)) if self.random() < self._mixed else []
             self._types[path] = usual * 3 + others
@@ -85,7 +89,7 @@ class Drawn(Random):
     def constant(self):
         if self.random() < 0.08:
             return self.choice([[], [1], {}, {"n": 1}, [[]]])
-        return self.choice(TYPES[self.choice(["int", "int", "double", "text", "date", "null", *TYPES])])
+        return self.choice(TYPES[self.choice(["int", "int", "double", "decimal", "text", "date", "null", *TYPES])])
 
     def path(self):
         return self.choice(PATHS)
@@ -120,15 +124,57 @@ class Drawn(Random):
 
     def number(self, depth):
         if not depth or self.random() < 0.4:
-            return self.choice(["$n", "$n", "$m", "$m", "$o.n", 2, 0.5, {"$numberLong": "3"}, None, self.field()])
+            constants = {"$numberLong": "3"}, {"$numberDecimal": "-0.10"}
+            return self.choice(["$n", "$n", "$m", "$m", "$o.n", 2, 0.5, *constants, None, self.field()])
         return self.one(
             lambda: {self.choice(["$add", "$multiply"]): self.some(lambda: self.number(depth - 1), 1, 3)},
             lambda: {self.choice(["$subtract", "$divide", "$mod"]): [self.number(depth - 1), self.number(depth - 1)]},
-            lambda: {self.choice(["$floor", "$ceil", "$abs", "$toDouble", "$round"]): self.number(depth - 1)},
-            lambda: {self.choice(["$sum", "$avg", "$max"]): self.choice(["$l.n", "$v", "$x", ["$n", "$m"]])},
+            lambda: {self.choice(["$floor", "$ceil", "$abs", "$trunc", "$round"]): self.number(depth - 1)},
+            lambda: {self.choice(["$sum", "$avg", "$max", "$min"]): self.one(self.array, lambda: ["$n", "$m"])},
+            self.converted,
+            self.reduced,
             lambda: {"$size": self.one(lambda: self.choice(["$l", "$l.x", {"$ifNull": ["$v", "$l", []]}]), self.loop)},
             lambda: {"$round": [self.number(depth - 1), self.choice([1, 2, -1, "$n"])]},
             lambda: {"$sum": self.loop()},
+        )
+
+    def array(self):
+        return self.choice(["$l", "$l.n", "$l.n", "$l.t", "$v", "$v", "$x", [["$n", "$m", "$x"]]])
+
+    def converted(self):
+        value, to = self.choice(["$n", "$m", "$t", "$d", "$x", "$x"]), self.choice(["double", "int", "long", "date"])
+        otherwise = {"onError": self.choice([None, "no", "$t"]), **self.choice([{}, {"onNull": 0}])}
+        return self.choice(
+            [
+                *[{"$convert": {"input": value, "to": to, **otherwise}}] * 3,
+                {f"$to{to.title()}": value},
+                {"$dateFromString": {"dateString": "$t", **otherwise}},
+            ]
+        )
+
+    def reduced(self):
+        element = self.choice(["$$this.n", "$$this.n", "$$this", {"$multiply": ["$$this.n", "$m"]}])
+        body = self.choice([{"$add": ["$$value", element]}, {"$max": ["$$value", element]}, ["$$value", element], "$x"])
+        return {"$reduce": {"input": self.choice(["$l", "$l", "$v", "$l.x", "$none"]), "initialValue": 0, "in": body}}
+
+    def of_array(self):
+        array = self.one(self.array, self.loop, lambda: {"$split": ["$t", self.choice(["b", " ", "0", "$t"])]})
+        operands = array if isinstance(array, list) else [array]
+        return self.choice(
+            [
+                {self.choice(["$first", "$last"]): operands},
+                {"$arrayElemAt": [*operands, self.choice([0, 1, -1, -3, 1.0, "$n"])]},
+                {"$in": [self.choice(["$n", "$t", "$x", {"$literal": self.constant()}]), *operands]},
+            ]
+        )
+
+    def of_text(self):
+        text, part = self.choice(["$t", "$t", "$t", "$x"]), [self.choice([0, 1, 5]), self.choice([0, 1, 10, -1, "$n"])]
+        return self.choice(
+            [
+                {self.choice(["$toLower", "$toUpper", "$strLenCP", "$strLenBytes"]): text},
+                {self.choice(["$substr", "$substrCP"]): [text, *part]},
+            ]
         )
 
     def loop(self):
@@ -149,6 +195,7 @@ class Drawn(Random):
             lambda: {"$dateTrunc": {**date, **unit, "binSize": self.choice([1, 2, 7.0])}},
             lambda: {"$dateDiff": {"startDate": self.choice(TYPES["date"]), "endDate": "$d", **unit, **zone}},
             lambda: {"$subtract": ["$d", self.choice([*TYPES["date"], "$x", 1])]},
+            lambda: {self.choice(["$add", "$subtract"]): self.sample(["$d", self.choice(["$n", "$m", 750, 1e3])], 2)},
         )
 
     def expression(self, depth=2):
@@ -159,15 +206,16 @@ class Drawn(Random):
             return self.one(self.field, self.field, lambda: {"$literal": self.constant()})
         return self.one(
             *[self.field, lambda: self.number(depth)] * 3,
-            self.of_date,
-            self.of_date,
+            *[self.of_date, self.of_array] * 2,
+            self.of_text,
+            self.converted,
             *[lambda: {self.choice(COMPARISONS): [inner(), inner()]}] * 2,
             lambda: {"$cond": [inner(), inner(), self.choice([inner(), "$$REMOVE"])]},
             lambda: {
                 "$switch": {"branches": self.some(lambda: {"case": inner(), "then": inner()}, 1, 2), "default": 0}
             },
             lambda: {self.choice(["$and", "$or", "$ifNull"]): self.some(inner, 2, 3)},
-            lambda: {self.choice(["$not", "$type", "$isArray", "$toUpper"]): [inner()]},
+            lambda: {self.choice(["$not", "$type", "$isArray", "$isNumber", "$toUpper"]): [inner()]},
             lambda: {name: inner() for name in self.sample("ntx", self.randint(1, 2))},
             lambda: {"$arrayElemAt": [[inner(), inner()], self.choice([0, -1, 2])]},
             self.loop,
@@ -179,14 +227,22 @@ class Drawn(Random):
     def sort(self):
         return {path: self.choice([1, -1]) for path in self.some(self.path, 1, 3)}
 
+    def output(self):
+        return self.choice([self.field(), self.field(), "$$ROOT"])
+
+    def percentile(self):
+        members = {"input": self.choice(["$m", "$n", "$x"]), "method": self.choice(["approximate", "continuous"])}
+        return self.choice([{"$median": members}, {"$percentile": {**members, "p": [0, 0.3, 0.95, 1]}}])
+
     def accumulator(self):
         return self.one(
             *[lambda: {self.choice(["$sum", "$avg"]): self.one(self.field, lambda: self.number(1))}] * 3,
             *[lambda: {self.choice(["$min", "$max", "$first", "$last"]): self.expression(1)}] * 3,
-            lambda: self.choice([{"$sum": 1}, {"$count": {}}, {"$median": {"input": "$m", "method": "approximate"}}]),
+            lambda: self.choice([{"$sum": 1}, {"$count": {}}, {"$first": "$$ROOT"}, {"$last": "$$ROOT"}]),
+            self.percentile,
             lambda: {self.choice(["$push", "$addToSet"]): self.expression(1)},
             lambda: {self.choice(["$stdDevPop", "$stdDevSamp"]): self.choice(["$n", "$m"])},
-            lambda: {self.choice(["$topN", "$bottomN"]): {"n": 2, "sortBy": self.sort(), "output": self.field()}},
+            lambda: {self.choice(["$topN", "$bottomN"]): {"n": 2, "sortBy": self.sort(), "output": self.output()}},
             lambda: {"$lastN": {"n": 2, "input": self.field()}},
         )
 
@@ -202,10 +258,12 @@ class Drawn(Random):
                 "$bucket": {"groupBy": self.field(), "boundaries": boundaries, "default": None, "output": self.fields()}
             },
             lambda: {"$count": "n"},
-            lambda: {
-                "$facet": {name: [*self.stages(), {"$group": {"_id": self.field(), **self.fields()}}] for name in "lv"}
-            },
+            lambda: {"$facet": {name: [*self.stages(), *self.end_of_facet()] for name in "lv"}},
         )
+
+    def end_of_facet(self):
+        page = [{"$skip": self.randrange(3)}, {"$limit": 3}, *self.choice([[], self.stages()])]
+        return self.choice([page, *[[{"$group": {"_id": self.field(), **self.fields()}}]] * 2])
 
     def stages(self):
         unwound = {
@@ -221,10 +279,11 @@ class Drawn(Random):
             lambda: [
                 {"$project": {"n": 1, "t": 1, self.choice(["o", "o.n", "l.n", "x.n"]): 1, "m": self.expression()}}
             ],
+            lambda: [{self.choice(["$set", "$project"]): {"o": self.one(self.of_array, lambda: {"$first": "$l"})}}],
             lambda: [{"$unset": self.choice(["n", "o.n", "l.t"])}],
             lambda: [{"$sort": self.sort()}],
             lambda: [{"$sort": self.sort()}, {"$skip": self.randrange(3)}, {"$limit": self.randint(1, 6)}],
-            lambda: [{"$lookup": join}, *self.choice([[], [{"$unwind": "$l"}]])],
+            lambda: [{"$lookup": join}, *self.choice([[], [{"$unwind": "$l"}], [{"$set": {"o": {"$last": "$l"}}}]])],
         )
 
     def pipeline(self):

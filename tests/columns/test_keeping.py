@@ -9,8 +9,9 @@ import orjson
 import pyarrow as pa
 import pytest
 
-from raftdoc.columns import extraction
+from raftdoc.columns import accumulators, extraction
 from raftdoc.columns.engine import ColumnEngine
+from raftdoc.columns.expressions import Evaluator
 from raftdoc.document import id_key
 from raftdoc.limits import MIB
 from raftdoc.query.context import Budget, Context
@@ -307,6 +308,22 @@ class TestWhenColumnsPay:
             assert (answer.documents, use.stages) == ([b'{"_id":null,"k":599}'], ("$match", "$group"))
             assert answer.stats == stats
 
+    def test_a_range_whose_columns_do_not_fit_is_not_read_twice_by_the_next_report(self, database, monkeypatch):
+        monkeypatch.setattr(extraction, "CHUNK_ROWS", 1)
+        columns = ColumnEngine(1000, documents_min=5000)
+        body = {"pipeline": [{"$match": {"n": {"$lt": 600}}}, {"$group": {"_id": None, "k": {"$max": "$k"}}}]}
+        reasons = [ask(database, "aggregate", body, columns)[1].reason for _ in range(2)]
+        assert ["earlier query" in reason for reason in reasons] == [False, True]
+
+    def test_columns_that_evict_each_other_are_built_ever_more_rarely_for_an_index(self, database):
+        columns, builds = ColumnEngine(180_000, documents_min=5000), []
+        for _ in range(8):
+            ask(database, "count", {"filter": {"k": 1, "other": None}}, columns)
+            ask(database, "count", {"filter": {"n": {"$lt": 1200}, "_id": {"$mod": [2, 1]}}}, columns)
+            builds.append("_id" in now(database).columns().kept.held)
+        assert builds[0]
+        assert 1 < sum(builds) <= 4
+
     def test_a_scan_that_soon_has_its_documents_makes_no_columns(self, database, columns):
         assert ask(database, "find", {"filter": {"k": {"$gt": 5}}, "limit": 1000}, columns)[1] is None
 
@@ -317,6 +334,25 @@ class TestWhenColumnsPay:
 
     def test_a_small_collection_gets_no_columns(self, columns):
         assert ask(filled(1000), "aggregate", SUM, columns)[1] is None
+
+
+@pytest.mark.parametrize(
+    "stages",
+    [
+        [{"$group": {"_id": {"$substr": [{"$toLower": "$t"}, 0, 1]}, "n": {"$sum": {"$multiply": ["$money", "$n"]}}}}],
+        [{"$group": {"_id": {"$in": [1, "$l"]}, "n": {"$push": {"$first": "$l"}}, "m": {"$addToSet": "$t"}}}],
+        [{"$group": {"_id": None, "n": {"$median": {"input": {"$toDouble": "$money"}, "method": "approximate"}}}}],
+        [{"$sort": {"money": -1}}, {"$group": {"_id": "$t", "n": {"$first": "$$ROOT"}}}],
+        [{"$facet": {"page": [{"$sort": {"n": -1}}, {"$limit": 2}], "all": [{"$count": "n"}]}}],
+    ],
+)
+def test_a_usual_report_needs_no_ordinary_code_for_its_values(stages, monkeypatch):
+    database = filled(4, lambda n: {"n": n, "t": f"T{n % 2}", "l": [n, 1], "money": {"$numberDecimal": f"{n}.50"}})
+    monkeypatch.delattr(Evaluator, "_ordinary")
+    monkeypatch.delattr(accumulators, "_folded")
+    answer, use = ask(database, "aggregate", {"pipeline": stages}, forced())
+    assert (len(use.stages), use.reason) == (len(stages), None)
+    assert answer.documents == ask(database, "aggregate", {"pipeline": stages}, None)[0].documents
 
 
 def test_explain_names_the_stages_on_columns_and_why_the_next_one_is_not():

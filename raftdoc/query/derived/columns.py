@@ -39,6 +39,8 @@ class KeptColumns:
     """The total cost of the queries that columns could have served, since columns were last used."""
     refusals: dict[str, int] = field(default_factory=dict)
     """Paths whose columns did not fit, and how many more queries do not try them."""
+    evictions: dict[str, int] = field(default_factory=dict)
+    """How often the column of a member was evicted since a query last found it there."""
 
 
 class ColumnNotes(NamedTuple):

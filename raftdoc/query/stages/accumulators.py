@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, TypeAlias
 
 from raftdoc.deferred import NamedTuple
@@ -49,6 +49,13 @@ class Ranking(NamedTuple):
     is_bottom: bool
 
 
+class Shares(NamedTuple):
+    """Which values of a group `$percentile` and `$median` return."""
+
+    shares: Sequence[float]
+    is_continuous: bool
+
+
 class Field(NamedTuple):
     """One accumulated field of a stage."""
 
@@ -65,6 +72,7 @@ class Field(NamedTuple):
     """Whether it grows, but counts what it keeps: its inputs are not measured."""
     operator: str = ""
     ranking: Ranking | None = None
+    shares: Shares | None = None
 
 
 _SIMPLE: Final[Mapping[str, tuple[Callable[[str], Accumulator], bool]]] = {
@@ -239,7 +247,7 @@ def _parse_percentile(name: str, operator: str, operand: Value, scope: Scope, po
     def make(_group: Value, _context: Context, _room: Room) -> Accumulator:
         return Percentile(shares, method, is_single=is_single)
 
-    return Field(name, expression, make, grows=True, holds_numbers=True)
+    return Field(name, expression, make, grows=True, holds_numbers=True, shares=Shares(shares, method == "continuous"))
 
 
 def _fixed(spec: Value, scope: Scope, pointer: str) -> Value:

@@ -1,0 +1,55 @@
+"""Short decimals, such as amounts of money. Each is a *coefficient* divided by ten to the power of its *scale*.
+
+A coefficient has at most 15 digits, so a double holds it exactly. Different decimals are nearest to different doubles.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+
+from raftdoc.columns.column import INTEGERS, POWERS_OF_TEN, SCALE_BITS, SCALE_MAX, Column, Kind
+from raftdoc.columns.steps import Mask, Numbers
+
+COEFFICIENT_STOP: Final = 1e15
+
+
+def parts_of(column: Column) -> tuple[Numbers, Numbers]:
+    """Return the coefficient and the scale of each decimal or integer."""
+    is_decimal = column.among(Kind.DECIMAL)
+    return np.where(is_decimal, column.data >> SCALE_BITS, column.data), (column.data & SCALE_MAX) * is_decimal
+
+
+def decimals(coefficients: Numbers, scales: Numbers) -> tuple[Column, Mask]:
+    """Return decimals, and the rows in which they are short."""
+    is_short = (np.abs(coefficients) < COEFFICIENT_STOP) & (scales <= SCALE_MAX)
+    data = np.where(is_short, coefficients, 0).astype(np.int64) << SCALE_BITS | scales * is_short
+    return Column.of_kind(Kind.DECIMAL, data), is_short
+
+
+def folded(operation: np.ufunc, operands: Sequence[Column]) -> tuple[Column, Mask]:
+    """Return the sums, differences or products of decimals and integers, and the rows in which they are known."""
+    has_decimal, is_known = np.zeros(len(operands[0]), bool), np.ones(len(operands[0]), bool)
+    for each in operands:
+        has_decimal |= each.among(Kind.DECIMAL)
+        is_known &= each.among(Kind.DECIMAL, *INTEGERS)
+    first, scales = parts_of(operands[0])
+    results, has_negative = first.astype(np.float64), first < 0
+    for each in operands[1:]:
+        coefficients, own_scales = parts_of(each)
+        terms, has_negative = coefficients.astype(np.float64), has_negative | (coefficients < 0)
+        if operation is np.multiply:
+            scales = scales + own_scales
+        else:
+            common = np.maximum(scales, own_scales)
+            results, terms = results * POWERS_OF_TEN[common - scales], terms * POWERS_OF_TEN[common - own_scales]
+            scales = common
+        is_known &= (np.abs(results) < COEFFICIENT_STOP) & (np.abs(terms) < COEFFICIENT_STOP)
+        results = operation(results, terms) * is_known
+    if operation is np.multiply:
+        # This zero may be negative.
+        is_known &= (results != 0) | ~has_negative
+    column, is_short = decimals(results, scales)
+    return column, has_decimal & is_known & is_short
