@@ -16,14 +16,16 @@ from random import Random
 from raftdoc.cluster.descriptions import JoiningNode
 from raftdoc.cluster.factory import RaftTuning
 from raftdoc.cluster.releases import Release
+from raftdoc.columns.installed import installed_columns
 from raftdoc.database.assembly import Assembly
 from raftdoc.database.database import Database
 from raftdoc.database.dependencies import NodeSettings, Platform
 from raftdoc.database.files.garbage_collector import ChunkCollector
+from raftdoc.database.reads.columns import ColumnsLoader
 from raftdoc.errors import NodeRemoved
 from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, GroupId, NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN, LEVELS
-from raftdoc.limits import LOG_BYTES_MAX, MIB, NS_PER_MS, QUIESCE_AFTER_MS
+from raftdoc.limits import COLUMN_DOCUMENTS_MIN, LOG_BYTES_MAX, MIB, NS_PER_MS, QUIESCE_AFTER_MS
 from raftdoc.node.clock import Clock, SystemClock
 from raftdoc.node.log_writer import Ticket
 from raftdoc.node.node import Node
@@ -138,6 +140,8 @@ class Member:
 
     segments: Path | None = None
     """The folder of its derived indexes. None: it has no libraries for them."""
+    has_columns: bool = False
+    """Whether every read that can use columns does, once they are loaded."""
     quiesce_after_ms: int = QUIESCE_AFTER_MS
     is_full: bool = False
     memory_samples: Iterator[int] = field(default_factory=lambda: repeat(MIB))
@@ -161,6 +165,7 @@ class World:
         old_level: int = LEVEL_MIN,
         late: Collection[str] = (),
         segments: Path | None = None,
+        has_columns: bool = False,
         quiesce_after_ms: int = QUIESCE_AFTER_MS,
     ) -> None:
         """`late`: those of the first nodes that a test starts itself. `segments`: a folder for derived indexes."""
@@ -169,6 +174,7 @@ class World:
         self.members = {id: Member(id, Random(id), is_old=id in old, old_level=old_level) for id in self.ids}
         for member in self.members.values():
             member.segments = segments and segments / member.id
+            member.has_columns = has_columns
             member.quiesce_after_ms = quiesce_after_ms
         self.founders = list(self.ids)
         self.processes: dict[NodeId, Process] = {}
@@ -183,6 +189,8 @@ class World:
             if id not in self._late:
                 await self.start(id)
         await self.until("all are ready", lambda: all(not p.database.readiness() for p in self.processes.values()))
+        loaders = [process.columns for id, process in self.processes.items() if self.members[id].has_columns]
+        await self.until("columns are loaded", lambda: all(loader.columns is not None for loader in loaders))
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -354,6 +362,7 @@ class Process:
             release=own,
             segments=None if member.segments is None else SegmentStore(member.segments),
             libraries={} if member.segments is None else installed_libraries(),
+            columns=installed_columns() if member.has_columns else None,
         )
         settings = NodeSettings(
             cluster_id=CLUSTER,
@@ -368,6 +377,7 @@ class Process:
             ),
             flush_bytes=flush_bytes,
             memory_bytes_max=MEMORY_BYTES_MAX,
+            column_documents_min=0 if member.has_columns else COLUMN_DOCUMENTS_MIN,
         )
         self._assembly = Assembly(platform, settings)
         self.node = self._assembly.node
@@ -377,6 +387,7 @@ class Process:
         self.snapshots = self._assembly.snapshots
         self.database = self._assembly.database
         self.file_keeper = next(one for one in self._assembly.workers if isinstance(one, ChunkCollector))
+        self.columns = next(one for one in self._assembly.workers if isinstance(one, ColumnsLoader))
         self._fatal = member.fatal
         self._assembly.host_groups()
         if CATALOG_GROUP not in self.node.replicas:

@@ -75,7 +75,7 @@ class Queries:
         spill: SpillStore,
         columns: ColumnsLoader,
     ) -> None:
-        self._columns = columns
+        self.columns = columns
         self.spill = spill
         self.earlier_states = EarlierStates(node)
         self._breaker = breaker
@@ -127,7 +127,7 @@ class Queries:
         # The time is as good a seed as any: what is drawn has to be even, not secret.
         context = Context(now=now, seed=started_ns, held=[])
         spill = context.budget.spill = Spill(self.spill)
-        context.budget.columns = self._columns.columns
+        context.budget.columns = self.columns.columns
         try:
             context.reader = reader if caller is None else PermittedDocuments(reader, request, database)
             request.work, context.budget.joined_reads = context.budget, request.joined_reads

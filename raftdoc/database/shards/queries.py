@@ -541,6 +541,7 @@ class ShardedQueries:
         async def work(group: GroupId, reader: DatabaseReader, shard: int, terms: Terms) -> ShareAnswer:
             with self._queries.spilling() as spill:
                 context = Context(budget=_budget(shared, spill, is_on_loop=is_on_loop), gathered=gathered)
+                context.budget.columns = self._queries.columns.columns
                 documents = reader.collection(collection, row_filter, taken_for=distribution)
                 if documents.has_collation and lacks_collation(*shared.value[:2]):
                     raise DefaultCollation.of(collection)

@@ -1,0 +1,43 @@
+"""Reports on columns are right during a split and after it."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from tests.database.derived.test_text_search import ask
+from tests.database.resharding.shop import Shop
+from tests.database.world import World
+
+pytestmark = [pytest.mark.asyncio, pytest.mark.extended]
+
+REPORT = [
+    {"$match": {"n": {"$gte": 0}}},
+    {"$group": {"_id": None, "count": {"$sum": 1}, "sum": {"$sum": "$n"}, "last": {"$last": "$$ROOT"}}},
+]
+
+
+async def test_a_report_has_each_document_once_whichever_shards_had_columns_before() -> None:
+    async with World(4, has_columns=True) as world:
+        shop = Shop(world)
+        model = dict.fromkeys(await shop.create(1, 60), 0)
+
+        async def write_and_check() -> None:
+            number = sum(model.values()) + 1
+            for id in (f"o{number % 60:04d}", f"o{len(model):04d}"):
+                await shop.put(id, n=(n := model.get(id, 0) + 1))
+                model[id] = n
+            last = {"_id": max(model), "n": model[max(model)]}
+            answer = await ask(world, "n1", "aggregate", {"pipeline": REPORT}, "orders")
+            assert answer == [{"_id": None, "count": len(model), "sum": sum(model.values()), "last": last}]
+
+        for parts in (3, 2, 4):
+            await write_and_check()
+            async with asyncio.TaskGroup() as tasks:
+                splitting = tasks.create_task(shop.split(parts))
+                while not splitting.done():
+                    await write_and_check()
+                    await asyncio.sleep(0.05)
+            await write_and_check()
+            assert sum(process.columns.byte_count() for process in world.processes.values())
