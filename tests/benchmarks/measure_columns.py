@@ -1,9 +1,11 @@
 """Measure what columns cost the other work of a node:
 
-    python -m tests.benchmarks.measure_columns [--documents 100000] [--writes 2000] [--seconds 5]
+    python -m tests.benchmarks.measure_columns [--documents 100000] [--writes 2000] [--seconds 5] [--only budget]
 
 One node takes the shop of `shop_suite`. The figures are the processor time of a write with and without columns, as the
 median of five interleaved runs, and the p99 of small reads beside first and repeated reports. It needs Linux.
+The last rows are for columns that do not fit: the processor time of each report over two smaller shops in turn,
+divided by that on a node without columns.
 `compare_mongodb --only '^report'` measures the reports themselves.
 """
 
@@ -12,19 +14,26 @@ from __future__ import annotations
 import argparse
 import statistics
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
+from itertools import product
 from pathlib import Path
 from random import Random
 from typing import Any
 
 from pymongo import MongoClient
 
-from raftdoc.testing import LocalCluster
 from tests.benchmarks import shop_suite
+from tests.benchmarks.machine import Machine
+from tests.benchmarks.systems import OneNode
 
 RUNS = 5
-REPORTS = [ask for name, ask in shop_suite.ROWS.items() if name.startswith("report:")]
+REPORTS = {name: ask for name, ask in shop_suite.ROWS.items() if name.startswith("report:")}
+BUDGETS = {"no column fits": 12, "some reports fit, and evict each other": 45, "one shop fits": 330}
+"""In bytes for each order of one shop."""
+SMALLER = 10
+ROUNDS = 5
 
 
 def cpu_us(pid: int) -> float:
@@ -55,35 +64,72 @@ def waits_ms(database: Any, work: Callable[[], object]) -> str:
 def report(database: Any, seconds: float) -> None:
     """Run all reports, and again until the time is over."""
     until = time.monotonic() + seconds
-    while [ask(database) for ask in REPORTS] and time.monotonic() < until:
+    while [ask(database) for ask in REPORTS.values()] and time.monotonic() < until:
         database.orders.update_one({"_id": 0}, {"$inc": {"total": 1}})
 
 
+def measure_beside(machine: Machine, arguments: argparse.Namespace) -> None:
+    node, data = OneNode(machine), shop_suite.collections(arguments.documents)
+    database = machine.enter_context(MongoClient(node.mongo_uri)).shop
+    for name, documents in (data | {"plain": data["orders"]}).items():
+        database[name].insert_many(documents)
+    del data, documents
+    print("small reads beside the first reports:", waits_ms(database, lambda: report(database, 0)))
+    print("small reads beside repeated reports: ", waits_ms(database, lambda: report(database, arguments.seconds)))
+    runs: dict[str, list[float]] = {"plain": [], "orders": []}
+    for _ in range(RUNS):
+        # A report keeps the columns of `orders` alive.
+        report(database, 0)
+        for name, times in runs.items():
+            times.append(write_us(database[name], node.process_id, arguments.documents, arguments.writes))
+    plain, noted = map(statistics.median, runs.values())
+    print(f"a write: {plain:.0f} us without columns, {noted:.0f} us with them: {noted / plain - 1:+.1%}")
+
+
+def two_shops(machine: Machine, count: int, bytes_max: int) -> Callable[[Callable[[Any], Any]], float]:
+    """Start a node, and return what measures the microseconds of a report over each of its shops."""
+    node, data = OneNode(machine, column_bytes_max=bytes_max), shop_suite.collections(count)
+    client = machine.enter_context(MongoClient(node.mongo_uri))
+    for database in (client.first, client.second):
+        for name, documents in data.items():
+            database[name].insert_many(documents)
+        for name, fields in shop_suite.INDEXES:
+            database[name].create_index(fields)
+
+    def report_us(ask: Callable[[Any], Any]) -> float:
+        started = cpu_us(node.process_id)
+        ask(client.first)
+        ask(client.second)
+        return cpu_us(node.process_id) - started
+
+    return report_us
+
+
+def measure_budgets(machine: Machine, arguments: argparse.Namespace) -> None:
+    count = arguments.documents // SMALLER
+    nodes = {budget: two_shops(machine, count, budget * count) for budget in (0, *BUDGETS.values())}
+    runs: dict[tuple[int, str], list[float]] = defaultdict(list)
+    for _, (name, ask), (budget, report_us) in product(range(ROUNDS), REPORTS.items(), nodes.items()):
+        runs[budget, name].append(report_us(ask))
+    for title, budget in BUDGETS.items():
+        factors = {name: statistics.median(runs[budget, name]) / statistics.median(runs[0, name]) for name in REPORTS}
+        worst = max(factors, key=factors.__getitem__)
+        print(f"{title}: {statistics.geometric_mean(factors.values()):.2f}, at worst {factors[worst]:.2f} ({worst})")
+
+
 def main() -> None:
+    measures = {"beside": measure_beside, "budget": measure_budgets}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--documents", type=int, default=100_000)
     parser.add_argument("--writes", type=int, default=2000, help="in each run")
     parser.add_argument("--seconds", type=float, default=5, help="of repeated reports")
-    parser.add_argument("--port", type=int, default=27117)
+    parser.add_argument("--only", choices=measures)
+    parser.add_argument("--port", type=int, default=27117, help="nodes take free ports from this one on")
     arguments = parser.parse_args()
-    with (
-        LocalCluster(1, settings={"mongo": f"127.0.0.1:{arguments.port}"}) as cluster,
-        MongoClient("127.0.0.1", arguments.port) as client,
-    ):
-        database, pid, data = client.shop, cluster.pid("n1"), shop_suite.collections(arguments.documents)
-        for name, documents in (data | {"plain": data["orders"]}).items():
-            database[name].insert_many(documents)
-        del data, documents
-        print("small reads beside the first reports:", waits_ms(database, lambda: report(database, 0)))
-        print("small reads beside repeated reports: ", waits_ms(database, lambda: report(database, arguments.seconds)))
-        runs: dict[str, list[float]] = {"plain": [], "orders": []}
-        for _ in range(RUNS):
-            # A report keeps the columns of `orders` alive.
-            report(database, 0)
-            for name, times in runs.items():
-                times.append(write_us(database[name], pid, arguments.documents, arguments.writes))
-        plain, noted = map(statistics.median, runs.values())
-        print(f"a write: {plain:.0f} us without columns, {noted:.0f} us with them: {noted / plain - 1:+.1%}")
+    for name, measure in measures.items():
+        if arguments.only in (None, name):
+            with Machine(arguments.port) as machine:
+                measure(machine, arguments)
 
 
 if __name__ == "__main__":

@@ -1,10 +1,11 @@
-"""The systems that are compared: three nodes each, of which two have every write on disk before it is acknowledged."""
+"""The systems that are compared: mostly three nodes, of which two have a write on disk before it is acknowledged."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import os
+import secrets
 import shutil
 import signal
 import sys
@@ -42,6 +43,19 @@ class Raftdoc:
     def command(self, name: str, *flags: object) -> str:
         """Return what a command of this checkout's `raftdoc` prints."""
         return output_of([sys.executable, "-m", "raftdoc", name, "--url", self.urls[0], *flags], **self._options)
+
+
+class OneNode:
+    """A cluster of one node, with its gateway. `settings` are those of `raftdoc serve`."""
+
+    def __init__(self, machine: Machine, **settings: object) -> None:
+        http, peer, mongo = (f"{LOOPBACK}:{machine.port()}" for _ in range(3))
+        settings |= {"node": "n1", "cluster_id": "one", "secret": secrets.token_hex(16), "data": machine.folder()}
+        settings |= {"http": http, "peer": peer, "peers": f"n1={peer}", "mongo": mongo}
+        flags = [f"--{name.replace('_', '-')}={value}" for name, value in settings.items()]
+        self.process_id = machine.start([sys.executable, "-m", "raftdoc", "serve", *flags], signal.SIGTERM, cwd=ROOT)
+        self.mongo_uri = f"mongodb://{mongo}"
+        machine.wait_until("raftdoc is ready", lambda: is_ready(f"http://{http}"))
 
 
 class MongoDB:
