@@ -1,4 +1,4 @@
-"""Conversions over columns, by the rules of `query.expressions.conversions`. They leave null to the ordinary code."""
+"""Conversions over columns, by the rules of `query.expressions.convert`. They leave null to the ordinary code."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import numpy as np
@@ -115,6 +115,7 @@ class Evaluator:
             members = {}
             for name, member in spec.items():
                 members[name] = yield from self._value(member, documents)
+            self._check_size(members.values())
             return Column.of_objects(members, len(documents))
         column = yield from self._operator(name, spec[name], documents)
         return (yield from self._ordinary(spec, documents)) if column is None else column
@@ -131,7 +132,18 @@ class Evaluator:
         columns = []
         for spec in specs:
             columns.append((yield from self._value(spec, documents)))
+        self._check_size(columns)
         return columns
+
+    def _check_size(self, columns: Iterable[Column]) -> None:
+        """Raise Declined if values are too large to be combined. Each stage could double an array or an object."""
+        nested = [each for each in columns if each.elements is not None or each.names]
+        if len(nested) > 1 and sum([each.byte_count for each in nested]) > self.bytes_max:
+            raise Declined("the values of an expression need too much memory")
+
+    def _merged(self, parts: Sequence[Part]) -> Column:
+        self._check_size([column for _, column in parts])
+        return merged(parts)
 
     def _operator(self, name: str, operand: Any, documents: Column) -> Steps[Column | None]:
         """Return the results of an operator. None: it has no vectorised form."""
@@ -246,7 +258,7 @@ class Evaluator:
             if not default:
                 raise Declined("no branch of a $switch holds")
             parts.append((left, (yield from self._value(default[0], documents))))
-        return merged(parts)
+        return self._merged(parts)
 
     def _first_not_null(self, specs: Sequence[Any], documents: Column) -> Steps[Column]:
         left, parts = np.arange(len(documents)), list[Part]()
@@ -255,7 +267,7 @@ class Evaluator:
             is_null = column.among(*NULLISH)
             parts.append((left[~is_null], column.where(~is_null)))
             left, documents = left[is_null], documents.where(is_null)
-        return merged([*parts, (left, (yield from self._value(specs[-1], documents)))])
+        return self._merged([*parts, (left, (yield from self._value(specs[-1], documents)))])
 
     def _decided(self, specs: Sequence[Any], documents: Column, *, by: bool) -> Steps[Column]:
         """Return `by` where any operand has this truth value, and its opposite elsewhere."""

@@ -355,6 +355,15 @@ def test_a_usual_report_needs_no_ordinary_code_for_its_values(stages, monkeypatc
     assert answer.documents == ask(database, "aggregate", {"pipeline": stages}, None)[0].documents
 
 
+@pytest.mark.parametrize(
+    "twice", [["$n", "$n"], {"$ifNull": [{"x": "$n", "y": "$n"}, 0]}, {"$cond": [{"$eq": ["$_id", 0]}, "$n", "$n"]}]
+)
+def test_stages_that_each_double_a_column_stay_within_the_budget(twice):
+    body = {"pipeline": [*[{"$set": {"n": twice}}] * 8, {"$count": "n"}]}
+    answer, use = ask(filled(4, lambda number: {"n": [1] * 5}), "aggregate", body, forced(bytes_max=20_000))
+    assert (answer.documents, use.reason) == ([b'{"n":4}'], "the values of an expression need too much memory")
+
+
 def test_explain_names_the_stages_on_columns_and_why_the_next_one_is_not():
     pipeline = [{"$match": {"n": 1}}, {"$unwind": "$n"}, {"$set": {"a.b": "$n"}}, {"$sortByCount": "$a"}]
     answer, _ = ask(filled(3), "explain", {"pipeline": pipeline}, forced())
