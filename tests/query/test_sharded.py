@@ -116,6 +116,13 @@ def test_of_equal_strings_that_of_the_lowest_id_is_the_different_value(indexes: 
     assert ask(pair.many, "distinct", body).members == {"values": [f"{n}é" for n in range(5)]}
 
 
+def test_a_sparse_index_has_all_different_values_under_a_collation() -> None:
+    index = {"name": "sparse", "fields": {"a": 1}, "sparse": True}
+    pair = Pair([{"_id": 1, "a": "x"}, {"_id": 2, "a": "X"}, {"_id": 3}], [index])
+    body = {"field": "a", "hint": "sparse", "collation": {"locale": "en", "strength": 1}}
+    assert pair.check("distinct", body) == told({"values": ["x"]})
+
+
 _operands = st.sampled_from(["$a", "$b", "$a.b", 1, None, {"$ifNull": ["$c", 2.5]}, {"$add": ["$a", 1]}])
 _keys = st.sampled_from([None, "$a", "$b", "$a.b", {"x": "$a"}, {"x": "$a", "y": "$b"}])
 _accumulated = st.one_of(

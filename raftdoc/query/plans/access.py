@@ -351,7 +351,7 @@ class AccessPaths:
 
     def _values_field(self, fields: tuple[Field, ...]) -> int | None:
         """Return the field whose keys are the different values that the request asks for."""
-        if not self._requirements.is_distinct or self._collation is not None:
+        if not self._requirements.is_distinct or self._requirements.needs_origins or self._collation is not None:
             return None
         for position, field in enumerate(fields):
             if (field.path,) != self._requirements.paths:

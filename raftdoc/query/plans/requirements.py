@@ -31,3 +31,5 @@ class PlanRequirements(NamedTuple):
     """It has the values of the variables in `$expr`."""
     has_text_ids: bool = True
     """Whether an id may have a string. Then the order of the ids is not their order under a collation."""
+    needs_origins: bool = False
+    """Whether the different values must come with the ids of all their documents."""

@@ -63,16 +63,21 @@ def collect(
     values: DistinctValues, query: Selection, path: Path, reader: DocumentReader, context: Context
 ) -> Generator[None, None, tuple[Plan, Counters]]:
     """Add the values at a path, and return how they were read. Raises as `distinct` does."""
-    is_plain = not values.is_collated
     wanted = PlanRequirements(
-        query.filter, paths=(path,), hint=query.hint, is_ordered=False, is_distinct=is_plain, context=context
+        query.filter,
+        paths=(path,),
+        hint=query.hint,
+        is_ordered=False,
+        is_distinct=True,
+        context=context,
+        needs_origins=values.is_collated,
     )
     plans = plans_for(query, reader, wanted)
     counters = Counters(documents_max=query.documents_max, budget=context.budget)
     if plans.chosen.values_field is not None:
         yield from _add_entries(values, plans.chosen, path, reader, counters)
     elif (
-        is_plain
+        not values.is_collated
         and (scan := scan_for(plans, query, reader, context, counters)) is not None
         and (batches := (yield from scan.columns.values(scan, path))) is not None
     ):
