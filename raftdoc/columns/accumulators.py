@@ -66,6 +66,8 @@ def accumulated(field: Field, groups: Groups, values: Evaluator) -> Steps[Accumu
             return _deviation(column, groups, is_sample=field.operator == "$stdDevSamp")
         case "$median" | "$percentile" if not column.has(Kind.OTHER):
             assert field.shares is not None, field.name
+            if not values.fits_arrays(count, len(field.shares.shares)):
+                raise Declined(f"the results of {field.operator} need too much memory")
             ordered = Ordered.of(column, numbers, count)
             if (results := ordered.percentiles(field.shares, is_single=field.operator == "$median")) is not None:
                 return Accumulated(results, ordered.partials)

@@ -100,5 +100,7 @@ OPERATIONS: Final[Mapping[str, Operation]] = {
     "$max": partial(_extreme, is_greatest=True),
     "$in": _contained,
 }
+FOLDING: Final = frozenset({"$sum", "$avg", "$min", "$max"})
+"""They put several operands into an array."""
 COMPARING: Final = frozenset({"$min", "$max", "$in"})
 """A collation changes their results."""

@@ -44,6 +44,8 @@ OF_OPERANDS: Final = frozenset(
 """Operators whose result depends only on the values of a list of operands. Those are computed first."""
 BRANCHES_MAX: Final = 64
 """With more branches, the ordinary code is faster: it looks them up in an index."""
+ELEMENT_BYTES: Final = 9
+"""The kind and the data of one element of an array."""
 RESULT_BYTES: Final = 1 * MIB
 """The bytes of strings that may wait to become a column."""
 
@@ -101,6 +103,10 @@ class Evaluator:
         add_expression(Need(), expression.spec)
         return Evaluator(self.context, self.bytes_max, expression.collation)._value(expression.spec, documents)
 
+    def fits_arrays(self, count: int, length: int) -> bool:
+        """Return whether `arrays.arrays_of` may make this number of arrays of one length."""
+        return length == 1 or count * length * ELEMENT_BYTES <= self.bytes_max
+
     def _value(self, spec: Any, documents: Column) -> Steps[Column]:
         if not len(documents):
             return Column.filled(Kind.MISSING, 0)
@@ -110,6 +116,8 @@ class Evaluator:
             return encoded([self._constant(spec)]).repeated(len(documents))
         yield
         if isinstance(spec, list):
+            if not self.fits_arrays(len(documents), len(spec)):
+                return (yield from self._ordinary(spec, documents))
             return arrays.arrays_of((yield from self._values(spec, documents)))
         if not is_operator_name(name := next(iter(spec))):
             members = {}
@@ -225,6 +233,8 @@ class Evaluator:
 
     def _vectorised(self, name: str, operands: list[Column], count: int) -> Partial:
         if self._collation is not None and (name in COMPARISONS or name in arrays.COMPARING):
+            return all_open(count)
+        if name in arrays.FOLDING and not self.fits_arrays(count, len(operands)):
             return all_open(count)
         if name in COMPARISONS:
             holds, is_open = compared(name, *operands)

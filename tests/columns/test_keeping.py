@@ -364,6 +364,29 @@ def test_stages_that_each_double_a_column_stay_within_the_budget(twice):
     assert (answer.documents, use.reason) == ([b'{"n":4}'], "the values of an expression need too much memory")
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "stage",
+    [
+        {"$set": {"n": ["$n"] * 64}},
+        {"$set": {"n": {"$max": ["$n"] * 64}}},
+        {"$set": {"n": {"$sum": ["$n"] * 64}}},
+        {"$group": {"_id": "$_id", "n": {"$percentile": {"input": "$n", "p": [0.5] * 64, "method": "approximate"}}}},
+    ],
+)
+def test_many_operands_for_each_row_stay_within_the_budget(stage):
+    database, columns = filled(5000), forced(bytes_max=MIB)
+    ask(database, "aggregate", {"pipeline": [{"$group": {"_id": "$_id", "n": {"$sum": "$n"}}}]}, columns)
+    tracemalloc.start()
+    try:
+        answer = ask(database, "aggregate", {"pipeline": [stage, {"$sortByCount": {"$type": "$n"}}]}, columns)[0]
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert [orjson.loads(each)["count"] for each in answer.documents] == [5000]
+    assert peak < 4 * MIB
+
+
 def test_explain_names_the_stages_on_columns_and_why_the_next_one_is_not():
     pipeline = [{"$match": {"n": 1}}, {"$unwind": "$n"}, {"$set": {"a.b": "$n"}}, {"$sortByCount": "$a"}]
     answer, _ = ask(filled(3), "explain", {"pipeline": pipeline}, forced())
