@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from pymongo.errors import OperationFailure
 
+from raftdoc.database.rpcs import COLLECTION
 from tests.database.world import World
 
 CREATE = {"create": "orders"}
@@ -191,9 +192,9 @@ async def test_a_schema_that_was_set_is_not_denied_if_its_collection_is_renamed_
         return await read(*arguments)
 
     await client.shop.command(CREATE)
-    reads = world.database("n1")._reads
-    read = reads.collection
-    monkeypatch.setattr(reads, "collection", rename_and_read)
+    handlers = world.database("n1").components.dispatcher._here
+    read = handlers[COLLECTION.name]
+    monkeypatch.setitem(handlers, COLLECTION.name, rename_and_read)
     await client.shop.command("collMod", "orders", validator=WITH_RULES["validator"])
     assert (await client.shop.old.options())["validator"] == WITH_RULES["validator"]
 
