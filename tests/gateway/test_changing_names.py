@@ -48,19 +48,10 @@ async def own(request: Any, world: World) -> AsyncIterator[AsyncClient]:
 def rename_during(world: World, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     """Return a function that gives databases other names during one query. The first query has the number 1."""
     database = world.database("n1")
-    run_query, query_at_once, begun_count = database.run_as_given, database.query_at_once, 0
-
-    def run_at_once(number: int, *arguments: Any, **options: Any) -> Any:
-        nonlocal begun_count
-        # No rename can come between the steps of such a query.
-        found = None if begun_count + 1 == number else query_at_once(*arguments, **options)
-        begun_count += found is not None
-        return found
+    run_query, numbers = database.run_as_given, count(1)
 
     async def run(number: int, renames: list[tuple[str, str]], *arguments: Any, **options: Any) -> Any:
-        nonlocal begun_count
-        begun_count += 1
-        due = renames if begun_count == number else []
+        due = renames if next(numbers) == number else []
         for name, to in due:
             await database.rename_database(world.request(), name, to)
         try:
@@ -69,11 +60,7 @@ def rename_during(world: World, monkeypatch: pytest.MonkeyPatch) -> Callable[...
             for name, to in reversed(due):
                 await database.rename_database(world.request(), to, name)
 
-    def rename(number: int, renames: list[tuple[str, str]]) -> None:
-        monkeypatch.setattr(database, "query_at_once", partial(run_at_once, number))
-        monkeypatch.setattr(database, "run_as_given", partial(run, number, renames))
-
-    return rename
+    return lambda number, renames: monkeypatch.setattr(database, "run_as_given", partial(run, number, renames))
 
 
 @pytest.mark.parametrize(("method", "argument"), [("get", "ada"), ("count_documents", {})])

@@ -644,8 +644,7 @@ class Queries:
         paging: Paging | None = None,
     ) -> Reply | Later | None:
         """Answer a query without a task, or begin it. None: nothing was done, and it needs `_run`."""
-        is_of_transaction = b"prefer" in call.fields and _PREFERS_READ_SET.search(call.header(b"prefer"))
-        if is_of_transaction or request.at or request.body.get("max_docs_examined") is not None:
+        if _is_of_transaction(call) or request.at or request.body.get("max_docs_examined") is not None:
             return None
         asked = PreparedRead.of(request, work)
         answer = self._database.query_at_once(
@@ -670,7 +669,7 @@ class Queries:
             detail = f"you may read some documents of {collection} only, and max_docs_examined would tell of the others"
             raise AccessDenied(detail)
         asked, call.request.at = PreparedRead.of(request, work), request.at
-        is_of_transaction = _PREFERS_READ_SET.search(call.header(b"prefer")) is not None
+        is_of_transaction = _is_of_transaction(call)
         is_first = request.cursor is None and call.read_set is None
         # A snapshot does not change, so it has no read set.
         tells_read_set = is_of_transaction and is_first and request.kind in WITH_READ_SET and not request.at
@@ -756,6 +755,10 @@ class Queries:
         asked = encode_json(deciding)
         digest = hashlib.sha256(asked + (pending or b""))
         return checked_database(database), checked_collection(collection), digest.hexdigest()
+
+
+def _is_of_transaction(call: Call) -> bool:
+    return _PREFERS_READ_SET.search(call.header(b"prefer")) is not None
 
 
 def _knows_costs(call: Call) -> bool:
