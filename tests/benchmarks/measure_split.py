@@ -1,7 +1,7 @@
 """Split a database of one group on three nodes while clients write, on this machine:
 
     python -m tests.benchmarks.measure_split [--documents 1000000] [--parts 4] [--writers 16]
-    python -m tests.benchmarks.measure_split --documents 10000 --parts 8 --joining 3 --rate 20 --picture splitting.svg
+    python -m tests.benchmarks.measure_split --documents 100000 --parts 8 --joining 3 --rate 150 --picture FILE.svg
 
 Printed are the writers' rates before, during and after the split, and their longest write. Each write increases a
 counter, and in the end the sum has to be the number of writes. With `--joining`, nodes are added before the split.
