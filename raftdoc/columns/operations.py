@@ -24,6 +24,10 @@ def all_open(count: int) -> Partial:
     return Column.filled(Kind.MISSING, count), np.ones(count, bool)
 
 
+def all_known(results: Column) -> Partial:
+    return results, np.zeros(len(results), bool)
+
+
 def with_known(partial: Partial, results: Column, is_known: Mask) -> Partial:
     """Return results with others in some rows. Neither may have strings, objects or arrays."""
     column, is_open = partial

@@ -11,18 +11,16 @@ import pyarrow.compute as pc
 
 from raftdoc.columns.column import REPEATED_ELEMENTS_MAX, Column, Kind
 from raftdoc.columns.encoding import integers, of_texts
-from raftdoc.columns.operations import Operation, Partial, all_open, constant_of, of_strings
+from raftdoc.columns.operations import Operation, Partial, all_known, all_open, constant_of, of_strings
 from raftdoc.columns.texts import Strings, as_numpy
 
 
 def _changed(change: Callable[[Strings], Any], operands: Sequence[Column]) -> Partial:
-    return of_strings(operands[0], Kind.TEXT, lambda each: (of_texts(change(each)), np.zeros(len(each), bool)))
+    return of_strings(operands[0], Kind.TEXT, lambda each: all_known(of_texts(change(each))))
 
 
 def _length(measure: Callable[[Strings], Any], operands: Sequence[Column]) -> Partial:
-    return of_strings(
-        operands[0], Kind.TEXT, lambda each: (integers(as_numpy(measure(each))), np.zeros(len(each), bool))
-    )
+    return of_strings(operands[0], Kind.TEXT, lambda each: all_known(integers(as_numpy(measure(each)))))
 
 
 def _substring(operands: Sequence[Column], *, counts_bytes: bool) -> Partial:
@@ -49,7 +47,7 @@ def _split(operands: Sequence[Column]) -> Partial:
             return all_open(len(strings))
         parts = pc.split_pattern(strings, separator)
         lengths = as_numpy(pc.list_value_length(parts)).astype(np.int64)
-        return Column.of_arrays(of_texts(parts.flatten()), lengths), np.zeros(len(strings), bool)
+        return all_known(Column.of_arrays(of_texts(parts.flatten()), lengths))
 
     return of_strings(operands[0], Kind.TEXT, split)
 
