@@ -168,7 +168,7 @@ class ColumnStore:
     def _advanced(
         self, view: ColumnsView, reader: DocumentReader, held: Mapping[str, Held], mark: Mark
     ) -> Steps[Mapping[str, Held]]:
-        """Return columns of one mark at the snapshot. There are none if apply has just stopped noting ids."""
+        """Return columns of one mark at the snapshot. The result is empty if apply has just stopped noting ids."""
         if not (delta := view.delta(mark)):
             return {} if delta is None else held
         before = Table(next(iter(held.values())).ids, {name: each.column for name, each in held.items()})

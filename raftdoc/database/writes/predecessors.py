@@ -69,7 +69,7 @@ class Predecessors:
         return record is not None and bool(self._layouts_of(record, key))
 
     async def run(self, request: Request, database: str, act: Callable[[Earlier | None], Awaitable[T]]) -> T:
-        """Return the result of a write. `act` gets the records of an earlier attempt, or None if there are none.
+        """Return the result of a write. `act` gets the records of an earlier attempt, or None without one.
 
         Raises:
             Resharded: a split came between the lookup and the write. `Placements.in_newest` begins again.
