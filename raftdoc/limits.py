@@ -208,7 +208,10 @@ TTL_S_MAX: Final = (1 << 31) - 1
 INDEX_STEP_DOCUMENTS_MAX: Final = 400
 INDEX_STEP_BYTES_MAX: Final = 128 * KIB
 """One step of an index build is applied without yielding, and takes about 3 ms."""
-INDEX_STEPS_IN_FLIGHT_MAX: Final = 8
+INDEX_LONG_STEP_DOCUMENTS_MAX: Final = 2000
+"""While no client writes, a build takes long steps, which a thread computes. That saves a quarter of the CPU time."""
+INDEX_STEPS_IN_FLIGHT_MAX: Final = 3
+"""The first write of a client may have to wait for this many long steps, of about 8 ms each."""
 INDEX_STEPS_IN_FLIGHT_MAX_BUSY: Final = 8
 """Maximum build steps in flight while clients write. They run in the same turns as client writes: 3 ms in total."""
 INDEX_STEP_DOCUMENTS_MAX_BUSY: Final = 52

@@ -8,7 +8,7 @@ and after the span is then parsed as two objects. That succeeds only if the span
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Set
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -21,6 +21,8 @@ BULKY_VALUE_BYTES: Final = 2 * KIB
 """Skipping a value takes about as long as parsing this many bytes of a string, or a tenth as many of numbers."""
 WIDE_DOCUMENT_BYTES: Final = 2 * BULKY_VALUE_BYTES
 """A document up to this size is always decoded whole."""
+UNPARSED_BYTES_DIVISOR: Final = 16
+"""Reading and copying this many bytes takes about as long as parsing, processing and encoding one."""
 
 Unparsed: Final = orjson.Fragment
 """The type of a skipped value. `encode_json` writes it as it was stored. No other code may look at it."""
@@ -51,6 +53,36 @@ def decode_around_bulky_fields(
         # The span is inside a nested value.
         return None
     return fields or None
+
+
+def try_decode_leading_fields(document: bytes, names: Set[str]) -> dict[str, Any] | None:
+    """Decode only the fields in the first BULKY_VALUE_BYTES of canonical JSON. Return None if that misses a name."""
+    try:
+        fields: dict[str, Any] = orjson.loads(_cut_after_leading_fields(document))
+    except orjson.JSONDecodeError:
+        # The cut is inside a string or a nested value.
+        return None
+    return fields if fields.keys() >= names else None
+
+
+def _cut_after_leading_fields(document: bytes) -> bytes:
+    return document[: max(1, document.rfind(b',"', 0, BULKY_VALUE_BYTES))] + b"}"
+
+
+def shorten_document(document: bytes, names: Set[str]) -> bytes:
+    """Return canonical JSON with the same values for `names`, leaving out what is cheap to cut from a wide document."""
+    if len(document) <= WIDE_DOCUMENT_BYTES:
+        return document
+    if try_decode_leading_fields(document, names) is not None:
+        return _cut_after_leading_fields(document)
+    split = split_off_bulky_fields(document, names)
+    return document if split is None else split.rest
+
+
+def weigh_document(document: bytes, names: Set[str]) -> int:
+    """Return the cost of reading a document and decoding these fields, in bytes of a document that is decoded whole."""
+    parsed_bytes = len(shorten_document(document, names))
+    return parsed_bytes + (len(document) - parsed_bytes) // UNPARSED_BYTES_DIVISOR
 
 
 class SplitDocument(NamedTuple):

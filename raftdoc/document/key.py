@@ -27,7 +27,7 @@ This is an on-disk format: it can be extended, but existing encodings must never
 from __future__ import annotations
 
 import struct
-from typing import Final
+from typing import Any, Final
 
 from raftdoc.document.number_key import BYTE_INVERSION_TABLE, SIGN_BIT, decode_number, encode_number
 from raftdoc.document.tagged import date_ms_of, object_id_of, tag_of, try_parse_utc_dates_ms
@@ -43,6 +43,8 @@ END_MARKER: Final = 0x00
 
 _NUMBER_KEY = struct.Struct(">BdB")
 _DATE_KEY = struct.Struct(">BQ")
+_OBJECT_ID_KEY = struct.Struct("13s")
+_OBJECT_ID_DIGITS: Final = 24
 _DOUBLE_EXACT_MAX: Final = 1 << 53
 """Every integer up to this value is exactly representable as a double."""
 _DOUBLE_EXACT_MIN: Final = -_DOUBLE_EXACT_MAX
@@ -88,11 +90,41 @@ def ascending_key(value: JsonValue) -> bytes:
 
 
 def ascending_keys(values: list[JsonValue]) -> list[bytes]:
-    """Return the ascending keys of many values, with a fast path for dates. Raises like `encode_key`."""
-    dates_ms = try_parse_utc_dates_ms(values)
-    if dates_ms is None:
-        return [*map(ascending_key, values)]
-    return [_DATE_KEY.pack(KEY_DATE, date_ms + SIGN_BIT) for date_ms in dates_ms]
+    """Return the ascending keys of many values. Raises like `encode_key`.
+
+    There are fast paths for a list of only strings, only ObjectIds or only dates.
+    """
+    keys = _try_encode_strings(values) or _try_encode_object_ids(values) or _try_encode_dates(values)
+    return keys or [*map(ascending_key, values)]
+
+
+def _try_encode_strings(values: list[Any]) -> list[bytes] | None:
+    try:
+        text = "".join(values)
+    except TypeError:
+        return None
+    if not values or "\0" in text or "\1" in text:
+        return None
+    # No string needs an escape, so the byte 0x01 can separate the keys.
+    return (b"\x30%b\x00" % "\x00\x01\x30".join(values).encode()).split(b"\x01")
+
+
+def _try_encode_object_ids(values: list[Any]) -> list[bytes] | None:
+    try:
+        texts = [value[OBJECT_ID_TAG] for value in values]
+        keys = bytes.fromhex("68" + "68".join(texts))
+    except (KeyError, TypeError, ValueError):
+        return None
+    # `fromhex` skips white space, so check the length of the result too.
+    is_valid = {*map(len, texts)} == {_OBJECT_ID_DIGITS} and len(keys) == _OBJECT_ID_KEY.size * len(values)
+    if not is_valid or sum(map(len, values)) > len(values):
+        return None
+    return [key for (key,) in _OBJECT_ID_KEY.iter_unpack(keys)]
+
+
+def _try_encode_dates(values: list[Any]) -> list[bytes] | None:
+    dates_ms, pack = try_parse_utc_dates_ms(values), _DATE_KEY.pack
+    return None if dates_ms is None else [pack(KEY_DATE, date_ms + SIGN_BIT) for date_ms in dates_ms]
 
 
 def decode_key(data: bytes, offset: int = 0) -> tuple[JsonValue, int]:

@@ -13,7 +13,7 @@ from itertools import accumulate, repeat
 from operator import sub
 from typing import Any, Final, NamedTuple
 
-from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES, decode_around_bulky_fields
+from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES, decode_around_bulky_fields, try_decode_leading_fields
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.pieces import CHUNK_BYTES, SINGLE_DECODE_BYTES_MAX, decode_at, decode_json
 from raftdoc.limits import KIB
@@ -49,7 +49,7 @@ def try_decode_named_fields(document: bytes, names: Set[str] | None) -> dict[str
     """Like `decode_named_fields`, but return None if decoding the whole document is about as fast."""
     if names is None or len(document) <= WIDE_DOCUMENT_BYTES:
         return None
-    if (fields := decode_around_bulky_fields(document, names)) is not None:
+    if fields := try_decode_leading_fields(document, names) or decode_around_bulky_fields(document, names):
         return fields
     if any(name.startswith(_CHARS_AFTER_STRING) for name in names):
         return None

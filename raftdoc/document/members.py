@@ -9,35 +9,66 @@ from __future__ import annotations
 
 import re
 from collections.abc import Set
+from itertools import repeat
+from operator import contains
 from typing import Any, Final
 
 import orjson
 
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES, decode_around_bulky_fields
+from raftdoc.document.json_writer import encode_json
 from raftdoc.document.member_search import decode_named_fields
-from raftdoc.document.pieces import SINGLE_DECODE_BYTES_MAX
+from raftdoc.document.pieces import CHUNK_BYTES, SINGLE_DECODE_BYTES_MAX
 
 PARTIAL_DECODE_FRACTION_MAX: Final = 0.6
 """The largest fraction of a document to decode partially. If the needed part is larger, cutting saves no time."""
+SAMPLE_DOCUMENTS: Final = 4
+"""How many documents are checked to decide whether searching all of them for the names is likely to save time."""
+_OBJECT_ID_START: Final = b'{"_id":{"$oid":"'
+_OBJECT_ID_FIELD_BYTES: Final = len(_OBJECT_ID_START) + 24 + len(b'"},')
+"""The offset of the second field, if the id is an ObjectId. Skipping the id saves a fifth of a short prefix's time."""
 _PLAIN_NAME_PATTERN = re.compile(r"\w+", re.ASCII)
 """Such a name needs no escaping in JSON, and its first character cannot follow the end of a string."""
 
 
 def decode_fields(documents: list[bytes], names: Set[str]) -> list[dict[str, Any]]:
-    """Decode documents (canonical JSON). Each result has all fields in `names` that exist, and no other may be read."""
-    longest = max(map(len, documents), default=0)
+    """Decode documents (canonical JSON). Each result has all fields in `names` that exist, and no other may be read.
+
+    The result for a document that has none of the fields may be empty.
+    """
+    markers = [encode_json(name) + b":" for name in names]
+    sample = documents[:SAMPLE_DOCUMENTS]
+    if len(_find_documents_with_any(sample, markers)) == len(sample):
+        return _decode_documents(documents, names)
+    positions = _find_documents_with_any(documents, markers)
+    decoded: list[dict[str, Any]] = [{}] * len(documents)
+    for at, fields in zip(positions, _decode_documents([documents[at] for at in positions], names), strict=True):
+        decoded[at] = fields
+    return decoded
+
+
+def _find_documents_with_any(documents: list[bytes], markers: list[bytes]) -> list[int]:
+    """Return the positions of the documents that contain one of the markers."""
+    return sorted({at for marker in markers for at, document in enumerate(documents) if marker in document})
+
+
+def _decode_documents(documents: list[bytes], names: Set[str]) -> list[dict[str, Any]]:
     try:
-        ends = _decode_prefix_or_suffix(documents, names) if 0 < longest <= SINGLE_DECODE_BYTES_MAX else None
+        is_short = 0 < sum(map(len, documents)) <= SINGLE_DECODE_BYTES_MAX
+        ends = _decode_prefix_or_suffix(documents, names) if is_short else None
     except orjson.JSONDecodeError:
         # A nested object has a field with the name at which the documents were cut.
         ends = None
     if ends is None:
-        if longest <= WIDE_DOCUMENT_BYTES:
+        if max(map(len, documents), default=0) <= WIDE_DOCUMENT_BYTES:
             return [*map(orjson.loads, documents)]
         return [decode_named_fields(document, names) for document in documents]
-    for at in {at for name in names for at, end in enumerate(ends) if name not in end}:
-        ends[at] = decode_named_fields(documents[at], names)
-    return ends
+    if all(all(map(contains, ends, repeat(name))) for name in names):
+        return ends
+    return [
+        end if end.keys() >= names else decode_named_fields(document, names)
+        for end, document in zip(ends, documents, strict=True)
+    ]
 
 
 def _decode_prefix_or_suffix(documents: list[bytes], names: Set[str]) -> list[dict[str, Any]] | None:
@@ -58,9 +89,24 @@ def _decode_prefix_or_suffix(documents: list[bytes], names: Set[str]) -> list[di
         return None
     # A document that lacks the field at which the others are cut is decoded whole.
     if stop is not None and head_bytes <= tail_bytes:
-        return [orjson.loads(document[: document.find(stop)] + b"}") for document in documents]
+        skips_ids = "_id" not in names and all(map(bytes.startswith, documents, repeat(_OBJECT_ID_START)))
+        offset = _OBJECT_ID_FIELD_BYTES if skips_ids else 1
+        return _decode_objects([document[offset : document.find(stop)] for document in documents])
     assert start is not None, (head_bytes, tail_bytes)
-    return [orjson.loads(b"{" + document[max(0, document.rfind(start)) + 1 :]) for document in documents]
+    return _decode_objects([document[max(0, document.rfind(start)) + 1 : -1] for document in documents])
+
+
+def _decode_objects(contents: list[bytes]) -> list[dict[str, Any]]:
+    """Decode objects that are given without their outer braces, about CHUNK_BYTES in each call.
+
+    A cut inside a nested value leaves a prefix with brackets that stay open, and a suffix with brackets that were never
+    opened. So among only prefixes, or only suffixes, no object can make up for the damage of another.
+    """
+    count = max(1, len(contents) * CHUNK_BYTES // max(1, sum(map(len, contents))))
+    decoded: list[dict[str, Any]] = []
+    for start in range(0, len(contents), count):
+        decoded += orjson.loads(b"[{%b}]" % b"},{".join(contents[start : start + count]))
+    return decoded
 
 
 def _field_start_bytes(name: str) -> bytes | None:

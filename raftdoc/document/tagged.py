@@ -22,8 +22,10 @@ from __future__ import annotations
 import binascii
 import math
 import re
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime
 from decimal import Decimal
+from itertools import repeat
+from operator import sub
 from typing import Any, Final
 
 from raftdoc.document.value import JsonValue
@@ -69,7 +71,6 @@ UTC_TIME_PATTERN: Final = re.compile(
 _UTC_TIME_LIST_PATTERN = re.compile(f"(?:{UTC_TIME_PATTERN.pattern} )*+")
 _EPOCH_DAY: Final = date(1970, 1, 1).toordinal()
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_MILLISECOND: Final = timedelta(milliseconds=1)
 _parse_iso_datetime: Final = datetime.fromisoformat
 _DATE_FORMAT_DESCRIPTION: Final = 'an ISO 8601 time with a zone, or {"$numberLong": "milliseconds since 1970"}'
 
@@ -236,7 +237,8 @@ def try_parse_utc_dates_ms(values: list[Any]) -> list[int] | None:
         texts = [value[DATE_TAG] for value in values]
         if sum(map(len, values)) > len(values) or not _UTC_TIME_LIST_PATTERN.fullmatch(" ".join(texts) + " "):
             return None
-        return [(_parse_iso_datetime(text) - _EPOCH) // _MILLISECOND for text in texts]
+        passed = map(sub, map(_parse_iso_datetime, texts), repeat(_EPOCH))
+        return [each.days * 86_400_000 + each.seconds * 1000 + each.microseconds // 1000 for each in passed]
     except (KeyError, TypeError, ValueError):
         return None
 

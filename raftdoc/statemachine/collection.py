@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import struct
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import Any, Final
 
 import msgpack
@@ -203,6 +204,11 @@ def format_documents_digest(digest: int, document_count: int, document_bytes: in
 def revision_of(stored: bytes | None) -> int:
     """Return the revision in the value of a DOCUMENT key, or 0 if the key has no value."""
     return 0 if stored is None else int.from_bytes(stored[:8], "big")
+
+
+def strip_headers(values: list[bytes]) -> list[bytes]:
+    """Return the bodies in the values of DOCUMENT keys."""
+    return [*map(itemgetter(slice(DOCUMENT_HEADER.size, None)), values)]
 
 
 def decode_stored_document(value: bytes) -> StoredDocument:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import msgpack
@@ -56,6 +57,8 @@ LONG_KEY_BYTES: Final = 16 * KIB
 """Keys above this length count as long. Only indexes have such keys, and only from cluster version 3 on."""
 LONG_KEYS_BYTES_MAX: Final = MIB
 
+_SINGLE_SORT_KEYS_MAX: Final = 4096
+"""Sorting this many keys takes about a millisecond."""
 _CHECKSUM_BYTES: Final = 8
 _COPIED_BYTES_MAX: Final = 64 * KIB
 """Longer values are hashed without concatenating them to their key, because the copy would take several times as long
@@ -395,8 +398,11 @@ class StagedWrites:
     def sort_changes(self) -> None:
         """Sort the changes by key, because the engine writes a large sorted batch three times as fast.
 
-        Sorts one key prefix at a time, because a sort holds the GIL until it finishes.
+        Many changes are sorted one key prefix at a time, because a sort holds the GIL until it finishes.
         """
+        if len(self.changes) <= _SINGLE_SORT_KEYS_MAX:
+            self.changes = dict(sorted(self.changes.items(), key=itemgetter(0)))
+            return
         changes, parts = self.changes, dict[bytes, list[bytes]]()
         for key in changes:
             parts.setdefault(key[:INDEX_PREFIX_BYTES], []).append(key)

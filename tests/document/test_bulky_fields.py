@@ -8,7 +8,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftdoc.document import encode_json
-from raftdoc.document.bulky_fields import Unparsed, decode_around_bulky_fields
+from raftdoc.document.bulky_fields import (
+    BULKY_VALUE_BYTES,
+    WIDE_DOCUMENT_BYTES,
+    Unparsed,
+    decode_around_bulky_fields,
+    shorten_document,
+)
 from raftdoc.document.member_search import search_short_fields, try_decode_named_fields
 from tests.long import scale_example_count
 
@@ -39,6 +45,14 @@ def test_document_with_unparsed_fields_has_the_needed_values_and_the_same_bytes(
 def test_search_returns_the_named_fields_in_the_order_of_the_document(document, names) -> None:
     found = search_short_fields(encode_json(document), names)
     assert encode_json(found) == encode_json({name: value for name, value in document.items() if name in names})
+
+
+@settings(max_examples=scale_example_count(300))
+@given(_documents, st.sets(_names), st.integers(0, 60), st.sampled_from([[1] * WIDE_DOCUMENT_BYTES, [{}] * 2000]))
+def test_shortened_document_has_the_named_fields(fields, names, overlap, long_value) -> None:
+    document = {"_id": "x" * (BULKY_VALUE_BYTES - overlap), **fields, "long": long_value, "a": 1}
+    short = orjson.loads(shorten_document(encode_json(document), names))
+    assert [short.get(name, ...) for name in names] == [document.get(name, ...) for name in names]
 
 
 @pytest.mark.parametrize(

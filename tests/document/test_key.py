@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftdoc.document import compare, decode_key, encode_key
 from raftdoc.document.key import ascending_keys
 from raftdoc.errors import InvalidDocument, StateCorrupt
+from tests.long import scale_example_count
 
 from .values import dates, json_values, scalars
 
@@ -43,10 +44,23 @@ def test_scalar_fast_path_gives_the_same_key_as_the_general_path(value) -> None:
     assert encode_key(value) == encode_key([value])[1:-1]
 
 
-@given(st.lists(dates, max_size=3), st.lists(json_values, max_size=1))
-def test_batch_key_encoding_matches_encoding_one_by_one(some_dates, others) -> None:
-    values = [*some_dates, *others]
+_object_ids = st.binary(min_size=12, max_size=12).map(lambda raw: {"$oid": raw.hex()})
+
+
+@settings(max_examples=scale_example_count(300))
+@given(
+    st.one_of([st.lists(each, max_size=3) for each in (dates, _object_ids, st.text("a\0\1é0", max_size=3))]),
+    st.lists(json_values, max_size=1),
+)
+def test_batch_key_encoding_matches_encoding_one_by_one(of_one_type, others) -> None:
+    values = [*of_one_type, *others]
     assert ascending_keys(values) == [*map(encode_key, values)]
+
+
+@pytest.mark.parametrize("texts", [["0" * 22, "0" * 26], ["0" * 22 + "  "], ["x" * 24], [0]])
+def test_invalid_object_id_is_rejected_in_batch_key_encoding(texts) -> None:
+    with pytest.raises(InvalidDocument):
+        ascending_keys([{"$oid": text} for text in texts])
 
 
 @pytest.mark.parametrize("text", ["2023-02-29T00:00:00Z", "2024-01-01T00:00:00Z 2024-01-01T00:00:00Z", ""])

@@ -17,14 +17,15 @@ _values = st.recursive(
 LONG = "x" * 100
 
 
-@settings(max_examples=scale_example_count(200), deadline=None)
+@settings(max_examples=scale_example_count(400), deadline=None)
 @given(
     st.sampled_from([{}, {"a": 1, "b": 2, "c": LONG}, {"c": LONG, "b": 1, "a": 2}, {"a": 1, ":": LONG}]),
     st.lists(st.dictionaries(_names, _values), max_size=2),
-    st.sampled_from([{"a"}, {"b"}, {"a", "b"}]),
+    st.sampled_from([{"a"}, {"b"}, {"a", "b"}, {"_id", "a"}]),
+    st.sampled_from([{}, {"_id": {"$oid": "0" * 24}}]),
 )
-def test_partial_decode_returns_the_same_requested_fields_as_a_full_decode(first, others, names) -> None:
-    documents = [first, *others]
+def test_partial_decode_returns_the_same_requested_fields_as_a_full_decode(first, others, names, head) -> None:
+    documents = [head | document for document in (first, *others)]
     decoded = decode_fields([encode_json(document) for document in documents], names)
     for part, whole in zip(decoded, documents, strict=True):
         assert part.items() <= whole.items()

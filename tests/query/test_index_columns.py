@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import groupby
+from operator import itemgetter
 from typing import Any
 
 import pytest
@@ -35,7 +37,8 @@ def build_from_columns(
 def check_same_entries(maker: OrderedKeyMaker, documents: list[Any], made: IndexEntryBatch) -> None:
     alone = [maker.build_entries(document) for document in documents]
     expected = [(owner, *entry) for owner, each in enumerate(alone) for entry in each.entries.items()]
-    assert [*zip(made.owners, made.value_keys, made.exacts, strict=True)] == expected
+    assert sorted(zip(made.owners, made.value_keys, made.exacts, strict=True), key=itemgetter(0)) == expected
+    assert len([*groupby(made.owners)]) == len({*made.owners})
     assert made.multikey_paths == tuple(map(any, zip(*[each.multikey_paths for each in alone], strict=True)))
 
 

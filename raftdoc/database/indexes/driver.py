@@ -20,6 +20,7 @@ from raftdoc.ids import GroupId
 from raftdoc.levels import Feature
 from raftdoc.limits import (
     EXPIRE_DOCUMENTS_MAX,
+    INDEX_LONG_STEP_DOCUMENTS_MAX,
     INDEX_STEP_BYTES_MAX,
     NS_PER_MS,
 )
@@ -146,12 +147,15 @@ class IndexDriver:
                         if pace.is_busy
                         else 1
                     )
+                    # A long step needs an applied step before it, to show how many entries a document has.
+                    is_long = not pace.is_busy and built > 0
                     # Safety: do not scale the byte limit. It is the only bound on the memory of the entries that a step
                     # creates for arrays.
                     stop = machine.index_work.find_step_end(
                         IndexBuild(build.ref, start),
-                        documents_max=factor * documents_max,
+                        documents_max=INDEX_LONG_STEP_DOCUMENTS_MAX if is_long else factor * documents_max,
                         bytes_max=INDEX_STEP_BYTES_MAX,
+                        is_long=is_long,
                     )
                     command = commands.build_index(*build.ref, start, stop)
                     steps.append(self._propose(replica, command, is_patient=pace.is_busy))

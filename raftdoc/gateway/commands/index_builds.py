@@ -33,8 +33,8 @@ ERROR_CODES_BY_FAILURE_TEXT: Final = (
 """Maps a substring of a build's failure message to the error code that a write gets for the same cause."""
 BUILD_POLL_S: Final = 0.01
 BUILD_POLL_S_MAX: Final = 0.5
-BUILD_POLL_GROWTH: Final = 1.05
-"""The growth factor of the polling interval. So the client waits at most about 5% longer than the build takes."""
+BUILD_POLL_SHARE_MIN: Final = 0.01
+"""The polling interval is at least this share of the time that the build has taken so far."""
 
 
 class IndexBuildWaiter:
@@ -54,22 +54,23 @@ class IndexBuildWaiter:
 
     async def wait_until_finished(self) -> list[IndexStatus | None]:
         """Wait until no index is still building. Return each index's status, or None for a dropped index."""
-        command, pause_s = self._command, BUILD_POLL_S
+        command, began_ns = self._command, self._database.now_ns()
         while True:
             listed = await self._database.list_indexes(command.build_step_request(), command.database, self._collection)
             found = [_find_same_index(each, listed) for each in self._wanted]
-            building = [each.info.definition for each in found if each and each.info.definition.state == "building"]
+            building = [each for each in found if each and each.info.definition.state == "building"]
             if not building:
                 return found
             now_ns = self._database.now_ns()
             command.restart_timeout(now_ns)
             # Check the deadline here, because a read that completes without waiting does not check it.
             if now_ns >= command.request.deadline_ns:
+                name = building[0].info.definition.name
                 raise DeadlineExceeded(
-                    f"the deadline passed before the index {building[0].name} was ready, and its build continues"
+                    f"the deadline passed before the index {name} was ready, and its build continues"
                 )
-            await asyncio.sleep(min(pause_s, (command.request.deadline_ns - now_ns) / NS_PER_S))
-            pause_s = min(BUILD_POLL_GROWTH * pause_s, BUILD_POLL_S_MAX)
+            wait_s = _choose_poll_delay_s((now_ns - began_ns) / NS_PER_S, building[0])
+            await asyncio.sleep(min(wait_s, (command.request.deadline_ns - now_ns) / NS_PER_S))
 
     async def wait_until_ready(self, last_request: str | None) -> None:
         """Wait until all the indexes are ready.
@@ -111,6 +112,15 @@ class IndexBuildWaiter:
         return CommandRefused(
             failure, next((code for end, code in ERROR_CODES_BY_FAILURE_TEXT if end in failure), CANNOT_CREATE_INDEX)
         )
+
+
+def _choose_poll_delay_s(elapsed_s: float, status: IndexStatus) -> float:
+    """Return half of a build's estimated remaining time, so that a few polls suffice and the last one is not late."""
+    done = status.info.documents_done
+    remaining_s = elapsed_s * (status.documents_total - done) / max(1, done)
+    # The estimate is too high while a build is starting, and too low while it waits for other builds.
+    delay_s = max(min(remaining_s, elapsed_s) / 2, elapsed_s * BUILD_POLL_SHARE_MIN)
+    return min(max(delay_s, BUILD_POLL_S), BUILD_POLL_S_MAX)
 
 
 def _find_same_index(wanted: IndexDefinition, listed: Sequence[IndexStatus]) -> IndexStatus | None:

@@ -1,7 +1,7 @@
 """Builds the ordered-index entries of many documents column by column, three times as fast as the key maker.
 
-    columns = columns_of(maker, documents)      # quick; its size predicts the rest of the work
-    made = entries_of(definition, columns)
+    columns = extract_columns(maker, documents)      # quick; its size predicts the rest of the work
+    made = build_entry_batch(definition, columns)
 
 The entries are identical to the key maker's. Both steps return None for unusual documents and for documents that the
 index may reject; the caller then falls back to the key maker.
@@ -10,7 +10,8 @@ index may reject; the caller then falls back to the key maker.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import chain
+from itertools import chain, compress, repeat
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from raftdoc.document.json_writer import encode_each
@@ -18,7 +19,13 @@ from raftdoc.document.key import BYTE_INVERSION_TABLE, ascending_keys
 from raftdoc.document.path import MISSING, MissingType, Path
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.entries import KeyMaker
-from raftdoc.query.indexes.keys import EMPTY_ARRAY, LOSSLESS_KEY_TYPES, ascending_field_key, encode_exact_values
+from raftdoc.query.indexes.keys import (
+    EMPTY_ARRAY,
+    LOSSLESS_KEY_TYPES,
+    ascending_field_key,
+    encode_exact_values,
+    field_key,
+)
 from raftdoc.query.indexes.ordered import OrderedKeyMaker
 from raftdoc.query.indexes.work import LEGACY_ENTRIES_MAX, SHORT_KEY_BYTES
 
@@ -30,11 +37,17 @@ class IndexColumns(NamedTuple):
     """For each field, one value per document, or one value per row if the field has arrays."""
     multikey_paths: tuple[bool, ...]
     rows: Sequence[int]
-    """For each row, the index of its document. A document has one row per array element, and at least one row."""
+    """For each row, the position of its document in `documents`. A document has one row per array element, and at least
+    one row.
+    """
+    documents: Sequence[int]
+    """The positions in the batch of the documents that have rows."""
+    empty_documents: Sequence[int]
+    """The positions of the documents without any decoded field. They have no rows, because their entries are equal."""
 
 
 class IndexEntryBatch(NamedTuple):
-    """The entries of several documents, in document order, as parallel lists."""
+    """The entries of several documents, as parallel lists. The entries of one document are adjacent."""
 
     owners: Sequence[int]
     """For each entry, the index of its document."""
@@ -48,6 +61,10 @@ def extract_columns(maker: KeyMaker, documents: list[dict[str, Any]]) -> IndexCo
     """Return the documents' values for the fields of an index, or None if the fast path does not apply."""
     if not isinstance(maker, OrderedKeyMaker) or maker.source_fields is None:
         return None
+    positions: Sequence[int] = range(len(documents))
+    empty = [] if all(documents) else [at for at, document in enumerate(documents) if not document]
+    if empty:
+        positions, documents = [*compress(positions, documents)], [*filter(None, documents)]
     columns, multikey_paths = [], []
     rows: Sequence[int] = range(len(documents))
     for path in maker.paths:
@@ -61,7 +78,7 @@ def extract_columns(maker: KeyMaker, documents: list[dict[str, Any]]) -> IndexCo
             rows = [row for row, count in enumerate(counts) for _ in range(count)]
         columns.append(values)
         multikey_paths.append(bool(counts))
-    return IndexColumns(columns, tuple(multikey_paths), rows)
+    return IndexColumns(columns, tuple(multikey_paths), rows, positions, empty)
 
 
 def _extract_column(documents: list[dict[str, Any]], path: Path) -> tuple[list[Any], list[int]] | None:
@@ -72,8 +89,11 @@ def _extract_column(documents: list[dict[str, Any]], path: Path) -> tuple[list[A
     values: list[Any] = documents
     counts: list[int] = []
     for depth, name in enumerate(path, start=1):
-        values = [value.get(name, MISSING) if type(value) is dict else MISSING for value in values]
-        if list in map(type, values):
+        try:
+            values = [*map(itemgetter(name), values)]
+        except (KeyError, TypeError):
+            values = [value.get(name, MISSING) if type(value) is dict else MISSING for value in values]
+        if list in {*map(type, values)}:
             if counts:
                 return None
             of_empty = [EMPTY_ARRAY if depth == len(path) else MISSING]
@@ -87,6 +107,20 @@ def _extract_column(documents: list[dict[str, Any]], path: Path) -> tuple[list[A
 
 def build_entry_batch(definition: IndexDefinition, columns: IndexColumns) -> IndexEntryBatch | None:
     """Return the entries for the columns, or None if a key is too long."""
+    made, empty = _build_row_entries(definition, columns), columns.empty_documents
+    if made is None or not empty:
+        return made
+    owners = [columns.documents[row] for row in made.owners]
+    if definition.sparse:
+        return made._replace(owners=owners)
+    key = b"".join([field_key(MISSING, descending=direction == -1) for _, direction in definition.fields])
+    exact = encode_exact_values([MISSING] * len(definition.fields))
+    return IndexEntryBatch(
+        [*owners, *empty], made.value_keys + [key] * len(empty), made.exacts + [exact] * len(empty), made.multikey_paths
+    )
+
+
+def _build_row_entries(definition: IndexDefinition, columns: IndexColumns) -> IndexEntryBatch | None:
     rows, has_arrays = columns.rows, True in columns.multikey_paths
     parts, values, kinds = [], [], []
     for (_, direction), column, is_multikey in zip(
@@ -95,15 +129,15 @@ def build_entry_batch(definition: IndexDefinition, columns: IndexColumns) -> Ind
         kinds.append({*map(type, column)})
         keys = [*map(ascending_field_key, column)] if _has_placeholder_values(kinds[-1]) else ascending_keys(column)
         # Check the length now, before each key is copied for every array element.
-        if _has_oversized_key(keys):
+        if has_arrays and _has_oversized_key(keys):
             return None
         if direction == -1:
-            keys = [key.translate(BYTE_INVERSION_TABLE) for key in keys]
+            keys = [*map(bytes.translate, keys, repeat(BYTE_INVERSION_TABLE))]
         is_repeated = has_arrays and not is_multikey
         parts.append([keys[row] for row in rows] if is_repeated else keys)
         values.append([column[row] for row in rows] if is_repeated else column)
     value_keys = parts[0] if len(parts) == 1 else [*map(b"".join, zip(*parts, strict=True))]
-    if len(parts) > 1 and _has_oversized_key(value_keys):
+    if _has_oversized_key(value_keys):
         return None
     made = IndexEntryBatch(rows, value_keys, _encode_exact_forms(values, kinds), columns.multikey_paths)
     if definition.sparse and all(MissingType in each for each in kinds):
@@ -114,7 +148,7 @@ def build_entry_batch(definition: IndexDefinition, columns: IndexColumns) -> Ind
 
 
 def _has_oversized_key(keys: list[bytes]) -> bool:
-    return max(map(len, keys), default=0) > SHORT_KEY_BYTES
+    return max({*map(len, keys)}, default=0) > SHORT_KEY_BYTES
 
 
 def _has_placeholder_values(kinds: set[type]) -> bool:
@@ -133,11 +167,13 @@ def _encode_exact_forms(values: list[list[Any]], kinds: list[set[type]]) -> list
 
 def _deduplicate_entries(made: IndexEntryBatch) -> IndexEntryBatch:
     """Keep only the first entry for each document and key."""
+    if len({*zip(made.owners, made.value_keys, strict=True)}) == len(made.owners):
+        return made
     first: dict[tuple[int, bytes], int] = {}
     for at, entry in enumerate(zip(made.owners, made.value_keys, strict=True)):
         if entry not in first:
             first[entry] = at
-    return made if len(first) == len(made.owners) else _select_entries(made, [*first.values()])
+    return _select_entries(made, [*first.values()])
 
 
 def _select_entries(made: IndexEntryBatch, positions: list[int]) -> IndexEntryBatch:

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Container
 from itertools import chain
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 import orjson
 
+from raftdoc.document.bulky_fields import BULKY_VALUE_BYTES, shorten_document
 from raftdoc.document.members import decode_fields
 from raftdoc.errors import NotIndexable
 from raftdoc.levels import CLUSTER_VERSION_MIN
@@ -26,8 +28,10 @@ from raftdoc.statemachine.effort import (
     INDEX_ENTRY_EFFORT,
     INDEX_STEPS_PER_US,
     PARSED_BYTES_PER_US,
+    READ_BYTES_PER_US,
     estimate_element_count,
 )
+from raftdoc.statemachine.indexes.maintenance import indexed_fields
 from raftdoc.statemachine.indexes.records import EXPONENT_MARKER, CollectionIndex
 from raftdoc.statemachine.indexes.room import batch_charge_bytes, has_index_budget
 from raftdoc.statemachine.staging import StagedWrites
@@ -36,12 +40,18 @@ BATCH_BYTES_MAX: Final = 2 * INDEX_STEP_BYTES_MAX
 """The maximum total size of the documents decoded in one batch. It has headroom because writes can enlarge a build step
 after the leader has chosen it.
 """
+NARROW_BYTES_DIVISOR: Final = 4
+"""A long build step may have this many times INDEX_STEP_BYTES_MAX in documents that are not wide.
+
+The byte limit bounds the memory of a step's entries. That memory grows with the square of a document's size, because
+the entry of each array element repeats the other fields. So small documents can have a higher limit.
+"""
 
 
 class _DecodedDocuments(NamedTuple):
     id_keys: list[bytes]
     bodies: list[bytes]
-    """The documents as normalised JSON."""
+    """The documents as normalised JSON. Fields that no index reads may be left out."""
     decoded: list[dict[str, Any]]
     """The parsed documents, with at least the fields that the indexes read."""
 
@@ -52,10 +62,9 @@ class _EntryBatch(NamedTuple):
     of: CollectionIndex
     keys: list[bytes]
     values: list[bytes]
-    multikey_paths: tuple[bool, ...]
     room_bytes: int
     """The size charged for these entries against the budget in `indexes.room`."""
-    value_keys: list[bytes]
+    made: IndexEntryBatch
     id_keys: list[bytes]
     """The id key of the document for each entry."""
 
@@ -71,7 +80,7 @@ def try_build_batch(
     """Add one build step's documents to an index. Documents in `claimed` already have their claims."""
     if index.definition.is_locally_built and index.can_ignore_write(b"".join(bodies)):
         return True
-    documents = _decode_documents(staged, [index], id_keys, bodies)
+    documents = _decode_documents(staged, [index], id_keys, bodies, NARROW_BYTES_DIVISOR * BATCH_BYTES_MAX)
     batch = None if documents is None else _compute_batch(staged, index, documents)
     if batch is None or not _are_keys_free(staged, batch, ledger):
         return False
@@ -114,7 +123,9 @@ def try_remove_batch(staged: StagedWrites, collection: Collection, id_keys: list
 
 def _record_claims(batch: _EntryBatch, ledger: ClaimLedger | None, claimed: Container[bytes] = ()) -> None:
     if ledger is not None and (table := batch.of.claims) is not None:
-        for value_key, id_key in zip(batch.value_keys, batch.id_keys, strict=True):
+        entries = zip(batch.made.owners, batch.made.value_keys, batch.id_keys, strict=True)
+        # Safety: the ledger must see the documents in the order of their writes.
+        for _, value_key, id_key in sorted(entries, key=itemgetter(0)):
             if id_key not in claimed:
                 ledger.record_key_changes(table, id_key, (), (value_key,), is_shared=False)
 
@@ -130,7 +141,7 @@ def _store_entries(staged: StagedWrites, batch: _EntryBatch) -> bool:
     """Store entries. Return whether the index has arrays on a new path."""
     staged.index_bytes += batch.room_bytes
     batch.of.add_encoded_entries(staged.changes, batch.keys, batch.values)
-    return batch.of.record_multikey_paths(batch.multikey_paths)
+    return batch.of.record_multikey_paths(batch.made.multikey_paths)
 
 
 def _compute_batches(
@@ -145,7 +156,7 @@ def _compute_batches(
         indexes = [index for index in indexes if not index.can_ignore_write(joined)]
     if not indexes:
         return []
-    documents = _decode_documents(staged, indexes, id_keys, bodies)
+    documents = _decode_documents(staged, indexes, id_keys, bodies, BATCH_BYTES_MAX)
     if documents is None:
         return None
     # Each index stays within its own share of a document's work budget, so the total can be exceeded only if many
@@ -157,7 +168,7 @@ def _compute_batches(
         if batch is None:
             return None
         room_bytes += batch.room_bytes
-        shares_left -= index.maker.source_fields is None or True in batch.multikey_paths
+        shares_left -= index.maker.source_fields is None or True in batch.made.multikey_paths
         if shares_left < 0 or not has_index_budget(staged, room_bytes):
             return None
         batches.append(batch)
@@ -165,35 +176,40 @@ def _compute_batches(
 
 
 def _decode_documents(
-    staged: StagedWrites, indexes: list[CollectionIndex], id_keys: list[bytes], bodies: list[bytes]
+    staged: StagedWrites, indexes: list[CollectionIndex], id_keys: list[bytes], bodies: list[bytes], bytes_max: int
 ) -> _DecodedDocuments | None:
-    byte_count = sum(map(len, bodies))
-    if byte_count > BATCH_BYTES_MAX:
+    names, byte_count = indexed_fields(indexes), sum(map(len, bodies))
+    if names is not None and byte_count > min(BULKY_VALUE_BYTES * len(bodies), bytes_max):
+        staged.charge_effort(byte_count // READ_BYTES_PER_US)
+        bodies = [shorten_document(body, names) for body in bodies]
+        byte_count = sum(map(len, bodies))
+    if byte_count > bytes_max:
         return None
     staged.charge_effort(byte_count // PARSED_BYTES_PER_US)
-    names: set[str] = set()
-    for index in indexes:
-        if index.maker.source_fields is None:
-            return _DecodedDocuments(id_keys, bodies, [*map(orjson.loads, bodies)])
-        names |= index.maker.source_fields
-    return _DecodedDocuments(id_keys, bodies, decode_fields(bodies, names))
+    decoded = [*map(orjson.loads, bodies)] if names is None else decode_fields(bodies, names)
+    return _DecodedDocuments(id_keys, bodies, decoded)
 
 
 def _compute_batch(staged: StagedWrites, index: CollectionIndex, documents: _DecodedDocuments) -> _EntryBatch | None:
     """Return the documents' entries for one index, or None if the index may reject a document."""
-    columns = extract_columns(index.maker, documents.decoded)
-    if columns is None:
-        made = _compute_entries_one_by_one(staged, index, documents)
-    else:
-        staged.charge_effort(len(columns.rows) * (BATCHED_ENTRY_EFFORT + len(columns.values)))
-        made = build_entry_batch(index.definition, columns)
+    made = _compute_entries(staged, index, documents)
     if made is None:
         return None
-    id_keys = [*map(documents.id_keys.__getitem__, made.owners)]
+    is_one_each = made.owners == range(len(documents.id_keys))
+    id_keys = documents.id_keys if is_one_each else [documents.id_keys[owner] for owner in made.owners]
     keys, values = index.encode_entries(made.value_keys, id_keys, made.exacts)
-    return _EntryBatch(
-        index, keys, values, made.multikey_paths, batch_charge_bytes(staged, id_keys, made), made.value_keys, id_keys
-    )
+    return _EntryBatch(index, keys, values, batch_charge_bytes(staged, id_keys, made), made, id_keys)
+
+
+def _compute_entries(
+    staged: StagedWrites, index: CollectionIndex, documents: _DecodedDocuments
+) -> IndexEntryBatch | None:
+    columns = extract_columns(index.maker, documents.decoded)
+    if columns is None:
+        return _compute_entries_one_by_one(staged, index, documents)
+    row_count = len(columns.rows) + len(columns.empty_documents)
+    staged.charge_effort(row_count * (BATCHED_ENTRY_EFFORT + len(columns.values)))
+    return build_entry_batch(index.definition, columns)
 
 
 def _compute_entries_one_by_one(

@@ -10,6 +10,7 @@ replica. All of this is replicated state, so a new leader can continue a build.
 from __future__ import annotations
 
 from collections.abc import Callable
+from operator import itemgetter
 from typing import Final
 
 import orjson
@@ -25,7 +26,7 @@ from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.indexes.text import are_both_text_indexes
 from raftdoc.statemachine.changes.log import CREATE_INDEX, DROP_INDEX
 from raftdoc.statemachine.claims.keys import compute_value_keys
-from raftdoc.statemachine.collection import Collection, revision_of
+from raftdoc.statemachine.collection import Collection, revision_of, strip_headers
 from raftdoc.statemachine.commands.ops import UNCONDITIONAL, Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.documents.validation import build_view_write_error
@@ -33,7 +34,6 @@ from raftdoc.statemachine.documents.writes import delete_document
 from raftdoc.statemachine.growth import measure_if_limited, reject_growth
 from raftdoc.statemachine.indexes.batches import try_build_batch
 from raftdoc.statemachine.indexes.maintenance import (
-    BODY_OFFSET,
     add_document,
     is_indexable,
     retry_skipped_documents,
@@ -187,12 +187,16 @@ def _run_build_step(
 ) -> None:
     prefix = collection.prefix
     end = prefix_stop(prefix) if stop is None else prefix + stop
+    # Predict the effort from the previous step, so that a long step moves to a thread before any work is wasted. The
+    # factor keeps a build from using the event loop's whole budget in every step.
+    target.staged.check_effort_budget(2 * index.step_effort)
+    effort_before = target.staged.effort
     collection.is_described_anew = True
-    pairs, length = target.staged.read_range(prefix + start, end), len(prefix)
+    pairs = target.staged.read_range(prefix + start, end)
+    id_keys = [*map(itemgetter(slice(len(prefix), None)), map(itemgetter(0), pairs))]
     size = None if _is_exempt_from_quota(target, index) else measure_if_limited(target)
-    failure = _add_step_documents(
-        target, collection, index, [key[length:] for key, _ in pairs], [value for _, value in pairs]
-    )
+    failure = _add_step_documents(target, collection, index, id_keys, [*map(itemgetter(1), pairs)])
+    index.step_effort = target.staged.effort - effort_before
     if not failure and (rejection := reject_growth(target, size)) is not None:
         failure = rejection.data["detail"]
     if failure:
@@ -252,7 +256,7 @@ def _add_step_documents(
     if index.claims is not None:
         since = index.claims.since
         claimed = {id_key for id_key, value in zip(id_keys, stored, strict=True) if revision_of(value) >= since}
-    bodies = [value[BODY_OFFSET:] for value in stored]
+    bodies = strip_headers(stored)
     if try_build_batch(target.staged, index, id_keys, bodies, target.ledger, claimed):
         index.documents_done += len(stored)
         return ""

@@ -108,7 +108,7 @@ def update_indexes(
     # the worst case.
     step_count_max = element_count and element_count * sum([len(index.definition.fields) for index in indexes])
     staged.check_effort_budget(step_count_max // INDEX_STEPS_PER_US)
-    names = None if len(body) + len(new or b"") <= WIDE_DOCUMENT_BYTES else _indexed_fields(indexes)
+    names = None if len(body) + len(new or b"") <= WIDE_DOCUMENT_BYTES else indexed_fields(indexes)
     before = None if old is None else decode_named_fields(body, names)
     after = None if new is None else decode_named_fields(new, names)
     level, plans, failures = staged.progress.feature_level, [], []
@@ -198,7 +198,7 @@ def _record_claims(target: DatabaseSlice, id_key: bytes, plans: Sequence[_IndexD
     target.ledger.end_write()
 
 
-def _indexed_fields(indexes: Sequence[CollectionIndex]) -> frozenset[str] | None:
+def indexed_fields(indexes: Sequence[CollectionIndex]) -> frozenset[str] | None:
     """Return the top-level fields that the indexes depend on, or None if any field may matter."""
     known = [members for index in indexes if (members := index.maker.source_fields) is not None]
     return frozenset().union(*known) if len(known) == len(indexes) else None
@@ -401,7 +401,7 @@ def add_document(
     body = stored[BODY_OFFSET:]
     target.staged.charge_effort(_worst_case_effort(index, body))
     try:
-        names = None if len(body) <= SINGLE_DECODE_BYTES_MAX else _indexed_fields([index, *collection.indexes])
+        names = None if len(body) <= SINGLE_DECODE_BYTES_MAX else indexed_fields([index, *collection.indexes])
         document = decode_named_fields(body, names)
         work = IndexingBudget(len(body), target.staged.progress.feature_level, target.staged.charge_effort)
         entries, multikey_paths = index.maker.build_entries(document, work)

@@ -16,7 +16,10 @@ collection's totals.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import repeat
+from operator import add
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
@@ -101,6 +104,8 @@ class CollectionIndex:
     """This shard's part of the index's claims. Set only in a shard, for an index that rejects duplicates."""
     entry_bytes: int | None = None
     """The size of the keys and values of the entries, or None if the index was created before `Feature.QUOTAS`."""
+    step_effort: int = field(default=0, compare=False)
+    """The effort of the last build step that this node has applied. It is not part of the replicated state."""
 
     def copy(self) -> CollectionIndex:
         return CollectionIndex(
@@ -119,6 +124,7 @@ class CollectionIndex:
             self.was_in_force,
             self.claims and self.claims.copy(),
             self.entry_bytes,
+            self.step_effort,
         )
 
     @property
@@ -173,12 +179,12 @@ class CollectionIndex:
         self, value_keys: list[bytes], id_keys: list[bytes], exacts: list[bytes]
     ) -> tuple[list[bytes], list[bytes]]:
         """Return the keys and the values of many entries, as `encode_entry` does for one."""
-        prefix, length, rows = self.prefix, _LENGTH.pack, range(len(value_keys))
+        prefix, join = repeat(self.prefix), b"".join
         if self.definition.unique:
-            keys = [prefix + value_key for value_key in value_keys]
-            return keys, [length(len(id_keys[row])) + id_keys[row] + exacts[row] for row in rows]
-        keys = [prefix + value_keys[row] + id_keys[row] for row in rows]
-        return keys, [length(len(value_keys[row]) & LENGTH_MASK) + exacts[row] for row in rows]
+            keys = [*map(add, prefix, value_keys)]
+            return keys, [*map(join, zip(_encode_lengths(id_keys), id_keys, exacts, strict=True))]
+        keys = [*map(join, zip(prefix, value_keys, id_keys, strict=False))]
+        return keys, [*map(add, _encode_lengths(value_keys), exacts)]
 
     def add_encoded_entries(self, changes: KeyChanges, keys: list[bytes], values: list[bytes]) -> None:
         """Store the keys and values returned by `encode_entries`, and add them to the totals."""
@@ -266,6 +272,12 @@ class CollectionIndex:
 
     def info(self) -> IndexInfo:
         return IndexInfo(self.definition, self.created_ms, self.entry_count, self.documents_done, self.failure)
+
+
+def _encode_lengths(keys: list[bytes]) -> Iterator[bytes]:
+    lengths = [*map(len, keys)]
+    encoded = {length: _LENGTH.pack(length & LENGTH_MASK) for length in set(lengths)}
+    return map(encoded.__getitem__, lengths)
 
 
 def cohort_of(index: CollectionIndex, indexes: list[CollectionIndex]) -> list[CollectionIndex]:

@@ -7,8 +7,7 @@ memory until the whole log entry is applied, and does so again when it replays t
 
 from __future__ import annotations
 
-from collections import Counter
-from itertools import chain, compress
+from itertools import chain, compress, pairwise
 from typing import Final
 
 from raftdoc.levels import Feature
@@ -33,8 +32,8 @@ def batch_charge_bytes(staged: StagedWrites, id_keys: list[bytes], made: IndexEn
     """Return what `charge_entries` would charge for several documents. `id_keys` has one id key per entry."""
     if True not in made.multikey_paths or staged.progress.feature_level < Feature.ENTRY_BUDGETS:
         return 0
-    counts = Counter(made.owners)
-    is_counted = [counts[owner] > 1 for owner in made.owners]
+    shared = {owner for owner, following in pairwise(made.owners) if owner == following}
+    is_counted = [*map(shared.__contains__, made.owners)]
     parts = chain(*[compress(each, is_counted) for each in (made.value_keys, made.exacts, id_keys)])
     return sum(map(len, parts)) + is_counted.count(True) * ENTRY_OVERHEAD_BYTES
 

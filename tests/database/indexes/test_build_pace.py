@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from itertools import count, islice
 from typing import Any
 
@@ -11,9 +12,16 @@ import pytest
 
 from raftdoc.database.indexes.build_pace import STEP_FACTOR_MAX, compute_step_factor
 from raftdoc.database.indexes.driver import ROUND_INTERVAL_S
+from raftdoc.document import id_key
 from raftdoc.limits import INDEX_STEP_BYTES_MAX, KIB
+from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.effort import EffortExceeded
 from raftdoc.statemachine.indexes import handlers
+from raftdoc.storage.memory import MemoryEngine
 from tests.database.world import InProcessCluster
+from tests.statemachine.histories import KEYS, MANY, MachineRunner
 
 
 async def test_index_build_finishes_even_if_inserts_outpace_its_normal_speed() -> None:
@@ -70,7 +78,7 @@ async def test_accelerated_build_keeps_the_byte_limit_of_a_step(monkeypatch: pyt
                 await database.create_documents(world.request(), "shop", "c", items, atomic=False)
 
             await insert(800)
-            _, index = await database.create_index(world.request(), "shop", "c", {"fields": {"tags": 1}})
+            _, index = await database.create_index(world.request(), "shop", "c", {"fields": {"tags": 1, "a": 1}})
             while (await database.get_operation(world.request(), index.operation)).state == "running":
                 await insert(1)
                 await asyncio.sleep(0.001)
@@ -79,3 +87,31 @@ async def test_accelerated_build_keeps_the_byte_limit_of_a_step(monkeypatch: pyt
     monkeypatch.setattr(handlers, "_run_build_step", count_step)
     await build()
     assert max(step_documents) * 8 * KIB <= INDEX_STEP_BYTES_MAX
+
+
+@pytest.mark.parametrize(
+    ("value", "is_long"), [("x" * KIB, True), ([0.25] * 2000, False)], ids=["indexed_string", "indexed_vector"]
+)
+@pytest.mark.parametrize("unindexed", [[], [0.25] * 2000], ids=["narrow", "wide"])
+def test_long_step_is_larger_unless_the_index_reads_a_wide_document(value: Any, is_long: bool, unindexed: Any) -> None:
+    runner = MachineRunner()
+    runner.run(
+        commands.create_many(
+            "c", [(id, orjson.dumps({"_id": id, "a": value, "b": unindexed})) for id in range(40)], atomic=False
+        )
+    )
+    runner.run(commands.create_index("c", parse_index_definition({"fields": {"a": 1}})))
+    (build,) = runner.machine.index_work.index_builds()
+    find_end = partial(runner.machine.index_work.find_step_end, build, documents_max=40, bytes_max=8 * KIB)
+    assert (find_end(is_long=True) > find_end()) == is_long
+
+
+def test_step_after_a_long_step_leaves_the_event_loop() -> None:
+    engine, effort_max = MemoryEngine(), 1000
+    runner = MachineRunner(DatabaseMachine(engine, KEYS, effort_max=effort_max), engine)
+    runner.run(commands.create_many("c", MANY, atomic=False))
+    runner.run(commands.create_index("c", parse_index_definition({"fields": {"a": 1}})))
+    (build,), stop = runner.machine.index_work.index_builds(), id_key(MANY[effort_max // 5][0])
+    runner.run(commands.build_index(*build.ref, build.built_to, stop))
+    with pytest.raises(EffortExceeded):
+        runner.run(commands.build_index(*build.ref, stop, None))
