@@ -28,6 +28,7 @@ from raftdoc.document.pieces import SINGLE_DECODE_BYTES_MAX, decode_json
 from raftdoc.document.strict_json import (
     NOT_CANONICAL,
     NestingTooDeep,
+    is_surely_within_limits,
     is_too_deep,
     may_have_large_integers,
     parse_canonical,
@@ -191,6 +192,21 @@ def document_from_value(
     if may_have_large_integers(normal):
         return parse_document(normal, bytes_max=bytes_max, level=level)
     return _validate_document(value, normal, bytes_max, level)
+
+
+def validate_changed_documents(texts: list[bytes], *, bytes_max: int, level: int) -> list[bytes]:
+    """Validate the canonical JSON of small documents whose ids are known to be valid. Return their stored forms.
+
+    This is a fast path of `document_from_value`. It rejects the same documents, but its error messages may differ.
+    """
+    joined = b"".join(texts)
+    if (
+        max(map(len, texts), default=0) <= bytes_max
+        and is_surely_within_limits(joined)
+        and not may_have_dollar_names(joined)
+    ):
+        return texts
+    return [parse_document(text, bytes_max=bytes_max, level=level).normal for text in texts]
 
 
 def _parse_to_canonical(body: bytes) -> tuple[JsonValue, bytes]:

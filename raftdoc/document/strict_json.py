@@ -34,6 +34,8 @@ _SINGLE_CALL_PAIRS_MAX: Final = 10_000
 """A larger object is built by a Python loop, which lets other threads acquire the GIL."""
 _NON_BRACKET_BYTES: Final = bytes(byte for byte in range(256) if chr(byte) not in '[]{}"')
 _NINETEEN_DIGITS: Final = b"0" * 19
+_INTEGER_OUTLINE_TABLE: Final = DIGITS_TO_ZEROS.translate(bytes.maketrans(b",[-", b":::"))
+"""Turns each digit into a zero, and each byte that can precede the digits of an integer into a colon."""
 _SAFE_INTEGER_LENGTH_MAX: Final = 18
 """An integer token of at most this length always fits in an int64."""
 
@@ -85,6 +87,12 @@ def may_have_large_integers(normal: bytes) -> bool:
     zeros = normal.translate(DIGITS_TO_ZEROS)
     # Ignore digits after a decimal point. Nearly every embedding has a number such as 0.0012345678901234567.
     return _NINETEEN_DIGITS in zeros and _NINETEEN_DIGITS in zeros.replace(b"." + _NINETEEN_DIGITS, b".")
+
+
+def is_surely_within_limits(normal: bytes) -> bool:
+    """Return True only if canonical JSON texts, one after the other, have no excessive nesting and no large integer."""
+    has_large_integer = b":" + _NINETEEN_DIGITS in normal.translate(_INTEGER_OUTLINE_TABLE)
+    return not has_large_integer and _is_surely_shallow(normal, DOCUMENT_DEPTH_MAX)
 
 
 def parse_strictly(body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> JsonValue:

@@ -12,22 +12,25 @@ checks only the revision. A filter or update that is too large for the state mac
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any, NamedTuple
+from itertools import compress
+from typing import Any, Final, NamedTuple
 
 from raftdoc.database.updates.progress import ProcessedRange
 from raftdoc.document import DocumentId, JsonValue, can_be_id, check_id, document_from_value, id_key, id_to_json_value
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
 from raftdoc.document.document import json_bytes_max
 from raftdoc.document.json_writer import encode_json
+from raftdoc.document.key import ascending_keys
 from raftdoc.document.legacy import store_longs_for_version
-from raftdoc.document.member_search import try_decode_named_fields
+from raftdoc.document.member_search import decode_named_fields
+from raftdoc.document.members import decode_fields
 from raftdoc.document.path import is_object
 from raftdoc.document.pieces import decode_json
-from raftdoc.errors import InvalidQuery, QueryOverBudget, RaftdocError, UpgradeUnfinished
+from raftdoc.errors import InvalidQuery, RaftdocError, UpgradeUnfinished
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE
 from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
 from raftdoc.limits import DOCUMENT_BYTES_MAX, MIB
@@ -51,7 +54,7 @@ from raftdoc.query.updates.upsert import build_upsert_document
 from raftdoc.query.values.collation import Collation, contains_string, is_simple, parse_collation
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange, ReturnDocument, WriteStep
-from raftdoc.statemachine.effort import effort_of_change, effort_of_splice
+from raftdoc.statemachine.effort import count_change_parts, effort_of_change, effort_of_splice
 from raftdoc.statemachine.outcome import StoredDocument
 
 STEP_EFFORT_MAX = 300
@@ -61,6 +64,7 @@ up to 128 changes.
 CHANGE_BYTES_MAX = 1 * MIB
 """A larger update or replacement is computed here. Otherwise every replica would parse it while other writes wait."""
 ID_PATH = ("_id",)
+_ID_FIELD: Final = frozenset(ID_PATH)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -170,7 +174,7 @@ class MatchedDocument(NamedTuple):
     key: bytes
     revision: int
     document: dict[str, JsonValue]
-    """If `body` is set, only `_id` and the fields of the filter may be read."""
+    """If `body` is set, only `_id` may be read."""
     size: int = 0
     """The size of its JSON, in bytes."""
     effort: int = 0
@@ -268,7 +272,7 @@ class UpdatePlan:
         """The approximate number of bytes by which a document may grow."""
         return self._change_size
 
-    @property
+    @cached_property
     def runs_in_state_machine(self) -> bool:
         """Whether the state machine executes the change itself. Otherwise the new document is computed here."""
         update = self._update
@@ -283,7 +287,13 @@ class UpdatePlan:
         if self._update is None or not self.revision_checked_changes:
             return 0
         change, split = self.revision_checked_changes[0], self._update.split_document(body, self.filter)
-        return effort_of_change(change, body) if split is None else effort_of_splice(change, body, split)
+        if split is None:
+            return effort_of_change(change, body, self._change_part_count)
+        return effort_of_splice(change, body, split)
+
+    @cached_property
+    def _change_part_count(self) -> int:
+        return count_change_parts(self.revision_checked_changes[0])
 
     def count_and_should_yield(self) -> bool:
         """Record that a document has been processed. Return whether to yield to the event loop before the next one."""
@@ -302,26 +312,40 @@ class UpdatePlan:
     def match_stored(self, stored: StoredDocument, *, is_known_match: bool) -> MatchedDocument | None:
         """Return a stored document if it matches. Call `count_and_should_yield` before the next document."""
         body = stored.body
-        if len(body) > WIDE_DOCUMENT_BYTES and (fields := try_decode_named_fields(body, self._read_fields)) is not None:
-            # Safety: the whole document has a larger test budget than these fields: see `Filter.match_stored`.
-            with suppress(QueryOverBudget):
-                return self._describe_match(stored, fields, body) if is_known_match or self.matches(fields) else None
-        document = decode_json(body)
-        return self._describe_match(stored, document, None) if is_known_match or self.matches(document) else None
+        is_match, document = (True, None) if is_known_match else self.filter.match_stored(body, self.matches)
+        if not is_match:
+            return None
+        is_partial = document is None and len(body) > WIDE_DOCUMENT_BYTES and not self._reads_whole_matches
+        if document is None:
+            document = decode_named_fields(body, _ID_FIELD if is_partial else None)
+        key, effort = id_key(document["_id"]), self.estimate_effort(body)
+        return MatchedDocument(key, stored.revision, document, len(body), effort, body if is_partial else None)
 
-    def _describe_match(self, stored: StoredDocument, document: dict[str, Any], body: bytes | None) -> MatchedDocument:
-        size, effort = len(stored.body), self.estimate_effort(stored.body)
-        return MatchedDocument(id_key(document["_id"]), stored.revision, document, size, effort, body)
+    def try_match_all(self, stored: Sequence[StoredDocument]) -> list[MatchedDocument] | None:
+        """Fast path of `match_stored` for a cheap filter and many small documents. Return None if it does not apply."""
+        bodies, fields = [each.body for each in stored], self.filter.fields
+        if fields is None or self._reads_whole_matches or not self.is_filter_cheap or self.filter.text is not None:
+            return None
+        if len(bodies) < 2 or max(map(len, bodies)) > WIDE_DOCUMENT_BYTES:
+            return None
+        documents = decode_fields(bodies, fields or _ID_FIELD)
+        is_match = [*map(self.filter.matches, documents)]
+        stored, documents = [*compress(stored, is_match)], [*compress(documents, is_match)]
+        if fields and "_id" not in fields:
+            documents = decode_fields([*compress(bodies, is_match)], _ID_FIELD)
+        keys, estimate = ascending_keys([document["_id"] for document in documents]), self.estimate_effort
+        return [
+            MatchedDocument(key, revision, document, len(body), estimate(body), body)
+            for key, (revision, _, body), document in zip(keys, stored, documents, strict=True)
+        ]
 
-    @property
-    def _read_fields(self) -> frozenset[str] | None:
-        """The top-level fields of a match that this node usually reads, or None if it needs the whole document."""
+    @cached_property
+    def _reads_whole_matches(self) -> bool:
+        """Whether this node usually reads more of a match than its `_id`."""
         is_changed_here = (
             self._update is not None and not self._update.is_replacement and not self.runs_in_state_machine
         )
-        if is_changed_here or self.sort is not None or self.must_project_before_write or self.filter.fields is None:
-            return None
-        return self.filter.fields | {"_id"}
+        return is_changed_here or self.sort is not None or self.must_project_before_write
 
     def matches(self, document: dict[str, JsonValue], *, was_found: bool = False) -> bool:
         """Return whether a document matches. Call `count_and_should_yield` before the next document.

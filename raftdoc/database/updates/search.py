@@ -8,36 +8,50 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Generator, Sequence
+from heapq import merge
+from itertools import islice
 from typing import Final, NamedTuple
 
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.updates.plan import STEP_EFFORT_MAX, MatchedDocument, UpdatePlan
 from raftdoc.document import DocumentId
+from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError, Unavailable
 from raftdoc.ids import GroupId
-from raftdoc.limits import KIB
+from raftdoc.limits import KIB, MIB
 from raftdoc.node.replica import Replica
 from raftdoc.node.tenants import yield_to_others
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.plans.counters import QueryCounters
+from raftdoc.query.plans.execute import Rows
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
+from raftdoc.query.plans.sorted_ids import IDS_PER_SORT_STEP
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import ReadWork, ResultT
 from raftdoc.query.reads.find import FindQuery, choose_find_plans, ordered_rows
 from raftdoc.query.reads.selection import Selection, select_unordered_rows
 from raftdoc.routing.directory import database_machine
-from raftdoc.routing.pacing import BYTES_PER_YIELD
+from raftdoc.routing.pacing import BYTES_PER_YIELD, ITEMS_PER_YIELD
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.documents.update_steps import StepKind, WriteStep
+from raftdoc.statemachine.effort import UPDATE_BYTES_PER_US
 from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument
 from raftdoc.statemachine.reader import collection_epoch
 
 SLICE_DOCUMENTS: Final = 64
-IDS_MAX: Final = 100_000
-"""The maximum number of ids kept from an index lookup. If the index finds more, the collection is scanned instead."""
+LARGE_SLICE_BYTES: Final = 512 * KIB
+"""The size of a slice of large documents. The event loop only reads them, and a thread matches them."""
+IDS_BYTES_MAX: Final = 32 * MIB
+"""The memory for the ids from an index lookup: about 600,000 ObjectIds. Beyond it, the documents are scanned."""
+ID_OVERHEAD_BYTES: Final = 41
+"""The memory of an id key in a list, in addition to its bytes."""
+RANGE_DOCUMENTS_MIN: Final = 1000
+"""A range of ids with this many documents is scanned directly. A smaller one is looked up, to get an exact total."""
+WIDE_BYTES_DIVISOR: Final = 4
+"""If most of a document is only copied, a chunk may have this many times its usual bytes."""
 
 
 class CommandLimits(NamedTuple):
@@ -52,6 +66,8 @@ class CommandLimits(NamedTuple):
     """The number of index entries that a deletion may remove, estimated from the collection's mean. Other writes wait
     for that work.
     """
+    discounts_copied_bytes: bool = False
+    """Whether the parts of wide documents that apply does not parse count less towards `document_bytes`."""
 
 
 class FirstMatchChanged(Exception):
@@ -70,8 +86,10 @@ class _FirstMatch(NamedTuple):
 
 class _IdLookupResult(NamedTuple):
     keys: list[bytes] | None
-    """The sorted id keys, or None if the whole collection has to be scanned."""
+    """The sorted id keys, or None if the documents from `start` to `stop` have to be scanned."""
     total: int
+    start: bytes = b""
+    stop: bytes | None = None
 
 
 class UpdateTargetSearch:
@@ -177,13 +195,13 @@ class UpdateTargetSearch:
             Replaced: another collection has taken over the name since the first batch.
             Moved: see `_read_barrier`.
         """
-        keys = await self._find_ids()
+        ids = await self._find_ids()
         replica = await self._read_barrier()
         self._check_epoch(replica)
-        if after is not None and keys is None and self._is_past_original_end(replica, after):
+        if after is not None and ids.keys is None and self._is_past_original_end(replica, after):
             return [], None
         until_ns = self._reads.now_ns() + bounds.search_ns
-        count_max = self._batch_size_max(replica, bounds)
+        count_max, slice_bytes = self._batch_size_max(replica, bounds), self._slice_bytes_max(replica)
         batch: list[MatchedDocument] = []
         document_bytes = key_bytes = 0
         # Cap the estimate for changes computed here: a long `$switch` gives each document only one of its values, and
@@ -194,24 +212,40 @@ class UpdateTargetSearch:
             else min(self._plan.estimated_growth_bytes, KIB)
         )
         while True:
-            slice_, following = self._read_slice(replica, keys, after)
-            if keys is None:
+            # The next chunk rereads the documents that do not fit in this one, so read less when it is nearly full.
+            free_bytes = (bounds.document_bytes - document_bytes) * WIDE_BYTES_DIVISOR
+            slice_, following = self._read_slice(
+                replica, ids, after, min(slice_bytes, max(BYTES_PER_YIELD, free_bytes))
+            )
+            if ids.keys is None:
                 self._counters.documents_examined += len(slice_)
             for found in await self._filter_matches(slice_):
-                document_bytes += found.size + growth
+                is_discounted = found.size > WIDE_DOCUMENT_BYTES and bounds.discounts_copied_bytes
+                document_bytes += growth + (self._discounted_size(found) if is_discounted else found.size)
                 key_bytes += len(found.key)
                 is_over = document_bytes > bounds.document_bytes or key_bytes > bounds.key_bytes
                 if batch and (is_over or len(batch) >= count_max):
                     return batch, batch[-1].key
                 batch.append(found)
-            if following is None:
-                return batch, None
+            if following is None or len(batch) >= count_max:
+                return batch, following
             after = following
             await self.yield_to_loop()
             if self._reads.now_ns() >= until_ns:
                 return batch, after
             self._reads.check_still_hosted(replica)
             self._check_epoch(replica)
+
+    def _discounted_size(self, found: MatchedDocument) -> int:
+        """Return the share of a wide document that counts towards the size of a chunk."""
+        if not self._plan.runs_in_state_machine:
+            return found.size
+        return min(found.size, max(found.size // WIDE_BYTES_DIVISOR, found.effort * UPDATE_BYTES_PER_US))
+
+    def _slice_bytes_max(self, replica: Replica) -> int:
+        info = database_machine(replica).collection(self._collection)
+        is_large = info.document_bytes > LARGE_DOCUMENT_BYTES * info.document_count
+        return LARGE_SLICE_BYTES if is_large else BYTES_PER_YIELD
 
     def _batch_size_max(self, replica: Replica, bounds: CommandLimits) -> int:
         """Return the maximum number of documents in the next batch."""
@@ -258,7 +292,7 @@ class UpdateTargetSearch:
         step.
         """
         if self._plan.runs_in_state_machine and all(each.effort <= STEP_EFFORT_MAX for each in found):
-            return self._build_steps(found, bytes_max)
+            return [*map(self._plan.build_step, found)]
         return await self._queries.run_in_thread(self._build_steps, found, bytes_max)
 
     async def build_upsert_step(self) -> tuple[WriteStep, DocumentId]:
@@ -333,12 +367,12 @@ class UpdateTargetSearch:
         self._ids = self._last = None
         self.epoch = epoch
 
-    async def _find_ids(self) -> list[bytes] | None:
+    async def _find_ids(self) -> _IdLookupResult:
         ids = self._ids
         if ids is None:
             ids = self._ids = await self._run_query(self._find_ids_in_steps)
             self.total = ids.total
-        return ids.keys
+        return ids
 
     def _find_ids_in_steps(
         self, reader: DocumentReader, context: EvaluationContext
@@ -353,19 +387,17 @@ class UpdateTargetSearch:
         if plan.is_full_scan:
             yield _IdLookupResult(None, reader.document_count)
             return
-        keys: list[bytes] = []
-        for row in rows:
-            if row is None:
-                yield None
-            elif len(keys) == IDS_MAX:
-                yield _IdLookupResult(None, reader.document_count)
+        scan = _IdLookupResult(None, reader.document_count)
+        if plan.is_primary_scan and plan.ranges and not plan.are_points:
+            start, stop = plan.ranges[0][0], plan.ranges[-1][1]
+            scan = _IdLookupResult(None, reader.estimate(None, start, stop), start, stop)
+            if len(plan.ranges) == 1 and scan.total >= RANGE_DOCUMENTS_MIN:
+                yield scan
                 return
-            else:
-                keys.append(row.position.id_key)
+        keys = yield from _collect_sorted_ids(rows)
         # The plan matches each document again. If the filter uses `$rand`, a document would have to be lucky twice, so
         # scan instead.
-        has_drawn = context.seed != seed
-        yield _IdLookupResult(None, reader.document_count) if has_drawn else _IdLookupResult(sorted(keys), len(keys))
+        yield scan if keys is None or context.seed != seed else _IdLookupResult(keys, len(keys))
 
     async def _read_barrier(self) -> Replica:
         """Return the replica that has the documents, after a read barrier.
@@ -382,21 +414,22 @@ class UpdateTargetSearch:
         return replica
 
     def _read_slice(
-        self, replica: Replica, keys: list[bytes] | None, after: bytes | None
+        self, replica: Replica, ids: _IdLookupResult, after: bytes | None, bytes_max: int
     ) -> tuple[list[StoredDocument], bytes | None]:
-        machine = database_machine(replica)
+        """Return the next candidates after an id key, and the key at which to continue, or None at the end."""
+        keys = ids.keys
         if keys is not None:
             start = 0 if after is None else bisect_right(keys, after)
-            documents, byte_count, last = [], 0, None
-            for last in keys[start : start + SLICE_DOCUMENTS]:
-                if (stored := machine.get(self._collection, last)) is not None:
-                    documents.append(stored)
-                    byte_count += len(stored.body)
-                # The next chunk rereads the documents that do not fit in this one.
-                if byte_count >= BYTES_PER_YIELD:
-                    break
-            return documents, None if last is None or last == keys[-1] else last
-        return machine.list_documents(self._collection, after=after, limit=SLICE_DOCUMENTS, bytes_max=BYTES_PER_YIELD)
+            documents, unread = self._read_up_to_bytes(replica, keys[start : start + SLICE_DOCUMENTS], bytes_max)
+            stop = min(start + SLICE_DOCUMENTS, len(keys)) - len(unread)
+            return documents, None if stop == len(keys) else keys[stop - 1]
+        if ids.start:
+            after = max(after or b"", _key_just_below(ids.start))
+        documents, following = database_machine(replica).list_documents(
+            self._collection, after=after, limit=SLICE_DOCUMENTS, bytes_max=bytes_max
+        )
+        # The filter rejects any documents that the first and the last slice have outside the range.
+        return documents, None if following is None or (ids.stop is not None and following >= ids.stop) else following
 
     def _read_up_to_bytes(
         self, replica: Replica, keys: list[bytes], bytes_max: int
@@ -423,18 +456,24 @@ class UpdateTargetSearch:
 
         `queried` is the document that a query with the filter has just returned.
         """
-        longest = max([len(each.body) for each in stored], default=0)
-        if not self._plan.is_filter_cheap or longest > LARGE_DOCUMENT_BYTES:
+        sizes = [len(each.body) for each in stored]
+        longest = max(sizes, default=0)
+        is_large = longest > LARGE_DOCUMENT_BYTES or sum(sizes) > BYTES_PER_YIELD + LARGE_DOCUMENT_BYTES
+        if is_large or not self._plan.is_filter_cheap:
             self._request.extend_timeout_for_size(longest)
             return await self._queries.run_in_thread(self._filter_matches_sync, stored, queried)
         return self._filter_matches_sync(stored, queried)
 
     def _filter_matches_sync(self, stored: Sequence[StoredDocument], queried: bytes | None) -> list[MatchedDocument]:
-        found = []
-        for each in stored:
-            if (match := self._plan.match_stored(each, is_known_match=each.body == queried)) is not None:
-                found.append(match)
-            self._plan.count_and_should_yield()
+        found = self._plan.try_match_all(stored) if queried is None else None
+        if found is None:
+            found = []
+            for each in stored:
+                if (match := self._plan.match_stored(each, is_known_match=each.body == queried)) is not None:
+                    found.append(match)
+                self._plan.count_and_should_yield()
+                self._check_deadline()
+        else:
             self._check_deadline()
         if covered := self._plan.spec.covered:
             return [each for each in found if not any(earlier.contains(each.key) for earlier in covered)]
@@ -480,3 +519,31 @@ class UpdateTargetSearch:
         self._request.check_not_cancelled()
         if self._reads.now_ns() >= self._request.deadline_ns:
             raise DeadlineExceeded("the deadline passed during the search for the documents")
+
+
+def _collect_sorted_ids(rows: Rows) -> Generator[None, None, list[bytes] | None]:
+    """Return the rows' id keys in order, or None if they need too much memory. Yield at pause points."""
+    runs, byte_count = [list[bytes]()], 0
+    for row in rows:
+        if row is None:
+            yield None
+            continue
+        runs[-1].append(key := row.position.id_key)
+        if (byte_count := byte_count + len(key) + ID_OVERHEAD_BYTES) > IDS_BYTES_MAX:
+            return None
+        if len(runs[-1]) == IDS_PER_SORT_STEP:
+            # One long sort would hold the GIL.
+            runs[-1].sort()
+            runs.append([])
+    runs[-1].sort()
+    keys, merged = list[bytes](), merge(*runs)
+    while some := [*islice(merged, ITEMS_PER_YIELD)]:
+        if keys:
+            yield None
+        keys += some
+    return keys
+
+
+def _key_just_below(key: bytes) -> bytes:
+    """Return a byte string below a non-empty key, such that few id keys can lie between the two."""
+    return key[:-1] + (bytes([key[-1] - 1, 0xFF]) if key[-1] else b"")

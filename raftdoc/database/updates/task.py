@@ -88,7 +88,9 @@ the next chunk's key only while it still has the previous one.
 """
 CHUNK_DELETED_ENTRIES: Final = 8192
 """A full chunk with 64 indexes deletes this many entries, so only indexed arrays make chunks smaller."""
-CHUNK_LIMITS: Final = CommandLimits(STEPS_MAX, CHUNK_BYTES, CHUNK_KEY_BYTES, CHUNK_SEARCH_NS, CHUNK_DELETED_ENTRIES)
+CHUNK_LIMITS: Final = CommandLimits(
+    STEPS_MAX, CHUNK_BYTES, CHUNK_KEY_BYTES, CHUNK_SEARCH_NS, CHUNK_DELETED_ENTRIES, discounts_copied_bytes=True
+)
 """The limits of a chunk. Its entry is applied without a pause, and its recorded outcome lists the keys."""
 ATOMIC_LIMITS: Final = CommandLimits(ATOMIC_STEPS_MAX, ATOMIC_BATCH_BYTES_MAX, ATOMIC_BATCH_BYTES_MAX)
 IMPOSSIBLE_REVISION: Final = 1
@@ -531,6 +533,8 @@ class UpdateTask:
         else:
             self._count_rejected(refused)
         results = decode_results(outcome.data["results"])
+        # Plain integers are ten times as fast as the flags.
+        created, modified = int(StepFlag.CREATED), int(StepFlag.MODIFIED)
         for key, result in zip(resume.keys, results, strict=True):
             if result.code in STALE_MATCH_CODES:
                 continue
@@ -538,13 +542,13 @@ class UpdateTask:
                 self._count_rejected(
                     [RejectedUpdate(self._id_for_key(key), self._build_error(result.code, result.reason))]
                 )
-            elif result.flags & StepFlag.CREATED:
+            elif result.flags & created:
                 changed.upserted_id = (
                     None if resume.upserted is None else id_from_stored_value(orjson.loads(resume.upserted))
                 )
             else:
                 changed.matched += 1
-                changed.modified += bool(result.flags & StepFlag.MODIFIED)
+                changed.modified += bool(result.flags & modified)
         return resume, find_keys_to_reread(resume, results)
 
     def _id_for_key(self, key: bytes) -> DocumentId:

@@ -141,7 +141,7 @@ def _build_row_entries(definition: IndexDefinition, columns: IndexColumns) -> In
         return None
     made = IndexEntryBatch(rows, value_keys, _encode_exact_forms(values, kinds), columns.multikey_paths)
     if definition.sparse and all(MissingType in each for each in kinds):
-        made = _select_entries(
+        made = select_entries(
             made, [at for at, row in enumerate(zip(*values, strict=True)) if row.count(MISSING) < len(row)]
         )
     return _deduplicate_entries(made) if has_arrays else made
@@ -173,10 +173,10 @@ def _deduplicate_entries(made: IndexEntryBatch) -> IndexEntryBatch:
     for at, entry in enumerate(zip(made.owners, made.value_keys, strict=True)):
         if entry not in first:
             first[entry] = at
-    return _select_entries(made, [*first.values()])
+    return select_entries(made, [*first.values()])
 
 
-def _select_entries(made: IndexEntryBatch, positions: list[int]) -> IndexEntryBatch:
+def select_entries(made: IndexEntryBatch, positions: list[int]) -> IndexEntryBatch:
     owners, value_keys, exacts, multikey_paths = made
     return IndexEntryBatch(
         [owners[at] for at in positions],

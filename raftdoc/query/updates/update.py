@@ -11,6 +11,7 @@ UpdateRefused.
 
 from __future__ import annotations
 
+from collections.abc import Set
 from functools import lru_cache
 from typing import Any, Final
 
@@ -112,6 +113,12 @@ class Update:
         """Whether it may run inside apply."""
         self.uses_position = isinstance(content, ObjectNode) and _has_positional(content)
         """Whether a path has `$`. Then the filter is needed to apply the update."""
+
+    @property
+    def written_fields(self) -> Set[str] | None:
+        """The top-level fields that the update may change, or None if it may change any."""
+        content = self._content
+        return content.children.keys() if isinstance(content, ObjectNode) and content.positional is None else None
 
     def split_document(self, body: bytes, guard: Filter | None) -> SplitDocument | None:
         """Set aside the bulky fields of a stored document that neither this update nor its guard uses, if any."""
@@ -458,7 +465,7 @@ def _preserve_id(before: dict[str, JsonValue], after: dict[str, JsonValue]) -> d
     if after is before or "_id" not in before:
         return after
     id_ = before["_id"]
-    if "_id" not in after or compare(after["_id"], id_):
+    if after.get("_id", MISSING) is not id_ and ("_id" not in after or compare(after["_id"], id_)):
         raise UpdateRefused("an update cannot change _id", pointer="/update", mongo_code=IMMUTABLE_FIELD)
     if next(iter(after)) == "_id" and after["_id"] is id_:
         return after

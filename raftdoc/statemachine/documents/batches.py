@@ -1,4 +1,4 @@
-"""Inserts or deletes the documents of a bulk write together, three times as fast as one by one.
+"""Inserts, updates or deletes the documents of a bulk write together, three times as fast as one by one.
 
 These are fast paths for bulk writes in which no item is rejected. They store the same bytes as `documents.writes`, and
 account for the same work. For any other bulk write they change nothing and return None.
@@ -6,40 +6,59 @@ account for the same work. For any other bulk write they change nothing and retu
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Callable, Sequence
+from itertools import compress
+from operator import ne
+from typing import Final, NamedTuple
 
-from raftdoc.limits import APPLY_FETCH_KEYS
-from raftdoc.statemachine.changes.log import DELETE, INSERT
-from raftdoc.statemachine.collection import DOCUMENT_FORMAT, DOCUMENT_HEADER, Collection, revision_of
+from raftdoc.errors import RaftdocError
+from raftdoc.levels import Feature
+from raftdoc.limits import APPLY_FETCH_KEYS, MIB
+from raftdoc.statemachine.changes.log import DELETE, INSERT, REPLACE, UPDATE
+from raftdoc.statemachine.collection import DOCUMENT_FORMAT, DOCUMENT_HEADER, Collection, revision_of, strip_headers
 from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.documents.update_changes import ParsedChange
 from raftdoc.statemachine.documents.update_steps import NO_CHANGE, StepFlag, StepKind, StepResult, WriteStep
 from raftdoc.statemachine.effort import DOCUMENT_EFFORT
-from raftdoc.statemachine.indexes.batches import BATCH_BYTES_MAX, try_add_batch, try_remove_batch
+from raftdoc.statemachine.indexes.batches import BATCH_BYTES_MAX, try_add_batch, try_remove_batch, try_replace_batch
 from raftdoc.statemachine.indexes.room import has_index_budget
 from raftdoc.statemachine.outcome import OK
 from raftdoc.statemachine.staging import StagedWrites, digest_of_all
 
 BATCH_DOCUMENTS_MIN: Final = 4
 """With fewer documents than this, writing them one by one is faster."""
+BATCH_WORK_BYTES_MAX: Final = 3 * MIB // 2
+"""The most that a batch of updates or deletes reads or writes. It is below the work limit of every command."""
 
 
-def try_apply_batch(target: DatabaseSlice, name: str, steps: Sequence[WriteStep]) -> list[StepResult] | None:
-    """Apply steps that are all inserts, or all unfiltered deletes. Return their results, or None.
+class _Targets(NamedTuple):
+    """The stored documents that a batch changes, as parallel lists."""
 
-    A batch reads or writes at most BATCH_BYTES_MAX, which is below the limit of every command.
+    id_keys: list[bytes]
+    keys: list[bytes]
+    stored: list[bytes]
+    bodies: list[bytes]
+
+
+def try_apply_batch(
+    target: DatabaseSlice, name: str, steps: Sequence[WriteStep], get_change: Callable[[int], ParsedChange]
+) -> list[StepResult] | None:
+    """Apply steps that are all inserts, all updates or all unfiltered deletes. Return their results, or None.
+
+    `get_change` returns the command's change at a position.
     """
     kinds = {step[0] for step in steps}
-    collection = target.collection(name) if kinds in ({StepKind.INSERT}, {StepKind.DELETE}) else None
-    if collection is None:
+    collection = target.collection(name) if len(kinds) == 1 else None
+    if collection is None or not _can_batch(target, collection, len(steps)):
         return None
-    id_keys = [step[1] for step in steps]
     if StepKind.DELETE in kinds:
-        has_no_filters = all(step[3] == NO_CHANGE for step in steps)
-        is_done = has_no_filters and _try_delete_batch(target, collection, id_keys, [step[2] for step in steps])
-        return [StepResult(OK, int(StepFlag.MODIFIED))] * len(steps) if is_done else None
+        return _try_delete_batch(target, collection, steps)
+    if StepKind.UPDATE in kinds or StepKind.UPDATED in kinds:
+        return _try_update_batch(target, collection, steps, get_change)
+    if StepKind.INSERT not in kinds:
+        return None
     documents = [step[2] for step in steps]
-    revisions = try_create_batch(target, collection, id_keys, documents)
+    revisions = try_create_batch(target, collection, [step[1] for step in steps], documents)
     if revisions is None:
         return None
     target.staged.work_bytes += sum(map(len, documents))
@@ -59,8 +78,7 @@ def try_create_batch(
     if not staged.are_keys_free(keys) or not try_add_batch(staged, collection, id_keys, documents, target.ledger):
         return None
     revisions = _allocate_revisions(staged, count)
-    header, time_ms = DOCUMENT_HEADER.pack, staged.time_ms
-    values = [header(revision, time_ms, DOCUMENT_FORMAT) + documents[at] for at, revision in enumerate(revisions)]
+    values = _add_headers(staged, revisions, documents)
     staged.changes.update(zip(keys, values, strict=True))
     collection.add_many_to_totals(count, byte_count, digest_of_all(keys, values))
     numbers = [0] * count if collection.order is None else collection.order.add_many(staged, id_keys)
@@ -70,22 +88,76 @@ def try_create_batch(
     return revisions
 
 
+def _try_update_batch(
+    target: DatabaseSlice, collection: Collection, steps: Sequence[WriteStep], get_change: Callable[[int], ParsedChange]
+) -> list[StepResult] | None:
+    """Apply steps that all run the same change, or that all store a precomputed result."""
+    staged, is_precomputed = target.staged, steps[0][0] == StepKind.UPDATED
+    is_supported = staged.progress.feature_level >= Feature.LARGE_INDEX_KEYS
+    if not is_supported or collection.rules is not None or target.ledger is not None:
+        return None
+    old = _read_targets(staged, collection, steps) if is_precomputed or len({step[3] for step in steps}) == 1 else None
+    if old is None:
+        return None
+    read_bytes = sum(map(len, old.stored))
+    if is_precomputed:
+        documents, written_fields, operation = [step[3] for step in steps], None, UPDATE
+    else:
+        try:
+            change = get_change(steps[0][3])
+        except RaftdocError:
+            return None
+        growth_bytes_max = min(BATCH_BYTES_MAX, BATCH_WORK_BYTES_MAX - read_bytes)
+        documents = change.try_apply_to_all(old.bodies, staged.charge_effort, growth_bytes_max) or []
+        written_fields, operation = change.written_fields, REPLACE if change.is_replacement else UPDATE
+    if not documents:
+        return None
+    work_bytes = sum(map(max, map(len, old.stored), map(len, documents)))
+    is_changed = [*map(ne, documents, old.bodies)]
+    changed, documents = _Targets(*[[*compress(each, is_changed)] for each in old]), [*compress(documents, is_changed)]
+    staged.check_effort_budget(DOCUMENT_EFFORT * len(documents))
+    if work_bytes > BATCH_WORK_BYTES_MAX or not try_replace_batch(
+        staged, collection, changed.id_keys, changed.bodies, documents, written_fields
+    ):
+        return None
+    staged.work_bytes += work_bytes
+    revisions, modified = (
+        iter(_replace_documents(target, collection, changed, documents, operation)),
+        int(StepFlag.MODIFIED),
+    )
+    return [
+        StepResult(OK, modified, next(revisions)) if has_changed else StepResult(OK, 0, revision_of(stored))
+        for has_changed, stored in zip(is_changed, old.stored, strict=True)
+    ]
+
+
+def _replace_documents(
+    target: DatabaseSlice, collection: Collection, old: _Targets, documents: list[bytes], operation: int
+) -> range:
+    """Store new versions of documents whose index entries are up to date, and return their revisions."""
+    staged = target.staged
+    revisions = _allocate_revisions(staged, len(documents))
+    values = _add_headers(staged, revisions, documents)
+    staged.changes.update(zip(old.keys, values, strict=True))
+    growth_bytes = sum(map(len, documents)) - sum(map(len, old.bodies))
+    collection.add_many_to_totals(
+        0, growth_bytes, digest_of_all(old.keys, values) - digest_of_all(old.keys, old.stored)
+    )
+    if target.writer is not None:
+        for id_key, revision, document, stored in zip(old.id_keys, revisions, documents, old.stored, strict=True):
+            number = 0 if collection.order is None else collection.order.sequence_number_of(staged, id_key)
+            target.writer.add(staged, operation, collection, id_key, revision, document, stored, number)
+    return revisions
+
+
 def _try_delete_batch(
-    target: DatabaseSlice, collection: Collection, id_keys: list[bytes], expected: list[int | None]
-) -> bool:
-    """Delete documents, if all exist and have their expected revisions."""
-    staged, count = target.staged, len(id_keys)
-    if not _can_batch(target, collection, count) or len(set(id_keys)) < count:
-        return False
-    if count * collection.document_bytes > BATCH_BYTES_MAX * collection.document_count:
-        return False
-    keys = [collection.prefix + id_key for id_key in id_keys]
-    stored = _read_stored_values(staged, keys)
-    if stored is None or any(each not in (None, revision_of(old)) for each, old in zip(expected, stored, strict=True)):
-        return False
-    bodies = [old[DOCUMENT_HEADER.size :] for old in stored]
-    if not try_remove_batch(staged, collection, id_keys, bodies):
-        return False
+    target: DatabaseSlice, collection: Collection, steps: Sequence[WriteStep]
+) -> list[StepResult] | None:
+    staged, count = target.staged, len(steps)
+    old = _read_targets(staged, collection, steps) if all(step[3] == NO_CHANGE for step in steps) else None
+    if old is None or not try_remove_batch(staged, collection, old.id_keys, old.bodies):
+        return None
+    id_keys, keys, stored, bodies = old
     revisions = _allocate_revisions(staged, count)
     staged.work_bytes += sum(map(len, stored))
     staged.changes.update(dict.fromkeys(keys))
@@ -93,9 +165,9 @@ def _try_delete_batch(
     order = collection.order
     numbers = [0] * count if order is None else [order.remove(staged, id_key) for id_key in id_keys]
     if target.writer is not None:
-        for id_key, revision, old, number in zip(id_keys, revisions, stored, numbers, strict=True):
-            target.writer.add(staged, DELETE, collection, id_key, revision, None, old, number)
-    return True
+        for id_key, revision, value, number in zip(id_keys, revisions, stored, numbers, strict=True):
+            target.writer.add(staged, DELETE, collection, id_key, revision, None, value, number)
+    return [StepResult(OK, int(StepFlag.MODIFIED))] * count
 
 
 def _can_batch(target: DatabaseSlice, collection: Collection, count: int) -> bool:
@@ -104,14 +176,31 @@ def _can_batch(target: DatabaseSlice, collection: Collection, count: int) -> boo
     return count >= BATCH_DOCUMENTS_MIN and target.guards is None and has_index_budget(target.staged)
 
 
-def _read_stored_values(staged: StagedWrites, keys: list[bytes]) -> list[bytes] | None:
-    """Return the values of the keys, or None if any is missing or their total size is too large."""
+def _read_targets(staged: StagedWrites, collection: Collection, steps: Sequence[WriteStep]) -> _Targets | None:
+    """Read the documents of updates or deletes.
+
+    Return None unless they are distinct, exist, have their expected revisions, and fit into one batch.
+    """
+    id_keys = [step[1] for step in steps]
+    is_too_large = len(steps) * collection.document_bytes > BATCH_WORK_BYTES_MAX * collection.document_count
+    if is_too_large or len(set(id_keys)) < len(steps):
+        return None
+    keys = [collection.prefix + id_key for id_key in id_keys]
     stored: list[bytes] = []
     for start in range(0, len(keys), APPLY_FETCH_KEYS):
         stored += filter(None, staged.get_many(keys[start : start + APPLY_FETCH_KEYS]))
-        if sum(map(len, stored)) > BATCH_BYTES_MAX:
+        if sum(map(len, stored)) > BATCH_WORK_BYTES_MAX:
             return None
-    return stored if len(stored) == len(keys) else None
+    if len(stored) < len(keys):
+        return None
+    if any(step[2] not in (None, revision_of(value)) for step, value in zip(steps, stored, strict=True)):
+        return None
+    return _Targets(id_keys, keys, stored, strip_headers(stored))
+
+
+def _add_headers(staged: StagedWrites, revisions: range, documents: list[bytes]) -> list[bytes]:
+    header, time_ms = DOCUMENT_HEADER.pack, staged.time_ms
+    return [header(revision, time_ms, DOCUMENT_FORMAT) + documents[at] for at, revision in enumerate(revisions)]
 
 
 def _allocate_revisions(staged: StagedWrites, count: int) -> range:

@@ -5,13 +5,15 @@ The only clock is log time. A change depends only on its document and the comman
 
 from __future__ import annotations
 
+from collections.abc import Callable, Set
+from functools import partial
 from typing import TypeAlias, assert_never
 
 import orjson
 
 from raftdoc.document import JsonValue, compare, document_from_value, encode_value, id_to_json_value, parse_document
-from raftdoc.document.bulky_fields import SplitDocument
-from raftdoc.document.document import RESERVED_NAME_PHRASE, json_bytes_max
+from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES, SplitDocument
+from raftdoc.document.document import RESERVED_NAME_PHRASE, json_bytes_max, validate_changed_documents
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.legacy import UNTAGGED_SUFFIX, rewrite_query_for_version
 from raftdoc.document.patch import PatchOperation, apply_json_patch, apply_merge_patch, parse_json_patch
@@ -24,6 +26,7 @@ from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.spec_size import PORTABLE_QUERY_LIMITS, SHORT_QUERY_LIMITS
 from raftdoc.query.updates.update import Update, parse_encoded_update
 from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange
+from raftdoc.statemachine.effort import effort_of_change, effort_of_splice
 
 Document: TypeAlias = "dict[str, JsonValue]"
 
@@ -31,7 +34,7 @@ Document: TypeAlias = "dict[str, JsonValue]"
 class ParsedChange:
     """A parsed change of a command. It can be applied to any number of documents."""
 
-    __slots__ = ("_body", "_bytes_max", "_guard", "_kind", "_level", "_now_ms", "_parsed")
+    __slots__ = ("_body", "_bytes_max", "_encoded", "_guard", "_kind", "_level", "_now_ms", "_parsed")
 
     def __init__(
         self, encoded: EncodedChange, *, bytes_max: int, now_ms: int, level: int = CLUSTER_VERSION_MAX
@@ -42,6 +45,7 @@ class ParsedChange:
             InvalidRequest: the change is not valid. The proposer has already checked this.
         """
         kind, body, array_filters, guard = encoded
+        self._encoded = encoded
         self._kind = ChangeKind(kind)
         self._bytes_max = bytes_max
         self._now_ms = now_ms
@@ -75,6 +79,11 @@ class ParsedChange:
         """Whether the change replaces the whole document, regardless of its contents."""
         return isinstance(self._parsed, Update) and self._parsed.is_replacement
 
+    @property
+    def written_fields(self) -> Set[str] | None:
+        """The top-level fields that the change may affect, or None if it may affect any."""
+        return self._parsed.written_fields if isinstance(self._parsed, Update) else None
+
     def matches(self, document: Document) -> bool:
         """Return whether a document passes the guard."""
         return self._guard is None or self._guard.matches(document)
@@ -90,13 +99,72 @@ class ParsedChange:
         document: Document = orjson.loads(body)
         return document if self.matches(document) else None
 
-    def split_document(self, body: bytes) -> SplitDocument | None:
-        """Return the input of `try_splice`, or None if this document has to take the general path."""
+    def apply_to_stored(self, body: bytes, charge_effort: Callable[[int], None]) -> bytes | None:
+        """Return a document after the change, or None if it does not pass the guard.
+
+        If the change is a no-op, the result is the object `body` itself. Raises the same errors as `apply_to`.
+        """
+        if (split := self._split_document(body)) is not None:
+            charge_effort(effort_of_splice(self._encoded, body, split))
+            if (after := self._try_splice(body, split)) is not None:
+                return body if after == body else after
+        charge_effort(effort_of_change(self._encoded, body))
+        document = self.parse_if_matches(body)
+        if document is None:
+            return None
+        after = self.apply_to(document, is_insert=False)
+        return body if after is None or (after == body and self._level >= Feature.NO_OP_UPDATES) else after
+
+    def try_apply_to_all(
+        self, bodies: list[bytes], charge_effort: Callable[[int], None], growth_bytes_max: int
+    ) -> list[bytes] | None:
+        """Fast path of `apply_to_stored` for many documents.
+
+        Return None if one of them is rejected or does not pass the guard, or if together they grow too much.
+        """
+        update = self._parsed
+        if not isinstance(update, Update):
+            return None
+        charge_effort(
+            effort_of_change(self._encoded, b"".join([each for each in bodies if len(each) <= WIDE_DOCUMENT_BYTES]))
+        )
+        apply = partial(
+            update.apply,
+            filter=self._guard,
+            context=EvaluationContext(now=tagged_now(self._now_ms)),
+            is_insert=False,
+            bytes_max=json_bytes_max(self._bytes_max, self._level),
+        )
+        results, unchecked = [], []
+        try:
+            for position, body in enumerate(bodies):
+                if len(body) > WIDE_DOCUMENT_BYTES:
+                    after = self.apply_to_stored(body, charge_effort)
+                elif not self.matches(document := orjson.loads(body)):
+                    return None
+                elif (changed := apply(document)) is document:
+                    after = body
+                else:
+                    after = encode_value(changed)
+                    unchecked.append(position)
+                if after is None or (growth_bytes_max := growth_bytes_max - max(0, len(after) - len(body))) < 0:
+                    return None
+                results.append(after)
+            texts = [results[position] for position in unchecked]
+            texts = validate_changed_documents(texts, bytes_max=self._bytes_max, level=self._level)
+        except RaftdocError:
+            return None
+        for position, text in zip(unchecked, texts, strict=True):
+            results[position] = text
+        return results
+
+    def _split_document(self, body: bytes) -> SplitDocument | None:
+        """Return the input of `_try_splice`, or None if this document has to take the general path."""
         if not isinstance(self._parsed, Update) or self._level < Feature.NO_OP_UPDATES:
             return None
         return self._parsed.split_document(body, self._guard)
 
-    def try_splice(self, body: bytes, split: SplitDocument) -> bytes | None:
+    def _try_splice(self, body: bytes, split: SplitDocument) -> bytes | None:
         """Fast path of `parse_if_matches` and `apply_to`, which copies the bulky fields without parsing them.
 
         Return the new document, which may equal the old `body`. Return None if the general path has to decide.

@@ -44,9 +44,7 @@ from raftdoc.statemachine.documents.validation import build_view_write_error
 from raftdoc.statemachine.documents.writes import check_work_budget, delete_document, write_document
 from raftdoc.statemachine.effort import (
     UNLIMITED_EFFORT,
-    effort_of_change,
     effort_of_parsing,
-    effort_of_splice,
     effort_of_updates,
 )
 from raftdoc.statemachine.indexes.room import check_index_budget, has_index_budget
@@ -197,21 +195,15 @@ class StepApplier:
     def _update(
         self, id_key: bytes, old: bytes | None, number: int, answer: ReturnDocument, *, base: bytes | None
     ) -> tuple[StepResult, bytes | None]:
-        change = self._get_parsed_change(number)
+        change = self.get_parsed_change(number)
         if old is None:
             return (NOT_FOUND, None) if base is None else self._insert(id_key, change, base, answer)
-        body, after = _strip_header(old), None
-        if (split := change.split_document(body)) is not None:
-            self._target.staged.charge_effort(effort_of_splice(self._changes[number], body, split))
-            after = change.try_splice(body, split)
+        body = _strip_header(old)
+        after = change.apply_to_stored(body, self._target.staged.charge_effort)
         if after is None:
-            self._target.staged.charge_effort(effort_of_change(self._changes[number], old))
-            document = change.parse_if_matches(body)
-            if document is None:
-                # A document with this id exists but does not match the guard, so an upsert would create a duplicate.
-                return (NOT_FOUND if base is None else DUPLICATE_ID), None
-            after = change.apply_to(document, is_insert=False)
-        if after is None or (after == body and self._target.staged.progress.feature_level >= Feature.NO_OP_UPDATES):
+            # A document with this id exists but does not match the guard, so an upsert would create a duplicate.
+            return (NOT_FOUND if base is None else DUPLICATE_ID), None
+        if after is body:
             return StepResult(OK, 0, revision_of(old)), self._build_returned_document(answer, old, body)
         shown = self._build_returned_document(answer, old, after)
         return self._write(id_key, after, old, REPLACE if change.is_replacement else UPDATE), shown
@@ -228,7 +220,7 @@ class StepApplier:
     ) -> tuple[StepResult, bytes | None]:
         if collection is None or old is None:
             return NOT_FOUND, None
-        if number != NO_CHANGE and not self._get_parsed_change(number).matches_json(_strip_header(old)):
+        if number != NO_CHANGE and not self.get_parsed_change(number).matches_json(_strip_header(old)):
             return NOT_FOUND, None
         shown = self._build_returned_document(answer, old, b"null")
         revision = delete_document(self._target, collection, id_key, old)
@@ -249,7 +241,8 @@ class StepApplier:
         self._target.staged.work_bytes += max(0, len(document) - (0 if old is None else len(old)))
         return StepResult(OK, StepFlag.MODIFIED if old is not None else StepFlag.CREATED, revision)
 
-    def _get_parsed_change(self, number: int) -> ParsedChange:
+    def get_parsed_change(self, number: int) -> ParsedChange:
+        """Return one of the command's changes. Raises like `ParsedChange`."""
         encoded = self._changes[number]
         if self._parsed is None or self._parsed[0] != encoded:
             staged = self._target.staged
@@ -346,7 +339,7 @@ def write_many(target: DatabaseSlice, command: Command) -> Outcome:
             limit = (
                 CHUNK_LIMIT._replace(rest=DEFERRED) if command.level >= Feature.CONTINUED_BULKS else LEGACY_BULK_LIMIT
             )
-        results = try_apply_batch(target, command.collection, command.steps)
+        results = try_apply_batch(target, command.collection, command.steps, run.get_parsed_change)
         if results is None:
             results = _apply_steps(steps, mode=BulkMode(command.mode), limit=limit)
         return _build_bulk_outcome(results, command.resume, time_ms)

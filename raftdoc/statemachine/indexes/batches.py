@@ -1,4 +1,4 @@
-"""Adds many documents to indexes, or removes them, three times as fast as one by one.
+"""Adds, replaces or removes the index entries of many documents, three times as fast as one by one.
 
 These are fast paths for documents that are all indexable. They store the same bytes as `indexes.maintenance`, and
 account for the same work. If any document might be rejected, they change nothing and return False, and the caller falls
@@ -7,7 +7,7 @@ back to `indexes.maintenance`.
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Set
 from itertools import chain
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
@@ -19,7 +19,7 @@ from raftdoc.document.members import decode_fields
 from raftdoc.errors import NotIndexable
 from raftdoc.levels import CLUSTER_VERSION_MIN
 from raftdoc.limits import INDEX_SHARE_MAX, INDEX_STEP_BYTES_MAX, INDEX_WORK_MAX
-from raftdoc.query.indexes.columns import IndexEntryBatch, build_entry_batch, extract_columns
+from raftdoc.query.indexes.columns import IndexEntryBatch, build_entry_batch, extract_columns, select_entries
 from raftdoc.query.indexes.work import IndexingBudget
 from raftdoc.statemachine.claims.ledger import ClaimLedger
 from raftdoc.statemachine.collection import Collection
@@ -31,7 +31,7 @@ from raftdoc.statemachine.effort import (
     READ_BYTES_PER_US,
     estimate_element_count,
 )
-from raftdoc.statemachine.indexes.maintenance import indexed_fields
+from raftdoc.statemachine.indexes.maintenance import can_skip_indexes, indexed_fields
 from raftdoc.statemachine.indexes.records import EXPONENT_MARKER, CollectionIndex
 from raftdoc.statemachine.indexes.room import batch_charge_bytes, has_index_budget
 from raftdoc.statemachine.staging import StagedWrites
@@ -97,28 +97,91 @@ def try_add_batch(
     ledger: ClaimLedger | None = None,
 ) -> bool:
     """Add new documents to all indexes of their collection."""
-    batches = _compute_batches(staged, collection, id_keys, bodies)
+    batches = _compute_batches(staged, _find_maintained_indexes(collection, bodies), id_keys, bodies)
     if batches is None or not all(_are_keys_free(staged, batch, ledger) for batch in batches):
         return False
     for batch in batches:
-        staged.work_keys += len(batch.keys)
         _record_claims(batch, ledger)
-        if _store_entries(staged, batch):
-            collection.is_described_anew = True
+        _add_entries(staged, collection, batch)
     return True
 
 
 def try_remove_batch(staged: StagedWrites, collection: Collection, id_keys: list[bytes], bodies: list[bytes]) -> bool:
     """Remove distinct documents from all indexes of their collection."""
-    batches = _compute_batches(staged, collection, id_keys, bodies)
-    # The first release may have stored a number with an exponent in another form.
-    if batches is None or any(EXPONENT_MARKER in b"".join(batch.values) for batch in batches):
+    batches = _compute_batches(staged, _find_maintained_indexes(collection, bodies), id_keys, bodies)
+    if batches is None or any(map(_may_have_legacy_numbers, batches)):
         return False
     for batch in batches:
-        staged.work_keys += len(batch.keys)
-        staged.index_bytes += batch.room_bytes
-        batch.of.remove_encoded_entries(staged.changes, batch.keys, batch.values)
+        _remove_entries(staged, batch)
     return True
+
+
+def try_replace_batch(
+    staged: StagedWrites,
+    collection: Collection,
+    id_keys: list[bytes],
+    old_bodies: list[bytes],
+    bodies: list[bytes],
+    written_fields: Set[str] | None,
+) -> bool:
+    """Update all indexes for new versions of distinct documents, in a collection without claims.
+
+    The versions differ only in the top-level `written_fields`, unless that is None.
+    """
+    indexes = _find_maintained_indexes(collection, bodies)
+    if not indexes or not bodies:
+        return indexes is not None
+    affected = [index for index in indexes if _may_be_affected(index, written_fields)]
+    skipped = [index for index in indexes if not _may_be_affected(index, written_fields)]
+    # Safety: the general path counts unchanged indexes towards a document's limits too, and may reject it for them.
+    if skipped and not can_skip_indexes(skipped, bodies):
+        return False
+    before = _compute_batches(staged, affected, id_keys, old_bodies)
+    after = None if before is None else _compute_batches(staged, affected, id_keys, bodies, shares_used=1)
+    if before is None or after is None:
+        return False
+    removed = [_subtract_batch(staged, *pair) for pair in zip(before, after, strict=True)]
+    added = [_subtract_batch(staged, *pair) for pair in zip(after, before, strict=True)]
+    if not has_index_budget(staged, sum([batch.room_bytes for batch in removed + added])):
+        return False
+    if any(map(_may_have_legacy_numbers, removed)) or not all(_are_keys_free(staged, each, None) for each in added):
+        return False
+    for batch in removed:
+        _remove_entries(staged, batch)
+    for batch in added:
+        _add_entries(staged, collection, batch)
+    return True
+
+
+def _may_be_affected(index: CollectionIndex, written_fields: Set[str] | None) -> bool:
+    fields = index.maker.source_fields
+    return fields is None or written_fields is None or not fields.isdisjoint(written_fields)
+
+
+def _subtract_batch(staged: StagedWrites, batch: _EntryBatch, other: _EntryBatch) -> _EntryBatch:
+    """Return the entries of a batch that the other one does not have, with the same key and value."""
+    shared = {*zip(other.keys, other.values, strict=True)}
+    positions = [at for at, entry in enumerate(zip(batch.keys, batch.values, strict=True)) if entry not in shared]
+    made = select_entries(batch.made, positions)
+    keys, values, id_keys = [[each[at] for at in positions] for each in (batch.keys, batch.values, batch.id_keys)]
+    return _EntryBatch(batch.of, keys, values, batch_charge_bytes(staged, id_keys, made), made, id_keys)
+
+
+def _may_have_legacy_numbers(batch: _EntryBatch) -> bool:
+    """Return whether the entries have a number with an exponent, which the first release stored in another form."""
+    return EXPONENT_MARKER in b"".join(batch.values)
+
+
+def _add_entries(staged: StagedWrites, collection: Collection, batch: _EntryBatch) -> None:
+    staged.work_keys += len(batch.keys)
+    if _store_entries(staged, batch):
+        collection.is_described_anew = True
+
+
+def _remove_entries(staged: StagedWrites, batch: _EntryBatch) -> None:
+    staged.work_keys += len(batch.keys)
+    staged.index_bytes += batch.room_bytes
+    batch.of.remove_encoded_entries(staged.changes, batch.keys, batch.values)
 
 
 def _record_claims(batch: _EntryBatch, ledger: ClaimLedger | None, claimed: Container[bytes] = ()) -> None:
@@ -144,24 +207,34 @@ def _store_entries(staged: StagedWrites, batch: _EntryBatch) -> bool:
     return batch.of.record_multikey_paths(batch.made.multikey_paths)
 
 
-def _compute_batches(
-    staged: StagedWrites, collection: Collection, id_keys: list[bytes], bodies: list[bytes]
-) -> list[_EntryBatch] | None:
-    """Return the documents' entries for all indexes, or None if an index is building or a limit may be hit."""
+def _find_maintained_indexes(collection: Collection, bodies: list[bytes]) -> list[CollectionIndex] | None:
+    """Return the indexes that have to examine these documents, or None if an index is incomplete."""
     indexes = [index for index in collection.indexes if index.definition.state != "failed"]
-    if any(index.built_to is not None or index.definition.is_suspended for index in indexes):
+    if any(index.built_to is not None or index.definition.is_suspended or index.left_out for index in indexes):
         return None
     if any(index.definition.is_locally_built for index in indexes):
         joined = b"".join(bodies)
         indexes = [index for index in indexes if not index.can_ignore_write(joined)]
+    return indexes
+
+
+def _compute_batches(
+    staged: StagedWrites,
+    indexes: list[CollectionIndex] | None,
+    id_keys: list[bytes],
+    bodies: list[bytes],
+    *,
+    shares_used: int = 0,
+) -> list[_EntryBatch] | None:
+    """Return the documents' entries for each index, or None if `indexes` is None or a limit may be hit."""
     if not indexes:
-        return []
+        return None if indexes is None else []
     documents = _decode_documents(staged, indexes, id_keys, bodies, BATCH_BYTES_MAX)
     if documents is None:
         return None
     # Each index stays within its own share of a document's work budget, so the total can be exceeded only if many
     # indexes use a share.
-    shares_left = INDEX_WORK_MAX // max(INDEX_SHARE_MAX, *map(len, bodies))
+    shares_left = INDEX_WORK_MAX // max(INDEX_SHARE_MAX, *map(len, bodies)) - shares_used
     batches, room_bytes = [], 0
     for index in indexes:
         batch = _compute_batch(staged, index, documents)

@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from raftdoc.document import decode_key
-from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
+from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES, shorten_document
 from raftdoc.document.json_writer import encode_json, is_same_json
 from raftdoc.document.member_search import decode_named_fields
 from raftdoc.document.path import MISSING
@@ -209,6 +209,21 @@ def _is_within_key_limit(indexes: list[CollectionIndex], text: bytes, element_co
     field_count = sum([len(index.definition.fields) for index in indexes])
     key_bytes = field_count * (1 + 2 * element_count) * KEY_EXPANSION_MAX * len(text)
     return key_bytes <= INDEX_KEY_BYTES_MAX
+
+
+def can_skip_indexes(indexes: list[CollectionIndex], documents: list[bytes]) -> bool:
+    """Return whether each document is certain to use less than one index's share of its budget in all these indexes.
+
+    The indexes must already have entries for the documents' current values, so that their `multikey_paths` apply.
+    """
+    if not any(index.definition.is_multikey for index in indexes):
+        return _is_within_key_limit(indexes, max(documents, key=len), 0)
+    names, field_count = indexed_fields(indexes), sum([len(index.definition.fields) for index in indexes])
+    assert names is not None, [index.definition.name for index in indexes]
+    texts = [shorten_document(document, names) for document in documents]
+    element_count = max([text.count(b",") + text.count(b"[") + 1 for text in texts])
+    is_little_work = 2 * field_count * element_count <= INDEX_SHARE_MAX
+    return is_little_work and _is_within_key_limit(indexes, max(texts, key=len), element_count)
 
 
 def _find_affected_for_large(

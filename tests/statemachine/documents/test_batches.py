@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
@@ -13,8 +14,10 @@ from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.documents import batches, update_steps
-from raftdoc.statemachine.documents.update_steps import STEPS_MAX, BulkMode, WriteStep
+from raftdoc.statemachine.documents.update_steps import STEPS_MAX, BulkMode, ChangeKind, WriteStep
+from raftdoc.statemachine.documents.updates import StepApplier
 from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.staging import StagedWrites
 from tests.long import scale_example_count
 from tests.statemachine.histories import MachineRunner, contents
 from tests.statemachine.index_histories import bodies, body, specifications
@@ -85,6 +88,105 @@ def test_fast_paths_of_bulks_store_the_bytes_of_the_general_path(
         patch.setattr(Collection, "stores_only_documents", False)
         patch.setattr(batches, "BATCH_DOCUMENTS_MIN", STEPS_MAX + 1)
         assert fast == run_commands()
+
+
+UPDATES: list[dict[str, Any]] = [
+    {"$set": {"other": 1}},
+    {"$set": {"a": 1}},
+    {"$set": {"a": 1.0, "b": 1e16}},
+    {"$set": {"b": [1, 2]}},
+    {"$set": {"_id": "d0"}},
+    {"$set": {"other": {"$numberLong": "5000000000"}}},
+    {"$set": {"other": {"$oid": "wrong"}}},
+    {"$set": {"other": [1 << 63]}},
+    {"$set": {"other" + ".x" * 60: json.loads("[" * 50 + "]" * 50)}},
+    {"$set": {"other": "x" * 200}},
+    {"$inc": {"n": 1}},
+    {"$inc": {"a": 1}},
+    {"$unset": {"a": True}},
+    {"$rename": {"n": "a"}},
+    {"$push": {"a": 3}},
+    {"$pop": {"a": 1}},
+    {"$currentDate": {"t": True}},
+    {"a": 2},
+]
+
+
+@settings(max_examples=scale_example_count(150), deadline=None)
+@given(
+    st.lists(specifications, max_size=2),
+    st.lists(bodies, min_size=4, max_size=5),
+    st.lists(st.sampled_from(UPDATES), min_size=1, max_size=4),
+    st.sampled_from([{}, {}, {"vector": [0.25] * 1000}]),
+    st.sampled_from([None, None, {"n": {"$gte": 0}}, {"n": {"$gt": 0}}]),
+    st.booleans(),
+)
+def test_batch_of_updates_stores_the_bytes_of_the_general_path(indexes, values, updates, more, guard, has_log) -> None:
+    documents = {f"d{n}": body(f"d{n}", {"n": n, **value, **more}) for n, value in enumerate(values)}
+    keys, bytes_max = [*map(id_key, documents)], max(map(len, documents.values())) + 200
+    steps = [*map(update_steps.update_step, keys)]
+    restoring = [*map(update_steps.precomputed_update_step, keys, documents.values())]
+
+    def run_commands() -> list[object]:
+        runner = MachineRunner()
+        runner.run(commands.create_collection("c", {"insertion_order": has_log}))
+        runner.run(*[create_index(**specification) for specification in indexes])
+        runner.run(commands.create_many("c", [*documents.items()], atomic=False))
+        if has_log:
+            runner.run(commands.set_changes(commands.ChangesAction.KEEP, old=True))
+        changes = [update_steps.encode_change(ChangeKind.UPDATE, update, guard=guard) for update in updates]
+        bulks = [
+            commands.write_many("c", steps, [each], mode=BulkMode.UNORDERED, bytes_max=bytes_max) for each in changes
+        ]
+        bulks.append(commands.write_many("c", restoring, mode=BulkMode.UNORDERED))
+        return [(run_and_count_work(runner, bulk), contents(runner.engine)) for bulk in bulks]
+
+    fast = run_commands()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(batches, "BATCH_DOCUMENTS_MIN", STEPS_MAX + 1)
+        assert fast == run_commands()
+
+
+def run_and_count_work(runner: MachineRunner, command: bytes) -> tuple[Outcome, list[tuple[int, ...]]]:
+    """Return a command's outcome, and the counters by which its entry would defer later work."""
+    finish, counters = StagedWrites.finish, []
+
+    def record_counters(staged: StagedWrites) -> None:
+        counters.append((staged.work_bytes, staged.work_keys, staged.index_bytes))
+        finish(staged)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(StagedWrites, "finish", record_counters)
+        return runner.run_one(command), counters
+
+
+@pytest.mark.parametrize("update", [{"$set": {"other": 1}}, {"$inc": {"n": 4}}, {"$push": {"tags": 3}}])
+@pytest.mark.parametrize("vector", [[], [0.25] * 2000], ids=["narrow", "wide"])
+def test_ordinary_updates_take_the_batched_path(monkeypatch: pytest.MonkeyPatch, update: Any, vector: Any) -> None:
+    runner, ids = MachineRunner(), [f"d{n}" for n in range(4)]
+    runner.run(create_index(fields={"n": 1}, unique=True), create_index(fields={"tags": 1}))
+    documents = [(id_, body(id_, {"n": n, "tags": [1, 2], "vector": vector})) for n, id_ in enumerate(ids)]
+    runner.run(commands.create_many("c", documents, atomic=False))
+    monkeypatch.delattr(StepApplier, "apply_step")
+    steps, change = (
+        [update_steps.update_step(id_key(id_)) for id_ in ids],
+        update_steps.encode_change(ChangeKind.UPDATE, update),
+    )
+    assert runner.run_one(commands.write_many("c", steps, [change], mode=BulkMode.UNORDERED)).revision
+
+
+def test_batch_of_updates_rejects_a_document_that_shrinks_below_its_indexing_work() -> None:
+    runner, ids = MachineRunner(), [f"d{n}" for n in range(4)]
+    runner.run(create_index(name="i", fields={f"a.f{number}": 1 for number in range(32)}))
+    runner.run(*[commands.put("c", id_, body(id_, {})) for id_ in ids])
+    runner.run(commands.put("c", ids[0], body(ids[0], {"a": [{"f0": 1}] * 2500, "pad": "x" * 100_000})))
+    steps = [update_steps.update_step(id_key(id_)) for id_ in ids]
+    change = update_steps.encode_change(ChangeKind.UPDATE, {"$unset": {"pad": True}})
+    outcome = runner.run_one(commands.write_many("c", steps, [change], mode=BulkMode.UNORDERED))
+    assert [each.code for each in update_steps.decode_results(outcome.data["results"])] == [
+        "not_indexable",
+        *["ok"] * 3,
+    ]
 
 
 @pytest.mark.parametrize(
