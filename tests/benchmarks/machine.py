@@ -36,6 +36,7 @@ class Machine(ExitStack):
         self._taken: set[int] = set()
         self._servers: dict[int, tuple[object, Path]] = {}
         """The program and log file of each server, keyed by a pidfd that becomes readable when the server exits."""
+        self._restarts: dict[int, Callable[[], int]] = {}
 
     def folder(self) -> Path:
         return Path(self.enter_context(tempfile.TemporaryDirectory(prefix="raftdoc-comparison-")))
@@ -61,7 +62,20 @@ class Machine(ExitStack):
         descriptor = os.pidfd_open(process.pid)
         self.callback(os.close, descriptor)
         self._servers[descriptor] = command[0], log
+        self.callback(self._servers.pop, descriptor, None)
+
+        def restart() -> int:
+            del self._servers[descriptor]
+            process.kill()
+            process.wait()
+            return self.start(command, ending, **options)
+
+        self._restarts[process.pid] = restart
         return process.pid
+
+    def crash_and_restart(self, process_id: int) -> int:
+        """Kill a server with SIGKILL, start its command again, and return the new process id."""
+        return self._restarts.pop(process_id)()
 
     def wait_until(self, what: str, holds: Callable[[], object]) -> None:
         """Poll until `holds` returns true.

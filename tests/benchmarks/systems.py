@@ -66,10 +66,10 @@ class SingleNodeRaftdoc:
 class MongoDB:
     """A replica set. Its URI requests the write durability of raftdoc, and the default read concern."""
 
-    def __init__(self, machine: Machine, mongod: str) -> None:
+    def __init__(self, machine: Machine, mongod: str, node_count: int = len(NODES)) -> None:
         import pymongo
 
-        ports = [machine.port() for _ in NODES]
+        ports = [machine.port() for _ in range(node_count)]
         flags = ["--bind_ip", LOOPBACK, "--nounixsocket", "--replSet", "rs", "--wiredTigerCacheSizeGB", 1]
         self.process_ids = [
             machine.start([mongod, *flags, "--port", port, "--dbpath", machine.folder()], signal.SIGKILL)
