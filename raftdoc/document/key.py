@@ -27,17 +27,26 @@ This is an on-disk format: it can be extended, but existing encodings must never
 from __future__ import annotations
 
 import struct
+from operator import itemgetter
 from typing import Any, Final
 
 from raftdoc.document.number_key import BYTE_INVERSION_TABLE, SIGN_BIT, decode_number, encode_number
-from raftdoc.document.tagged import date_ms_of, object_id_of, tag_of, try_parse_utc_dates_ms
+from raftdoc.document.tagged import date_ms_of, object_id_of, tag_of, try_parse_utc_dates_ms, try_parse_utc_times_ms
 from raftdoc.document.text_key import decode_text, encode_text
 from raftdoc.document.types import KEY_DATE, KEY_NUMBER, KEY_STRING, VALUE_TYPES
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import StateCorrupt
 from raftdoc.primitives.type_tags import DATE_TAG, OBJECT_ID_TAG
 
-__all__ = ["BYTE_INVERSION_TABLE", "ascending_key", "ascending_keys", "decode_key", "encode_key"]
+__all__ = [
+    "BYTE_INVERSION_TABLE",
+    "ascending_key",
+    "ascending_keys",
+    "decode_key",
+    "encode_key",
+    "try_encode_object_id_keys",
+    "try_encode_utc_time_keys",
+]
 
 END_MARKER: Final = 0x00
 
@@ -94,8 +103,8 @@ def ascending_keys(values: list[JsonValue]) -> list[bytes]:
 
     There are fast paths for a list of only strings, only ObjectIds or only dates.
     """
-    keys = _try_encode_strings(values) or _try_encode_object_ids(values) or _try_encode_dates(values)
-    return keys or [*map(ascending_key, values)]
+    keys = _try_encode_strings(values) or _try_encode_object_ids(values)
+    return keys or _encode_date_keys(try_parse_utc_dates_ms(values)) or [*map(ascending_key, values)]
 
 
 def _try_encode_strings(values: list[Any]) -> list[bytes] | None:
@@ -111,19 +120,31 @@ def _try_encode_strings(values: list[Any]) -> list[bytes] | None:
 
 def _try_encode_object_ids(values: list[Any]) -> list[bytes] | None:
     try:
-        texts = [value[OBJECT_ID_TAG] for value in values]
+        texts = [*map(itemgetter(OBJECT_ID_TAG), values)]
+        return None if sum(map(len, values)) > len(values) else try_encode_object_id_keys(texts)
+    except (KeyError, TypeError):
+        return None
+
+
+def try_encode_object_id_keys(texts: list[str]) -> list[bytes] | None:
+    """Return the ascending keys for the contents of `$oid` values, or None if one of them is invalid."""
+    try:
         keys = bytes.fromhex("68" + "68".join(texts))
-    except (KeyError, TypeError, ValueError):
+    except ValueError:
         return None
     # `fromhex` skips white space, so check the length of the result too.
-    is_valid = {*map(len, texts)} == {_OBJECT_ID_DIGITS} and len(keys) == _OBJECT_ID_KEY.size * len(values)
-    if not is_valid or sum(map(len, values)) > len(values):
+    if {*map(len, texts)} != {_OBJECT_ID_DIGITS} or len(keys) != _OBJECT_ID_KEY.size * len(texts):
         return None
-    return [key for (key,) in _OBJECT_ID_KEY.iter_unpack(keys)]
+    return [*map(itemgetter(0), _OBJECT_ID_KEY.iter_unpack(keys))]
 
 
-def _try_encode_dates(values: list[Any]) -> list[bytes] | None:
-    dates_ms, pack = try_parse_utc_dates_ms(values), _DATE_KEY.pack
+def try_encode_utc_time_keys(texts: list[str]) -> list[bytes] | None:
+    """Return the ascending keys for `$date` contents that match UTC_TIME_PATTERN, or None if a day does not exist."""
+    return _encode_date_keys(try_parse_utc_times_ms(texts))
+
+
+def _encode_date_keys(dates_ms: list[int] | None) -> list[bytes] | None:
+    pack = _DATE_KEY.pack
     return None if dates_ms is None else [pack(KEY_DATE, date_ms + SIGN_BIT) for date_ms in dates_ms]
 
 

@@ -237,9 +237,17 @@ def try_parse_utc_dates_ms(values: list[Any]) -> list[int] | None:
         texts = [value[DATE_TAG] for value in values]
         if sum(map(len, values)) > len(values) or not _UTC_TIME_LIST_PATTERN.fullmatch(" ".join(texts) + " "):
             return None
+    except (KeyError, TypeError):
+        return None
+    return try_parse_utc_times_ms(texts)
+
+
+def try_parse_utc_times_ms(texts: list[str]) -> list[int] | None:
+    """Return the Unix milliseconds of texts that match `UTC_TIME_PATTERN`, or None if a day does not exist."""
+    try:
         passed = map(sub, map(_parse_iso_datetime, texts), repeat(_EPOCH))
         return [each.days * 86_400_000 + each.seconds * 1000 + each.microseconds // 1000 for each in passed]
-    except (KeyError, TypeError, ValueError):
+    except ValueError:
         return None
 
 

@@ -123,21 +123,17 @@ def build_entry_batch(definition: IndexDefinition, columns: IndexColumns) -> Ind
 def _build_row_entries(definition: IndexDefinition, columns: IndexColumns) -> IndexEntryBatch | None:
     rows, has_arrays = columns.rows, True in columns.multikey_paths
     parts, values, kinds = [], [], []
-    for (_, direction), column, is_multikey in zip(
-        definition.fields, columns.values, columns.multikey_paths, strict=True
-    ):
+    for column, is_multikey in zip(columns.values, columns.multikey_paths, strict=True):
         kinds.append({*map(type, column)})
         keys = [*map(ascending_field_key, column)] if _has_placeholder_values(kinds[-1]) else ascending_keys(column)
         # Check the length now, before each key is copied for every array element.
         if has_arrays and _has_oversized_key(keys):
             return None
-        if direction == -1:
-            keys = [*map(bytes.translate, keys, repeat(BYTE_INVERSION_TABLE))]
         is_repeated = has_arrays and not is_multikey
         parts.append([keys[row] for row in rows] if is_repeated else keys)
         values.append([column[row] for row in rows] if is_repeated else column)
-    value_keys = parts[0] if len(parts) == 1 else [*map(b"".join, zip(*parts, strict=True))]
-    if _has_oversized_key(value_keys):
+    value_keys = join_key_columns(definition, parts)
+    if value_keys is None:
         return None
     made = IndexEntryBatch(rows, value_keys, _encode_exact_forms(values, kinds), columns.multikey_paths)
     if definition.sparse and all(MissingType in each for each in kinds):
@@ -145,6 +141,16 @@ def _build_row_entries(definition: IndexDefinition, columns: IndexColumns) -> In
             made, [at for at, row in enumerate(zip(*values, strict=True)) if row.count(MISSING) < len(row)]
         )
     return _deduplicate_entries(made) if has_arrays else made
+
+
+def join_key_columns(definition: IndexDefinition, columns: list[list[bytes]]) -> list[bytes] | None:
+    """Return the value key of each row, given the ascending keys of each field. Return None if one is too long."""
+    parts = [
+        [*map(bytes.translate, keys, repeat(BYTE_INVERSION_TABLE))] if direction == -1 else keys
+        for (_, direction), keys in zip(definition.fields, columns, strict=True)
+    ]
+    value_keys = parts[0] if len(parts) == 1 else [*map(b"".join, zip(*parts, strict=True))]
+    return None if _has_oversized_key(value_keys) else value_keys
 
 
 def _has_oversized_key(keys: list[bytes]) -> bool:

@@ -7,7 +7,7 @@
     update_steps     the steps of MODIFY, WRITE_MANY and transactions, and their results
     update_changes   applies one update or patch to one stored document
     writes           stores or removes a document, with its indexes, revision and logged change
-    batches          fast paths that insert or delete many documents together
+    batches          fast paths that insert, update or delete many documents together
     validation       checks documents against a collection's schema
     guards           the sender's row filters
     atomic_limit     how much an atomic command may change

@@ -20,6 +20,7 @@ from raftdoc.errors import NotIndexable
 from raftdoc.levels import CLUSTER_VERSION_MIN
 from raftdoc.limits import INDEX_SHARE_MAX, INDEX_STEP_BYTES_MAX, INDEX_WORK_MAX
 from raftdoc.query.indexes.columns import IndexEntryBatch, build_entry_batch, extract_columns, select_entries
+from raftdoc.query.indexes.layouts import try_build_from_layout
 from raftdoc.query.indexes.work import IndexingBudget
 from raftdoc.statemachine.claims.ledger import ClaimLedger
 from raftdoc.statemachine.collection import Collection
@@ -49,7 +50,6 @@ the entry of each array element repeats the other fields. So small documents can
 
 
 class _DecodedDocuments(NamedTuple):
-    id_keys: list[bytes]
     bodies: list[bytes]
     """The documents as normalised JSON. Fields that no index reads may be left out."""
     decoded: list[dict[str, Any]]
@@ -80,8 +80,7 @@ def try_build_batch(
     """Add one build step's documents to an index. Documents in `claimed` already have their claims."""
     if index.definition.is_locally_built and index.can_ignore_write(b"".join(bodies)):
         return True
-    documents = _decode_documents(staged, [index], id_keys, bodies, NARROW_BYTES_DIVISOR * BATCH_BYTES_MAX)
-    batch = None if documents is None else _compute_batch(staged, index, documents)
+    batch = _encode_batch(staged, index, id_keys, _compute_step_entries(staged, index, bodies))
     if batch is None or not _are_keys_free(staged, batch, ledger):
         return False
     _record_claims(batch, ledger, claimed)
@@ -229,7 +228,7 @@ def _compute_batches(
     """Return the documents' entries for each index, or None if `indexes` is None or a limit may be hit."""
     if not indexes:
         return None if indexes is None else []
-    documents = _decode_documents(staged, indexes, id_keys, bodies, BATCH_BYTES_MAX)
+    documents = _decode_documents(staged, indexes, bodies, BATCH_BYTES_MAX)
     if documents is None:
         return None
     # Each index stays within its own share of a document's work budget, so the total can be exceeded only if many
@@ -237,7 +236,7 @@ def _compute_batches(
     shares_left = INDEX_WORK_MAX // max(INDEX_SHARE_MAX, *map(len, bodies)) - shares_used
     batches, room_bytes = [], 0
     for index in indexes:
-        batch = _compute_batch(staged, index, documents)
+        batch = _encode_batch(staged, index, id_keys, _compute_entries(staged, index, documents))
         if batch is None:
             return None
         room_bytes += batch.room_bytes
@@ -249,7 +248,7 @@ def _compute_batches(
 
 
 def _decode_documents(
-    staged: StagedWrites, indexes: list[CollectionIndex], id_keys: list[bytes], bodies: list[bytes], bytes_max: int
+    staged: StagedWrites, indexes: list[CollectionIndex], bodies: list[bytes], bytes_max: int
 ) -> _DecodedDocuments | None:
     names, byte_count = indexed_fields(indexes), sum(map(len, bodies))
     if names is not None and byte_count > min(BULKY_VALUE_BYTES * len(bodies), bytes_max):
@@ -260,23 +259,43 @@ def _decode_documents(
         return None
     staged.charge_effort(byte_count // PARSED_BYTES_PER_US)
     decoded = [*map(orjson.loads, bodies)] if names is None else decode_fields(bodies, names)
-    return _DecodedDocuments(id_keys, bodies, decoded)
+    return _DecodedDocuments(bodies, decoded)
 
 
-def _compute_batch(staged: StagedWrites, index: CollectionIndex, documents: _DecodedDocuments) -> _EntryBatch | None:
-    """Return the documents' entries for one index, or None if the index may reject a document."""
-    made = _compute_entries(staged, index, documents)
+def _encode_batch(
+    staged: StagedWrites, index: CollectionIndex, id_keys: list[bytes], made: IndexEntryBatch | None
+) -> _EntryBatch | None:
+    """Convert entries to their stored form. `id_keys` has the key of each document."""
     if made is None:
         return None
-    is_one_each = made.owners == range(len(documents.id_keys))
-    id_keys = documents.id_keys if is_one_each else [documents.id_keys[owner] for owner in made.owners]
+    if made.owners != range(len(id_keys)):
+        id_keys = [id_keys[owner] for owner in made.owners]
     keys, values = index.encode_entries(made.value_keys, id_keys, made.exacts)
     return _EntryBatch(index, keys, values, batch_charge_bytes(staged, id_keys, made), made, id_keys)
+
+
+def _compute_step_entries(staged: StagedWrites, index: CollectionIndex, bodies: list[bytes]) -> IndexEntryBatch | None:
+    """Like `_compute_entries`, but decode only the documents that differ from the common layout."""
+    byte_count, bytes_max = sum(map(len, bodies)), NARROW_BYTES_DIVISOR * BATCH_BYTES_MAX
+    found = try_build_from_layout(index.definition, index.maker, bodies) if byte_count <= bytes_max else None
+    if found is not None:
+        made, others = found
+        staged.charge_effort(byte_count // PARSED_BYTES_PER_US + len(made.owners) * INDEX_ENTRY_EFFORT)
+        if not others:
+            return made
+        bodies = [bodies[at] for at in others]
+    documents = _decode_documents(staged, [index], bodies, bytes_max)
+    rest = None if documents is None else _compute_entries(staged, index, documents)
+    if found is None or rest is None:
+        return rest
+    owners = [*made.owners, *[others[owner] for owner in rest.owners]]
+    return IndexEntryBatch(owners, made.value_keys + rest.value_keys, made.exacts + rest.exacts, rest.multikey_paths)
 
 
 def _compute_entries(
     staged: StagedWrites, index: CollectionIndex, documents: _DecodedDocuments
 ) -> IndexEntryBatch | None:
+    """Return the documents' entries for one index, or None if the index may reject a document."""
     columns = extract_columns(index.maker, documents.decoded)
     if columns is None:
         return _compute_entries_one_by_one(staged, index, documents)
