@@ -316,10 +316,9 @@ class UpdatePlan:
         if not is_match:
             return None
         is_partial = document is None and len(body) > WIDE_DOCUMENT_BYTES and not self._reads_whole_matches
-        if document is None:
-            document = decode_named_fields(body, _ID_FIELD if is_partial else None)
-        key, effort = id_key(document["_id"]), self.estimate_effort(body)
-        return MatchedDocument(key, stored.revision, document, len(body), effort, body if is_partial else None)
+        fields: dict[str, Any] = document or decode_named_fields(body, _ID_FIELD if is_partial else None)
+        key, effort = id_key(fields["_id"]), self.estimate_effort(body)
+        return MatchedDocument(key, stored.revision, fields, len(body), effort, body if is_partial else None)
 
     def try_match_all(self, stored: Sequence[StoredDocument]) -> list[MatchedDocument] | None:
         """Fast path of `match_stored` for a cheap filter and many small documents. Return None if it does not apply."""

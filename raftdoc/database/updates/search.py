@@ -50,8 +50,10 @@ ID_OVERHEAD_BYTES: Final = 41
 """The memory of an id key in a list, in addition to its bytes."""
 RANGE_DOCUMENTS_MIN: Final = 1000
 """A range of ids with this many documents is scanned directly. A smaller one is looked up, to get an exact total."""
-WIDE_BYTES_DIVISOR: Final = 4
-"""If most of a document is only copied, a chunk may have this many times its usual bytes."""
+WIDE_BYTES_DIVISOR: Final = 2
+"""If most of a document is only copied, a chunk may have this many times its usual bytes. With 4, small writes beside
+an update of embeddings waited twice as long.
+"""
 
 
 class CommandLimits(NamedTuple):

@@ -27,7 +27,7 @@ from raftdoc.statemachine.staging import StagedWrites, digest_of_all
 
 BATCH_DOCUMENTS_MIN: Final = 4
 """With fewer documents than this, writing them one by one is faster."""
-BATCH_WORK_BYTES_MAX: Final = 3 * MIB // 2
+BATCH_WORK_BYTES_MAX: Final = MIB
 """The most that a batch of updates or deletes reads or writes. It is below the work limit of every command."""
 
 

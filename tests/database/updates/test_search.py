@@ -101,4 +101,4 @@ async def test_chunk_has_more_wide_documents_only_if_they_are_spliced(update: An
         await load_documents(world, [{"_id": id, "vector": [0.25] * 6000} for id in range(40)])
         found, _ = await start_search(world, {}, update).next_batch(None, CHUNK_LIMITS)
         byte_count = sum([each.size for each in found])
-        assert (byte_count > CHUNK_BYTES, byte_count <= MIB) == (is_larger, True)
+        assert (byte_count > CHUNK_BYTES, byte_count <= 2 * CHUNK_BYTES) == (is_larger, True)
