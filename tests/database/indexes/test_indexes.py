@@ -15,7 +15,7 @@ from raftdoc.database.indexes.readiness import IndexReadiness
 from raftdoc.document import id_key
 from raftdoc.errors import Conflict, DeadlineExceeded, DuplicateKey, InvalidQuery, NoLeader, NotFound, NotIndexable
 from raftdoc.ids import GroupId, Term
-from raftdoc.limits import INDEX_STEPS_IN_FLIGHT_MAX, NS_PER_S
+from raftdoc.limits import INDEX_STEPS_IN_FLIGHT_MAX_BUSY, NS_PER_S
 from raftdoc.node.proposals import Proposal
 from raftdoc.routing.directory import database_machine
 from raftdoc.statemachine import commands
@@ -127,7 +127,7 @@ async def test_index_build_resumes_after_a_delayed_step_from_the_former_leader(
         await make_index(world, fields={"n": 1})
         await world.wait_until("it is built", lambda: index_states(world) == ["ready"] * 3)
         # Steps that start at other ids are no-ops. They must stop soon, rather than cover the whole collection.
-        assert starts.index(late_stop) <= INDEX_STEPS_IN_FLIGHT_MAX
+        assert starts.index(late_stop) <= INDEX_STEPS_IN_FLIGHT_MAX_BUSY
         assert [machine.index_infos(C)[0].entry_count for machine in machines(world)] == [3000] * 3
 
 
