@@ -79,6 +79,14 @@ def test_two_checkouts_are_compared(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
+@pytest.mark.processes
+def test_growth_benchmark_runs_every_step_and_reports_the_peak_memory(tmp_path: Path) -> None:
+    figures = run_and_load_results("compare_growth", 31700, tmp_path, "--alone", "--memory-mib", 1024)
+    assert [*figures["raftdoc"]][-1] == "drop"
+    assert 0 < figures["peak_mib"] < figures["memory_mib_max"]
+
+
+@pytest.mark.extended
 def test_a_missing_comparison_system_is_reported(tmp_path: Path) -> None:
     done = run_comparison("compare_mongodb", 31400, "--mongod", tmp_path / "mongod")
     assert (done.returncode, f"{tmp_path}/mongod is not installed" in done.stderr) == (1, True)
