@@ -309,6 +309,7 @@ class DocumentStore:
         # A brief query has no join, so it cannot run into a view or another shard later.
         if machine is None or not work.can_run_inline:
             return None
+        request.last_read = collection, work.value.body.get("pipeline")
         query: Coroutine[Any, None, Any] = self.results.query_here(
             request, database, collection, work, max_time_ms, machine
         )

@@ -199,7 +199,11 @@ class GatewayServer:
                 connection, self._serve_large_or_compressed(connection, data, size, self._pause_detector.awake_ns)
             )
             return
-        answer = self._start_command(connection, message, size, self._pause_detector.awake_ns)
+        try:
+            answer = self._start_command(connection, message, size, self._pause_detector.awake_ns)
+        except Exception as error:  # noqa: BLE001  # Edge: a bug fails only this command, as in a task.
+            self._abort_after_failure(connection, error)
+            return
         if isinstance(answer, dict):
             connection.finish_message(self._encode_response(connection, message, answer))
             return
@@ -365,11 +369,16 @@ class GatewayServer:
             # The message could not be parsed, or not in time.
             connection.close_with_error(error)
         else:
-            # The outcome of the command cannot be reported, so the client gets no response.
-            log.error("command failed address=%s", connection.session.address, exc_info=error)
-            connection.abort()
-            if isinstance(error, Fatal):
-                self._on_fatal(error)
+            self._abort_after_failure(connection, error)
+
+    def _abort_after_failure(self, connection: GatewayConnection, error: BaseException) -> None:
+        """Close a connection without a response, because the outcome of its command cannot be reported."""
+        if connection.session.span is not None:
+            end_command_span(connection.session, None)
+        log.error("command failed address=%s", connection.session.address, exc_info=error)
+        connection.abort()
+        if isinstance(error, Fatal):
+            self._on_fatal(error)
 
 
 def _parse_and_downgrade(data: bytes, level: int) -> WireMessage:

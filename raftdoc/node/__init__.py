@@ -12,7 +12,7 @@ The other modules, by subject:
 - snapshots: `snapshots`, `snapshot_stream`, `snapshot_sender`, `snapshot_receiver`, `incarnations`
 - time and disk: `clock`, `ticker`, `health`, `disk_reserve`, `maintenance`
 - sharing between databases: `tenants`, `fairness`, `heavy_turns`, `shared_budget`, `usage`
-- work off the turn: `executors`, `parser`, `background_tasks`
+- work off the turn: `executors`, `prefetching`, `parser`, `background_tasks`
 - metrics: `metrics`, `gauges`, `snapshot_metrics`
 
 The code that hosts a Node must follow these rules:

@@ -13,7 +13,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from typing import Final, TypeVar, TypeVarTuple
 
+from raftdoc.node.prefetching import Prefetcher
 from raftdoc.node.tenants import CURRENT_ACCOUNT, CURRENT_TENANT, Tenant, run_charged, run_in_thread
+from raftdoc.telemetry.metrics import Counter
 
 Ts = TypeVarTuple("Ts")
 T = TypeVar("T")
@@ -28,13 +30,15 @@ More threads would only compete with the loop for the GIL.
 class Executors:
     """The threads of one node; each is created when it is first needed."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, prefetched_keys: Counter) -> None:
         self._loop = loop
         self._queries = ThreadPoolExecutor(QUERY_THREADS, thread_name_prefix="query")
         self._applier = ThreadPoolExecutor(1, thread_name_prefix="apply")
         self._hasher = ThreadPoolExecutor(1, thread_name_prefix="hash")
         self._deriver = ThreadPoolExecutor(1, thread_name_prefix="derive")
         self._compactor = ThreadPoolExecutor(1, thread_name_prefix="compact")
+        self._prefetcher = Prefetcher(loop, prefetched_keys)
+        self.prefetch = self._prefetcher.prefetch
 
     def run_query(self, work: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
         """Run a slice of a query for the current tenant."""
@@ -63,6 +67,7 @@ class Executors:
         """Cancel queued work, and wait for the threads that write. Running queries and hashes are left to finish."""
         self._queries.shutdown(wait=False, cancel_futures=True)
         self._hasher.shutdown(wait=False, cancel_futures=True)
+        self._prefetcher.close()
         self._deriver.shutdown(wait=True, cancel_futures=True)
         self._compactor.shutdown(wait=True, cancel_futures=True)
         self._applier.shutdown(wait=True, cancel_futures=True)

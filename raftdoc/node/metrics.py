@@ -31,6 +31,9 @@ class NodeMetrics:
         self.query_slices = registry.counter(
             "raftdoc_query_slices_beside_total", "Slices of queries, of up to 20 ms each, that ran in a thread."
         )
+        self.prefetched_keys = registry.counter(
+            "raftdoc_prefetched_keys_total", "Keys that a thread read in advance, because they were on a slow disk."
+        )
         self.documents_written = registry.counter(
             "raftdoc_documents_written_total", "Documents that were created, changed or deleted through this node."
         )

@@ -66,6 +66,7 @@ from raftdoc.raft.quorum import has_quorum
 from raftdoc.statemachine.commands import check_proposable
 from raftdoc.statemachine.effort import UNLIMITED_EFFORT
 from raftdoc.statemachine.outcome import Outcome
+from raftdoc.storage.engine import UncachedKeys
 from raftdoc.storage.log.log import LogRecord, SharedLog, log_record
 from raftdoc.telemetry.tracing import Span, Tracer
 from raftdoc.transport.transport import Transport
@@ -171,7 +172,7 @@ class Node:
         self._outbox = Outbox(transport)
         self._on_fatal, self._on_applied = on_fatal, on_applied
         self._loop = asyncio.get_running_loop()
-        self.executors = Executors(self._loop)
+        self.executors = Executors(self._loop, metrics.prefetched_keys)
         self.fairness = FairScheduler(self.tenants, self._loop)
         self._is_scheduled = self._is_closed = self._is_tick_due = False
         self._inbox: list[tuple[NodeId, list[tuple[GroupId, Any]]]] = []
@@ -954,6 +955,8 @@ class Node:
                 roles.append((replica.group, ready.role))
             task = ready.persist
             if task is not None:
+                if task.entries and (uncached := replica.machine.find_uncached_for_entries(task.entries)):
+                    self._prefetch_for_entries(replica, task.entries[0].index, uncached)
                 records.append(build_persist_record(replica.group, task))
                 notes.append(PostPersistWork(replica, task.mark, task.messages_after))
         if roles:
@@ -967,6 +970,21 @@ class Node:
         if ready.installed is not None:
             snapshots.activate_installed(replica, ready.installed)
             self._on_applied(replica)
+
+    def _prefetch_for_entries(self, replica: Replica, first: Index, uncached: UncachedKeys) -> None:
+        """Load what newly appended entries will read, while they are replicated. Their apply waits for that."""
+        replica.prefetching.append(first)
+        self.executors.prefetch(uncached).add_done_callback(partial(self._on_prefetched, replica, first))
+
+    def _on_prefetched(self, replica: Replica, first: Index, future: asyncio.Future[None]) -> None:
+        replica.prefetching.remove(first)
+        error = None if future.cancelled() else future.exception()
+        if self._is_closed:
+            return
+        if error is not None:
+            self.fail(error)
+        elif self.is_hosting(replica):
+            self.schedule_replica(replica)
 
     def _compute_entry_in_thread(self, replica: Replica) -> None:
         """Compute the effects of a replica's next entry in a thread, because it would block the event loop too long."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Protocol
 
@@ -19,7 +19,7 @@ from raftdoc.raft.messages import Entry
 from raftdoc.statemachine.commands import encode_batch
 from raftdoc.statemachine.effort import UNLIMITED_EFFORT, EffortExceeded
 from raftdoc.statemachine.outcome import IdempotencyUsage, Outcome
-from raftdoc.storage.engine import EngineBusy
+from raftdoc.storage.engine import EngineBusy, UncachedKeys
 
 APPLY_BYTES_MAX = 128 * 1024
 """Payload bytes per apply call: about 300 small documents, which take 2-3 ms."""
@@ -84,6 +84,9 @@ class StateMachine(Protocol):
     def estimate_apply_us(self, command: bytes) -> int:
         """Return the estimated apply time in microseconds of a command that takes long to apply, or 0 for any other."""
 
+    def find_uncached_for_entries(self, entries: Iterable[Entry]) -> UncachedKeys | None:
+        """Return the keys to prefetch before these entries are applied, or None."""
+
     def speculate_entry(self, entry: Entry) -> None:
         """Speculatively compute the effect of the entry after applied_index.
 
@@ -110,6 +113,7 @@ class Replica:
         "logged_role",
         "machine",
         "matched_everywhere",
+        "prefetching",
         "proposals",
         "quiesced_index",
         "reads",
@@ -147,6 +151,8 @@ class Replica:
         """True if the engine rejected the last apply. The next tick retries."""
         self.is_working_out = False
         """True while a thread computes the next entry, which takes long. Nothing is applied until it has finished."""
+        self.prefetching: list[Index] = []
+        """The first entry of each running prefetch. Apply stops before the lowest of them."""
         self.due_ns = 0
         """Ticks before this time are skipped, so an idle group costs one comparison.
 
@@ -303,7 +309,7 @@ class Replica:
 
     def speculate_next_entry(self) -> None:
         """On a leader, compute the next entry while a quorum is still storing it, to reduce its clients' latency."""
-        if self.to_apply or self.is_working_out or not self.proposals.in_flight:
+        if self.to_apply or self.is_working_out or self.prefetching or not self.proposals.in_flight:
             return
         entry = self.core.first_uncommitted_entry()
         if entry is None or entry.index != self.machine.applied_index + 1 or len(entry.payload) > SPECULATION_BYTES_MAX:
@@ -324,7 +330,7 @@ class Replica:
 
     def should_apply_now(self, now_ns: int) -> bool:
         """Return whether to apply now. If no request is waiting, entries are batched for a short time first."""
-        if self.is_working_out:
+        if self.is_working_out or (self.prefetching and not self._has_prefetched_entry()):
             return False
         if not self.to_apply or now_ns >= self.rests_until_ns:
             return bool(self.to_apply)
@@ -332,6 +338,9 @@ class Replica:
         # the catalog.
         is_waited_for = self.is_leader or self.proposals.in_flight or self.reads.waiting_count
         return bool(is_waited_for) or self.group == CATALOG_GROUP
+
+    def _has_prefetched_entry(self) -> bool:
+        return bool(self.to_apply) and self.to_apply[0].index < min(self.prefetching)
 
     def apply(self, now_ns: int, effort_max: int = UNLIMITED_EFFORT) -> bool:
         """Apply one slice of the committed entries and resolve its waiters. Return whether more can be applied now.
@@ -341,6 +350,8 @@ class Replica:
         entries: list[Entry] = []
         byte_count = 0
         for entry in self.to_apply:
+            if entries and entry.index in self.prefetching:
+                break
             entries.append(entry)
             byte_count += len(entry.payload)
             if byte_count >= APPLY_BYTES_MAX or entry.index % DIGEST_INTERVAL_ENTRIES == 0:
@@ -364,7 +375,7 @@ class Replica:
         has_more = bool(self.to_apply)
         if not (has_more or self.core.has_ready()):
             self.rests_until_ns = now_ns + APPLY_REST_MS * NS_PER_MS
-        return has_more
+        return self._has_prefetched_entry() if self.prefetching else has_more
 
     def apply_until(
         self, until_ns: int, now_ns: int, read_ns: Callable[[], int], effort_max: int = UNLIMITED_EFFORT

@@ -130,6 +130,14 @@ class QueryBudget:
     columns: Any = None
     """The node's `query.reads.columnar.ColumnarEngine`, or None if it has none."""
 
+    plans: Any = None
+    """The request's `query.plans.cache.PlanReuse`, or None if it does not use the plan cache."""
+
+    uncached: Any = None
+    """If the request has paused because it is about to read from a slow disk: the result of
+    `DocumentReader.find_uncached`. The caller may prefetch those keys before the next step, and then resets this.
+    """
+
     column_use: ColumnUsage | None = None
     """How columnar execution was used for the request's own collection, or None if it was not considered."""
 

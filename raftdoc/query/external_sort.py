@@ -59,7 +59,7 @@ class ExternalSorter:
         """
         memory = self._memory
         memory.add(key, row, size + ROW_OVERHEAD_BYTES)
-        return self._row_count is not None or (self._after_bytes is not None and memory.byte_count > self._after_bytes)
+        return memory.has_excess or (self._after_bytes is not None and memory.byte_count > self._after_bytes)
 
     def trim_or_spill(self) -> Iterator[None]:
         """Drop rows that cannot be in the result, and spill the rest if they exceed the memory budget. Yields pauses.

@@ -8,7 +8,7 @@ A reader is deliberately not a context manager: the code that opened the snapsho
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple, Protocol
 
 from raftdoc.query.filters.filter import Filter
@@ -61,6 +61,10 @@ class InsertionOrder(Protocol):
         """Return the number of a stored document."""
         ...
 
+    def find_uncached(self, id_keys: Iterable[bytes]) -> object | None:
+        """Like `DocumentReader.find_uncached`, for `sequence_number_of`."""
+        ...
+
     def scan(self, after: int | None, *, reverse: bool) -> Iterator[tuple[int, bytes]]:
         """Yield (sequence number, id key) of the documents after `after` in scan direction, or of all documents if it
         is None.
@@ -107,8 +111,10 @@ class DocumentReader(PlannerStatistics, Protocol):
         """Return the snapshot's view of the columns."""
         ...
 
-    def iter_batches(self, bytes_min: int) -> Iterator[tuple[list[bytes], list[bytes]]]:
-        """Yield the id keys and the normal JSON of all documents. A batch ends when it has about `bytes_min` bytes."""
+    def iter_batches(
+        self, bytes_min: int, start: bytes = b"", stop: bytes | None = None
+    ) -> Iterator[tuple[list[bytes], list[bytes]]]:
+        """Yield the id keys and the normal JSON of the documents in a range, in batches of about `bytes_min` bytes."""
         ...
 
     def iter_versions(self, id_keys: Iterable[bytes]) -> Iterator[tuple[bytes, int, bytes | None]]:
@@ -117,6 +123,14 @@ class DocumentReader(PlannerStatistics, Protocol):
 
     def get(self, id_key: bytes) -> bytes | None:
         """Return the normal JSON of a document."""
+        ...
+
+    def get_first(self, id_keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return `get` for the first few of the ids, at least one. It is faster, and reads fewer if they are large."""
+        ...
+
+    def find_uncached(self, id_keys: Iterable[bytes]) -> object | None:
+        """Return a value for `QueryBudget.uncached` if `get` would wait for a slow disk for some of the ids."""
         ...
 
     def scan(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
@@ -141,4 +155,21 @@ class DocumentReader(PlannerStatistics, Protocol):
         reverse: bool = False,
     ) -> Iterator[IndexEntry]:
         """Yield the entries with start <= value key < stop, after the (value key, id key) `after`."""
+        ...
+
+    def read_entries(
+        self,
+        index: IndexDefinition,
+        bounds: tuple[bytes, bytes | None],
+        count: int,
+        after: tuple[bytes, bytes] | None,
+        reverse: bool,
+    ) -> list[IndexEntry]:
+        """Return the first `count` entries of `scan_index`. It is faster."""
+        ...
+
+    def read_first_entries(
+        self, index: IndexDefinition, bounds: tuple[bytes, bytes | None], field_count: int, count: int
+    ) -> list[IndexEntry]:
+        """Return the first entry of each combination of values in the leading fields, at most `count`."""
         ...

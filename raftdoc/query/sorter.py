@@ -68,13 +68,18 @@ class Sorter:
         if len(self._open) >= RUN_ROWS:
             self._close_run()
 
-    def trim(self) -> Iterator[None]:
-        """Drop the rows that cannot be in the result, incrementally."""
-        if self._row_count is None:
-            return
+    @property
+    def has_excess(self) -> bool:
+        """Whether enough rows cannot be in the result for `trim` to drop them."""
+        if self._row_count is None or self._held <= self._row_count:
+            return False
         is_short = self.byte_count > SORT_BYTES_MAX // (2 if self._is_bounded else 4)
         excess = self._row_count // TRIM_EXCESS_DIVISOR + 1 if is_short else self._row_count + RUN_ROWS
-        if self._held < self._row_count + excess:
+        return self._held >= self._row_count + excess
+
+    def trim(self) -> Iterator[None]:
+        """Drop the rows that cannot be in the result, incrementally."""
+        if not self.has_excess:
             return
         kept: list[_Entry] = []
         byte_count = 0

@@ -29,6 +29,7 @@ reading order:
     size_limit          a group's copy of the size quota, and what counts towards it
     growth              rejects the commands that would exceed that quota
     effort              decides whether an entry is applied on the event loop or in a thread
+    disk_reads          which keys to prefetch for an entry, and how apply reads from a slow disk
     reader              a snapshot of a database, for queries
     draft               a snapshot with uncommitted writes, for the reads of a transaction
     digest              the state hashes that replicas compare

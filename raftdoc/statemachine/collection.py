@@ -76,6 +76,11 @@ class Collection:
         return not self.indexes and self.rules is None and self.order is None and not self.is_view
 
     @property
+    def mean_document_bytes(self) -> int:
+        """At least 1, so that it can be a divisor."""
+        return self.document_bytes // max(1, self.document_count) or 1
+
+    @property
     def is_capped(self) -> bool:
         return self.order is not None and self.order.is_capped
 

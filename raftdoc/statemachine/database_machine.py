@@ -33,6 +33,7 @@ from raftdoc.statemachine.collection import Collection, decode_stored_document
 from raftdoc.statemachine.command_costs import estimate_bulk_effort, estimate_weight
 from raftdoc.statemachine.database_slice import RECREATED_META_NAME
 from raftdoc.statemachine.database_state import DatabaseState, should_evict_records
+from raftdoc.statemachine.disk_reads import find_uncached_documents, list_keys_read_by
 from raftdoc.statemachine.documents.depth import raise_recursion_limit
 from raftdoc.statemachine.draft import Draft, DraftSource, definition_of
 from raftdoc.statemachine.effort import UNLIMITED_EFFORT
@@ -51,7 +52,7 @@ from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, ShardRole,
 from raftdoc.statemachine.size_limit import SizeLimit, count_bytes
 from raftdoc.statemachine.staging import state_format
 from raftdoc.statemachine.transactions.open_transactions import OpenTransactions
-from raftdoc.storage.engine import Engine, EngineSnapshot
+from raftdoc.storage.engine import Engine, EngineSnapshot, UncachedKeys, find_uncached
 from raftdoc.storage.keyspace import GroupKeys, prefix_stop
 
 
@@ -174,6 +175,18 @@ class DatabaseMachine:
         Meanwhile other threads may only read.
         """
         self._applier.compute_next_entry(entry)
+
+    def find_uncached_for_entries(self, entries: Iterable[Entry]) -> UncachedKeys | None:
+        """Return the keys to prefetch before these entries are applied, or None."""
+        state = self._state
+        if not state.engine.misses.should_probe():
+            return None
+        return find_uncached(state.engine, list_keys_read_by(entries, state.keys, state.collections))
+
+    def find_uncached_documents(self, collection: str, id_keys: Iterable[bytes]) -> UncachedKeys | None:
+        """Return the keys to prefetch before `get` is called for these ids, or None."""
+        found = self._state.collections.get(collection)
+        return None if found is None else find_uncached_documents(self._state.engine, found, id_keys)
 
     def command_weight(self, command: bytes) -> int:
         return estimate_weight(self._state, command)

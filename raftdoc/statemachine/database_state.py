@@ -28,7 +28,9 @@ from raftdoc.statemachine.digest import (
     format_changes_digest,
     machine_digest,
 )
+from raftdoc.statemachine.disk_reads import SlowDiskReads
 from raftdoc.statemachine.draft import DraftSlice, DraftSource
+from raftdoc.statemachine.effort import UNLIMITED_EFFORT
 from raftdoc.statemachine.handlers import select_handlers
 from raftdoc.statemachine.idempotency.records import IdempotencyLimits, IdempotencyRecords
 from raftdoc.statemachine.indexes.search_changes import track_written_keys
@@ -117,7 +119,10 @@ class DatabaseState:
 
     def create_slice(self, effort_max: int) -> DatabaseSlice:
         """Return an overlay for one `apply` call. This state is unchanged until `commit`."""
-        staged = StagedWrites(self.engine, self.keys, self.progress, effort_max=effort_max)
+        reads: EngineReads = self.engine
+        if self.engine.misses.is_disk_slow:
+            reads = SlowDiskReads(self.engine, is_in_thread=effort_max == UNLIMITED_EFFORT)
+        staged = StagedWrites(reads, self.keys, self.progress, effort_max=effort_max)
         staged.revisions_begin, staged.revisions_above = self.revisions_begin, self.revisions_above
         staged.prepared = self.prepared
         staged.gathered = self.gathered

@@ -12,7 +12,7 @@ a changed collection with a new object.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from operator import itemgetter
 from typing import Final
@@ -21,7 +21,7 @@ import orjson
 
 from raftdoc.document import JsonValue
 from raftdoc.errors import IsView, Moved, NotFound, OnePartOnly
-from raftdoc.limits import SCAN_SLICE_BYTES
+from raftdoc.limits import KIB, SCAN_SLICE_BYTES
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.reader import IndexEntry
@@ -33,12 +33,13 @@ from raftdoc.statemachine.capped.order import OrderIndexReader
 from raftdoc.statemachine.checksum import Checksum
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, decode_stored_document, revision_of
 from raftdoc.statemachine.digest import VerifiedCollection, collection_ranges, verify_collection
+from raftdoc.statemachine.disk_reads import find_uncached_documents
 from raftdoc.statemachine.indexes.estimate import EstimateCache
 from raftdoc.statemachine.indexes.reads import IndexView
 from raftdoc.statemachine.indexes.records import IndexInfo
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
 from raftdoc.statemachine.shards.service import LOG_SETTINGS, Distribution, ShardRole, distribution_of
-from raftdoc.storage.engine import Engine, EngineSnapshot
+from raftdoc.storage.engine import Engine, EngineSnapshot, UncachedKeys
 from raftdoc.storage.keyspace import prefix_stop
 from raftdoc.storage.overlay import BorrowedSnapshot, OverlaidSnapshot
 
@@ -46,6 +47,11 @@ _BODY_OFFSET: Final = DOCUMENT_HEADER.size
 _LOOKUPS_BEFORE_RESCAN: Final = 64
 """After this many point lookups, `iter_versions` tries a scan again."""
 DOCUMENTS_PER_YIELD: Final = 64
+FIRST_FETCH_DOCUMENTS: Final = 2
+FETCH_GROWTH_FACTOR: Final = 8
+FETCHED_DOCUMENTS_MAX: Final = 16
+FETCHED_BYTES_MAX: Final = 128 * KIB
+"""The limits of one batch of `get_first`. A larger batch is no faster for each document."""
 
 
 def collection_epoch(id: int, created_ms: int) -> int:
@@ -198,11 +204,12 @@ class CollectionReader:
     """See `query.reader.DocumentReader`."""
 
     __slots__ = (
+        "_batch_size",
         "_collection",
         "_engine",
         "_estimates",
         "_snapshot",
-        "_views",
+        "_usable",
         "indexes",
         "insertion_order",
         "row_filter",
@@ -220,11 +227,13 @@ class CollectionReader:
         self._snapshot = snapshot
         self._collection = collection
         self._estimates = estimates
+        self._batch_size = FIRST_FETCH_DOCUMENTS
         self.row_filter = row_filter
-        self.insertion_order = None if collection.order is None else OrderIndexReader(collection.order, snapshot)
-        ready = [index for index in collection.indexes if index.definition.is_usable]
-        self._views = {index.definition.id: IndexView(index) for index in ready}
-        self.indexes: tuple[IndexDefinition, ...] = tuple([index.definition for index in ready])
+        self.insertion_order = (
+            None if collection.order is None else OrderIndexReader(collection.order, engine, snapshot)
+        )
+        self._usable = {index.definition.id: index for index in collection.indexes if index.definition.is_usable}
+        self.indexes: tuple[IndexDefinition, ...] = tuple([index.definition for index in self._usable.values()])
 
     @property
     def document_count(self) -> int:
@@ -298,15 +307,30 @@ class CollectionReader:
         value = self._snapshot.get(self._collection.prefix + id_key)
         return None if value is None else value[_BODY_OFFSET:]
 
+    def get_first(self, id_keys: Sequence[bytes]) -> list[bytes | None]:
+        prefix = self._collection.prefix
+        values = self._snapshot.get_many([prefix + id_key for id_key in id_keys[: self._batch_size]])
+        bodies = [value and value[_BODY_OFFSET:] for value in values]
+        # Sizes are known only after the read, so the batch grows while these documents and the mean are small.
+        if byte_count := sum(map(len, filter(None, bodies))):
+            fitting = 1 + FETCHED_BYTES_MAX // max(byte_count // len(bodies), self._collection.mean_document_bytes)
+            self._batch_size = min(FETCH_GROWTH_FACTOR * self._batch_size, FETCHED_DOCUMENTS_MAX, fitting)
+        return bodies
+
+    def find_uncached(self, id_keys: Iterable[bytes]) -> UncachedKeys | None:
+        return find_uncached_documents(self._engine, self._collection, id_keys)
+
     def scan(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         first, end = self._key_range(start, stop)
         length = len(self._collection.prefix)
         for key, value in self._snapshot.scan(first, end, reverse=reverse):
             yield key[length:], value[_BODY_OFFSET:]
 
-    def iter_batches(self, bytes_min: int) -> Iterator[tuple[list[bytes], list[bytes]]]:
+    def iter_batches(
+        self, bytes_min: int, start: bytes = b"", stop: bytes | None = None
+    ) -> Iterator[tuple[list[bytes], list[bytes]]]:
         id_of, body_of = itemgetter(slice(len(self._collection.prefix), None)), itemgetter(slice(_BODY_OFFSET, None))
-        for keys, values in self._snapshot.batches(*self._key_range(b"", None), bytes_min):
+        for keys, values in self._snapshot.batches(*self._key_range(start, stop), bytes_min):
             yield list(map(id_of, keys)), list(map(body_of, values))
 
     def read_keys(self, index: IndexDefinition | None, start: bytes, stop: bytes | None, count: int) -> list[bytes]:
@@ -323,7 +347,22 @@ class CollectionReader:
         after: tuple[bytes, bytes] | None = None,
         reverse: bool = False,
     ) -> Iterator[IndexEntry]:
-        return self._views[index.id].scan(self._snapshot, start, stop, after=after, reverse=reverse)
+        return IndexView(self._usable[index.id]).scan(self._snapshot, start, stop, after=after, reverse=reverse)
+
+    def read_entries(
+        self,
+        index: IndexDefinition,
+        bounds: tuple[bytes, bytes | None],
+        count: int,
+        after: tuple[bytes, bytes] | None,
+        reverse: bool,
+    ) -> list[IndexEntry]:
+        return IndexView(self._usable[index.id]).read(self._snapshot, bounds, count, after, reverse)
+
+    def read_first_entries(
+        self, index: IndexDefinition, bounds: tuple[bytes, bytes | None], field_count: int, count: int
+    ) -> list[IndexEntry]:
+        return IndexView(self._usable[index.id]).read_first_entries(self._snapshot, bounds, field_count, count)
 
     def estimate(self, index: IndexDefinition | None, start: bytes, stop: bytes | None) -> int:
         if self._estimates is None or (not start and stop is None):
@@ -334,12 +373,12 @@ class CollectionReader:
 
     def _estimate(self, index: IndexDefinition | None, start: bytes, stop: bytes | None) -> int:
         if index is not None:
-            return self._views[index.id].estimate_count(self._engine, start, stop)
+            return IndexView(self._usable[index.id]).estimate_count(self._engine, start, stop)
         if not start and stop is None:
             return self.document_count
         first, end = self._key_range(start, stop)
         return min(self._engine.approximate_count(first, end), self.document_count)
 
     def _key_range(self, start: bytes, stop: bytes | None, index: IndexDefinition | None = None) -> tuple[bytes, bytes]:
-        prefix = self._collection.prefix if index is None else self._views[index.id].prefix
+        prefix = self._collection.prefix if index is None else self._usable[index.id].prefix
         return prefix + start, prefix_stop(prefix) if stop is None else prefix + stop

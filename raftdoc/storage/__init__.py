@@ -7,6 +7,7 @@
     overlay          an engine's snapshot with unwritten changes on top
     keyspace         the layout of all keys
     estimate         estimates the number of keys in a range
+    misses           decides which reads would wait for a slow disk
     snapshot         a group's state as chunks, for another node
     spill            temporary files of large queries
     segments         the files of derived indexes

@@ -7,16 +7,17 @@ Durability: a write is durable only after a `flush` that began after it. After a
 the writes, which extends at least to the last finished flush. A batch is either present completely or not at all, and
 never without the batches before it.
 
-Threads: one thread calls everything except `flush` and `delete_range`. Those two may run concurrently with it.
+Threads: one thread calls `write`. Other threads may read, `flush` and `delete_range` concurrently with it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import TracebackType
-from typing import Final, Protocol, Self, TypeAlias
+from typing import Final, NamedTuple, Protocol, Self, TypeAlias
 
 from raftdoc.limits import MIB
+from raftdoc.storage.misses import MissDetector
 
 KeyChanges: TypeAlias = dict[bytes, bytes | None]
 """The changes of one batch: each key's new value, or None to delete it. Also serves as the overlay during apply."""
@@ -43,7 +44,21 @@ class EngineSnapshot(Protocol):
 
     def get(self, key: bytes) -> bytes | None: ...
 
+    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the values of the keys. In RocksDB this costs half as much as `get`, until the engine is written."""
+        ...
+
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]: ...
+
+    def read(self, start: bytes, stop: bytes, count: int, *, reverse: bool = False) -> list[tuple[bytes, bytes]]:
+        """Return the first `count` pairs of `scan`. In RocksDB this costs half as much."""
+        ...
+
+    def skip_scan(
+        self, start: bytes, stop: bytes, count: int, next_start: Callable[[bytes], bytes]
+    ) -> list[tuple[bytes, bytes]]:
+        """Return up to `count` pairs in order. After each, continue at `next_start(key)`, which is above the key."""
+        ...
 
     def keys(self, start: bytes, stop: bytes, count: int) -> list[bytes]:
         """Return up to `count` keys from the start of start <= key < stop.
@@ -78,6 +93,17 @@ def group_into_batches(pairs: Iterable[tuple[bytes, bytes]], bytes_min: int) -> 
         yield keys, values
 
 
+def skip_scan_by_reads(
+    snapshot: EngineSnapshot, start: bytes, stop: bytes, count: int, next_start: Callable[[bytes], bytes]
+) -> list[tuple[bytes, bytes]]:
+    """Implement `EngineSnapshot.skip_scan` with one read for each pair."""
+    found: list[tuple[bytes, bytes]] = []
+    while len(found) < count and (pairs := snapshot.read(start, stop, 1)):
+        found += pairs
+        start = next_start(pairs[0][0])
+    return found
+
+
 class EngineReads(Protocol):
     """The read-only part of Engine that commands need."""
 
@@ -97,12 +123,18 @@ class Engine(Protocol):
     A scan still reads these values, until their deletions are flushed and compacted.
     """
 
+    misses: MissDetector
+    """Finds the keys whose reads would wait for a slow disk."""
+
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None if there is none."""
         ...
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the values of the keys, in order. In RocksDB this costs half as much as calling `get` for each."""
+        """Return the values of the keys, in order. In RocksDB this costs less than calling `get` for each.
+
+        It is the only read that lets other threads run while it waits for the disk.
+        """
         ...
 
     def seal(self, changes: KeyChanges) -> KeyChanges:
@@ -176,3 +208,16 @@ class Engine(Protocol):
     def close(self) -> None:
         """Release all resources, with or without flushing. Iterators and snapshots must be dropped first."""
         ...
+
+
+class UncachedKeys(NamedTuple):
+    """Keys that should be prefetched before the event loop reads them. There is at least one."""
+
+    engine: Engine
+    keys: list[bytes]
+
+
+def find_uncached(engine: Engine, keys: Sequence[bytes]) -> UncachedKeys | None:
+    """Return the keys whose reads would wait for a slow disk, or None if there are none."""
+    uncached = engine.misses.find_uncached(keys)
+    return UncachedKeys(engine, uncached) if uncached else None

@@ -9,10 +9,11 @@ and each half is estimated separately.
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from math import exp, log
 from typing import Final, NamedTuple, TypeAlias
+
+from raftdoc.primitives.key_scale import KeyScale
 
 COUNT_EXACT_MAX: Final = 256
 """Up to this number, keys are counted exactly instead of estimated."""
@@ -22,11 +23,6 @@ DENSITY_DIFFERENCE_MAX: Final = log(3)
 RANGE_SPLITS_MAX: Final = 12
 UNCERTAINTY_DIVISOR: Final = 4
 """Splitting stops once the largest uncertainty is at most the estimate divided by this."""
-KEY_DIGIT_COUNT: Final = 12
-ALL_BYTES: Final = bytes(range(256))
-PRINTABLE_BYTES: Final = bytes(range(0x20, 0x7F))
-NON_TEXT_DIVISOR: Final = 8
-"""Keys count as text if at most one byte in this many is not printable ASCII."""
 
 KeySampler: TypeAlias = Callable[[bytes, bytes, bool], Sequence[bytes]]
 """Returns some keys of start <= key < stop: from the start forward, or, if the flag is True, from the stop backward."""
@@ -67,7 +63,7 @@ def _estimate_subrange(peek: KeySampler, peek_keys: int, start: bytes, stop: byt
     if len(first) < peek_keys:
         return _Subrange(0.0, start, stop, len(first), b"")
     last = peek(start, stop, True)
-    scale = _KeyScale([*first, *last])
+    scale = KeyScale([*first, *last])
     low, high = scale.position_of(first[0]), scale.position_of(last[0])
     width = max(1, high - low)
     rising = log(len(first) * width / max(1, scale.position_of(first[-1]) - low))
@@ -81,30 +77,3 @@ def _estimate_subrange(peek: KeySampler, peek_keys: int, start: bytes, stop: byt
     densities = rising, falling, central
     doubt = exp(max(densities)) if max(densities) - min(densities) > DENSITY_DIFFERENCE_MAX else 0.0
     return _Subrange(doubt, start, stop, exp((rising + falling) / 4 + central / 2), middle)
-
-
-class _KeyScale:
-    """Maps keys to positions on a number line, by reading the bytes after their common prefix as digits."""
-
-    def __init__(self, keys: Sequence[bytes]) -> None:
-        low, high = min(keys), max(keys)
-        skipped = next((n for n, (one, other) in enumerate(zip(low, high, strict=False)) if one != other), len(low))
-        self._prefix = low[:skipped]
-        seen = b"".join([key[skipped : skipped + KEY_DIGIT_COUNT] for key in keys]).replace(b"\0", b"")
-        is_text = len(seen.translate(None, PRINTABLE_BYTES)) * NON_TEXT_DIVISOR < len(seen)
-        self._digits = bytes(sorted(set(seen + b"\0"))) if is_text else ALL_BYTES
-
-    def position_of(self, key: bytes) -> int:
-        skipped, digits = len(self._prefix), self._digits
-        place = 0
-        for byte in key[skipped : skipped + KEY_DIGIT_COUNT].ljust(KEY_DIGIT_COUNT, b"\0"):
-            place = place * len(digits) + bisect_left(digits, byte)
-        return place
-
-    def key_at(self, position: int) -> bytes:
-        """Return the key at a position."""
-        found = bytearray()
-        for _ in range(KEY_DIGIT_COUNT):
-            position, digit = divmod(position, len(self._digits))
-            found.append(self._digits[digit])
-        return self._prefix + bytes(reversed(found))

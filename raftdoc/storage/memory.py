@@ -7,12 +7,14 @@ prefix of the writes that extends at least to the last flush, like RocksDB witho
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 from random import Random
 from types import TracebackType
 from typing import Self
 
-from raftdoc.storage.engine import EngineBusy, KeyChanges, KeyValueBatch, group_into_batches
+from raftdoc.storage.engine import EngineBusy, KeyChanges, KeyValueBatch, group_into_batches, skip_scan_by_reads
+from raftdoc.storage.misses import MissDetector
 
 DELETE_BATCH_KEYS = 1000
 
@@ -70,6 +72,17 @@ class MemorySnapshot:
     def batches(self, start: bytes, stop: bytes, bytes_min: int) -> Iterator[KeyValueBatch]:
         return group_into_batches(self.scan(start, stop), bytes_min)
 
+    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        return [self.get(key) for key in keys]
+
+    def read(self, start: bytes, stop: bytes, count: int, *, reverse: bool = False) -> list[tuple[bytes, bytes]]:
+        return list(islice(self.scan(start, stop, reverse=reverse), count))
+
+    def skip_scan(
+        self, start: bytes, stop: bytes, count: int, next_start: Callable[[bytes], bytes]
+    ) -> list[tuple[bytes, bytes]]:
+        return skip_scan_by_reads(self, start, stop, count, next_start)
+
     def keys(self, start: bytes, stop: bytes, count: int) -> list[bytes]:
         keys = self._view.keys
         first = bisect_left(keys, start)
@@ -99,6 +112,7 @@ class MemoryEngine:
         self._unflushed: list[KeyChanges] = []
         self._unflushed_key_count = 0
         self._unflushed_deletion_count = 0
+        self.misses = MissDetector(lambda _key: False, self.get, lambda: 0)
 
     def get(self, key: bytes) -> bytes | None:
         return self._view.values.get(key)

@@ -8,11 +8,11 @@ from itertools import islice
 from types import TracebackType
 from typing import Self
 
-from raftdoc.storage.engine import EngineSnapshot, KeyChanges, KeyValueBatch, group_into_batches
+from raftdoc.storage.engine import EngineSnapshot, KeyChanges, KeyValueBatch, group_into_batches, skip_scan_by_reads
 
 
 class OverlaidSnapshot:
-    """See EngineSnapshot. It also has `get_many`. Closing it closes the underlying snapshot."""
+    """See EngineSnapshot. Closing it closes the underlying snapshot."""
 
     __slots__ = ("_changes", "_keys", "_snapshot")
 
@@ -40,6 +40,14 @@ class OverlaidSnapshot:
 
     def batches(self, start: bytes, stop: bytes, bytes_min: int) -> Iterator[KeyValueBatch]:
         return group_into_batches(self.scan(start, stop), bytes_min)
+
+    def read(self, start: bytes, stop: bytes, count: int, *, reverse: bool = False) -> list[tuple[bytes, bytes]]:
+        return list(islice(self.scan(start, stop, reverse=reverse), count))
+
+    def skip_scan(
+        self, start: bytes, stop: bytes, count: int, next_start: Callable[[bytes], bytes]
+    ) -> list[tuple[bytes, bytes]]:
+        return skip_scan_by_reads(self, start, stop, count, next_start)
 
     def keys(self, start: bytes, stop: bytes, count: int) -> list[bytes]:
         return [key for key, _ in islice(self.scan(start, stop), count)]

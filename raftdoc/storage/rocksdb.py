@@ -6,12 +6,14 @@ persists a prefix of the writes, so after a crash a group's applied index matche
 These behaviors of rocksdict 0.3.29 shape this module (measured with CPython 3.11):
 
 - `write`, `put` and `get` hold the GIL, so a write stall would stop the whole node. With `no_slowdown`, RocksDB rejects
-  the write instead (EngineBusy). `flush` and `compact_range` release the GIL.
+  the write instead (EngineBusy). `flush`, `compact_range` and a `get` of a list release the GIL. Iterators hold it
+  while they wait for the disk, so long scans read ahead.
+- `key_may_exist(key, True)` does no I/O, and returns `(True, None)` if it cannot tell from the caches.
 - Native iteration (`items`) takes 0.5 us per step, and RdictIter with its four calls 1.2 us. But `items` ends
   *silently* at a block that fails its checksum: it returned 177,707 of 200,000 keys without an error. So every scan
   that runs to its end checks with an RdictIter created at the same moment, the *witness*, that this really was the end.
 - Every iterator shows the state at its creation. That includes the iterators of a `Snapshot`, which should show the
-  snapshot's state. So a snapshot here is a single iterator, created when the snapshot is requested.
+  snapshot's state. So a snapshot here uses the `Snapshot` only for gets, and creates its iterators along with it.
 - It raises bare `Exception`, and `OSError` if it cannot open one of its own files. `_ErrorTranslator` converts them to
   our errors, based on their messages.
 - `set_iterate_lower_bound` has no effect, so reverse scans stop by comparing keys.
@@ -31,13 +33,15 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice, takewhile
+from itertools import islice, repeat, takewhile
 from operator import itemgetter
 from pathlib import Path
 from struct import Struct
 from tempfile import TemporaryDirectory
+from threading import Lock
+from time import perf_counter_ns
 from types import TracebackType
-from typing import Any, Final, Self, TypeAlias
+from typing import Any, Final, Self
 
 from rocksdict import (
     AccessType,
@@ -50,6 +54,7 @@ from rocksdict import (
     Rdict,
     RdictIter,
     ReadOptions,
+    Snapshot,
     WriteBatch,
     WriteOptions,
 )
@@ -59,6 +64,7 @@ from raftdoc.limits import BLOCK_CACHE_BYTES, KIB, MIB, STATE_OPEN_FILES_MAX
 from raftdoc.platform.current import system
 from raftdoc.storage.engine import EngineBusy, KeyChanges, KeyValueBatch, group_into_batches, is_large_value
 from raftdoc.storage.estimate import COUNT_EXACT_MAX, SAMPLE_KEY_COUNT, estimate_key_count
+from raftdoc.storage.misses import MissDetector
 
 WRITE_BUFFER_BYTES: Final = 48 * MIB
 """Larger than what is applied between two of the node's flushes, so that RocksDB starts no flush of its own."""
@@ -66,6 +72,13 @@ WRITE_BUFFERS_MAX: Final = 2
 DELETE_BATCH_KEYS: Final = 1000
 BLOCK_BYTES: Final = 4 * KIB
 READAHEAD_BYTES: Final = 256 * KIB
+SHORT_READAHEAD_BYTES: Final = 64 * KIB
+"""For scans of unknown length. A disk reads this much about as fast as one block."""
+KEYS_BEFORE_READAHEAD: Final = 128
+"""A snapshot's scans read ahead after this many keys. Most scans of an index for a page end before that."""
+READAHEAD_READ_KEYS_MIN: Final = 64
+MISSING_KEY_MESSAGE: Final = "key not found"
+"""The message of the exception with which a `Snapshot` reports that a key has no value."""
 INDEX_BLOCK_BYTES: Final = 8 * KIB
 """The size of an index or filter partition.
 
@@ -91,7 +104,7 @@ SEEKS_BEFORE_CACHING_GAP: Final = 4
 CACHED_GAPS_MAX: Final = 1024
 """A snapshot clears its gap cache once it has seen this many gaps."""
 _FIRST_ITEM: Final = itemgetter(0)
-_BulkScan: TypeAlias = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]] | None]
+_FIRST_TWO_ITEMS: Final = itemgetter(0, 1)
 
 UNFLUSHED_KEY_PROPERTIES: Final = ("rocksdb.num-entries-active-mem-table", "rocksdb.num-entries-imm-mem-tables")
 UNFLUSHED_DELETE_PROPERTIES: Final = ("rocksdb.num-deletes-active-mem-table", "rocksdb.num-deletes-imm-mem-tables")
@@ -134,11 +147,14 @@ class _ErrorTranslator:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if kind is Exception or isinstance(error, OSError):
-            translated = self.translate(str(error))
-            self._report_if_fatal(translated)
-            raise translated from error
+            raise self.translate_and_report(error) from error
         if error is not None:
             self._report_if_fatal(error)
+
+    def translate_and_report(self, error: BaseException | None) -> Exception:
+        translated = self.translate(str(error))
+        self._report_if_fatal(translated)
+        return translated
 
     def _report_if_fatal(self, error: BaseException) -> None:
         if isinstance(error, Fatal) and self.on_fatal is not None:
@@ -172,62 +188,150 @@ class _ErrorTranslator:
         )
 
 
-class RocksSnapshot:
-    """See EngineSnapshot. It is a single native iterator, which all its gets and scans reposition.
+class _UnchangedState:
+    """Serves a snapshot with the faster reads of the current state, for as long as nothing is written.
 
-    A seek into the *gap* between two live keys skips over all tombstones up to the next key. A query for many deleted
-    ids would repeat that for each of them. So a snapshot caches the gaps that it hits repeatedly.
+    Safety: the sequence number was read before the snapshot was taken, and each method reads it again after its read
+    has chosen a state. If it has changed, the method returns None.
     """
 
-    def __init__(self, iterator: RdictIter, translated: _ErrorTranslator, pass_over: _BulkScan | None = None) -> None:
-        self._iterator: RdictIter | None = iterator
-        self._pass_over = pass_over
+    __slots__ = ("_borrow", "_db", "_sequence_number", "_translated")
+
+    def __init__(self, db: Rdict, borrow: Lock, sequence_number: int, translated: _ErrorTranslator) -> None:
+        self._db = db
+        self._borrow = borrow
+        self._sequence_number = sequence_number
         self._translated = translated
-        self._mover: object = None
-        """The scan that last moved the iterator. Any other scan must seek back to its own position."""
+
+    def try_get_many(self, keys: Sequence[bytes]) -> list[bytes | None] | None:
+        if self._db.latest_sequence_number() != self._sequence_number or not self._borrow.acquire(blocking=False):
+            return None
+        try:
+            with self._translated:
+                values: list[bytes | None] = self._db.get(list(keys))  # type: ignore[assignment]  # a list for a list
+            return values if self._db.latest_sequence_number() == self._sequence_number else None
+        finally:
+            self._borrow.release()
+
+    def try_scan(self, start: bytes, stop: bytes) -> Iterator[tuple[Any, Any]] | None:
+        """Return native items for a long pass. They bypass the block cache, and take half the time of a scan."""
+        options = ReadOptions()
+        options.set_iterate_upper_bound(stop)
+        options.set_readahead_size(READAHEAD_BYTES)
+        options.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks the argument
+        items = self._db.items(from_key=start, read_opt=options)
+        return items if self._db.latest_sequence_number() == self._sequence_number else None
+
+
+class RocksSnapshot:
+    """See EngineSnapshot. All its short scans reposition one native iterator, and all its long scans another.
+
+    A seek into the *gap* between two live keys skips over all tombstones up to the next key. A query for many deleted
+    values would repeat that for each of them. So a snapshot caches the gaps that it hits repeatedly.
+    """
+
+    __slots__ = (
+        "_gaps",
+        "_iterators",
+        "_movers",
+        "_requested_count",
+        "_seek_counts",
+        "_translated",
+        "_unchanged",
+        "_values",
+    )
+
+    def __init__(
+        self,
+        values: Snapshot,
+        iterators: tuple[RdictIter, RdictIter],
+        translated: _ErrorTranslator,
+        unchanged: _UnchangedState | None = None,
+    ) -> None:
+        """`values` and both iterators must show the same state. The second iterator reads ahead."""
+        self._values: Any = values
+        self._iterators: Sequence[RdictIter] = iterators
+        self._unchanged = unchanged
+        self._requested_count = 0
+        self._translated = translated
+        self._movers: list[object] = [None, None]
+        """The scan that last moved each iterator. Any other scan must seek back to its own position."""
         self._gaps: list[tuple[bytes, bytes | None, bytes | None]] = []
         """The cached gaps in order: the start of each, and the live keys before and after it, if there are any."""
         self._seek_counts: dict[tuple[bytes | None, bool], int] = {}
         """How many seeks into a gap have ended at each key, by direction."""
 
     def get(self, key: bytes) -> bytes | None:
-        iterator = self._require_iterator()
-        self._mover = None
-        if self._gaps:
-            with self._translated:
-                return iterator.value() if self._seek(iterator, key, reverse=False) == key else None
-        # These calls never raise. After an error, the iterator just has no key.
-        iterator.seek(key)
-        found = iterator.key()
-        if found == key:
-            value: bytes = iterator.value()
-            return value
-        with self._translated:
-            iterator.status()
-            self._record_gap(iterator, key, found, reverse=False)
-        return None
+        # Not a seek, which ignores the bloom filters and reads a block of every level.
+        try:
+            value: bytes = self._values[key]
+        except Exception as error:  # The binding raises a bare Exception for a missing key too.
+            self._require_iterator(0)
+            if error.args == (MISSING_KEY_MESSAGE,):
+                return None
+            raise self._translated.translate_and_report(error) from error
+        return value
 
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         if start >= stop:
             return iter(())
         return self._scan_reverse(start, stop) if reverse else self._scan_forward(start, stop)
 
+    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        values = None if self._unchanged is None or len(keys) < 2 else self._unchanged.try_get_many(keys)
+        return [*map(self.get, keys)] if values is None else values
+
     def keys(self, start: bytes, stop: bytes, count: int) -> list[bytes]:
-        iterator = self._require_iterator()
-        self._mover = None
-        with self._translated:
-            if start >= stop or self._seek(iterator, start, reverse=False) is None:
-                return []
-            # No Python code runs per key. Safety: `zip` advances the iterator only after a key was read, because
-            # advancing from the end would crash.
-            keys = islice(takewhile(stop.__gt__, iter(iterator.key, None)), count)
-            found = list(map(_FIRST_ITEM, zip(keys, iter(iterator.next, True), strict=False)))
-            iterator.status()
-            return found
+        iterator = self._take_iterator(count)
+        if start >= stop or self._seek(iterator, start, reverse=False) is None:
+            return []
+        # No Python code runs per key. Safety: `zip` advances the iterator only after a key was read, because
+        # advancing from the end would crash.
+        keys = islice(takewhile(stop.__gt__, iter(iterator.key, None)), count)
+        found = list(map(_FIRST_ITEM, zip(keys, iter(iterator.next, True), strict=False)))
+        if not iterator.valid():
+            self._check_status(iterator)
+        return found
+
+    def read(self, start: bytes, stop: bytes, count: int, *, reverse: bool = False) -> list[tuple[bytes, bytes]]:
+        iterator = self._take_iterator(0 if reverse else count)
+        first = None if start >= stop else self._seek(iterator, stop if reverse else start, reverse=reverse)
+        if first is None:
+            return []
+        if reverse and first == stop:
+            iterator.prev()
+        # As in `keys`. Reading the value at the end would crash too.
+        keys = islice(takewhile(start.__le__ if reverse else stop.__gt__, iter(iterator.key, None)), count)
+        steps = iter(iterator.prev if reverse else iterator.next, True)
+        found = list(map(_FIRST_TWO_ITEMS, zip(keys, iter(iterator.value, None), steps, strict=False)))
+        if not iterator.valid():
+            self._check_status(iterator)
+        return found
+
+    def skip_scan(
+        self, start: bytes, stop: bytes, count: int, next_start: Callable[[bytes], bytes]
+    ) -> list[tuple[bytes, bytes]]:
+        iterator, found = self._take_iterator(0), list[tuple[bytes, bytes]]()
+        key = self._seek(iterator, start, reverse=False)
+        while key is not None and key < stop:
+            found.append((key, iterator.value()))
+            if len(found) == count:
+                break
+            # These seeks only go forward, so none crosses a gap twice.
+            key = self._seek_natively(iterator, next_start(key), False)
+        return found
+
+    def _take_iterator(self, count: int) -> RdictIter:
+        """Return the iterator for a forward read of `count` keys: the one that reads ahead, in a long pass."""
+        assert self._iterators, "the snapshot is closed"
+        number = count >= READAHEAD_READ_KEYS_MIN and self._requested_count >= KEYS_BEFORE_READAHEAD
+        self._requested_count += count
+        self._movers[number] = None
+        return self._iterators[number]
 
     def batches(self, start: bytes, stop: bytes, bytes_min: int) -> Iterator[KeyValueBatch]:
-        self._require_iterator()
-        items = None if self._pass_over is None or start >= stop else self._pass_over(start, stop)
+        self._require_iterator(0)
+        items = None if self._unchanged is None or start >= stop else self._unchanged.try_scan(start, stop)
         for keys, values in group_into_batches(items or (), bytes_min):
             start = keys[-1] + b"\0"
             yield keys, values
@@ -235,49 +339,40 @@ class RocksSnapshot:
         yield from group_into_batches(self.scan(start, stop), bytes_min)
 
     def _scan_forward(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
-        iterator = self._require_iterator()
-        me, key, is_first = object(), start, True
-        with self._translated:
-            while True:
-                if self._mover is not me:
-                    self._mover = me
-                    found = self._seek(iterator, key, reverse=False)
-                    if found is None:
-                        return
-                    if not is_first and found == key:
-                        iterator.next()
-                if not iterator.valid():
-                    iterator.status()
+        me, movers, last = object(), self._movers, None
+        for number, steps in enumerate((range(KEYS_BEFORE_READAHEAD), repeat(0))):
+            iterator = self._require_iterator(number)
+            for _ in steps:
+                if movers[number] is me:
+                    iterator.next()
+                    key = iterator.key()
+                    if key is None:
+                        self._check_status(iterator)
+                else:
+                    movers[number] = me
+                    key = self._seek(iterator, start if last is None else last + b"\0", reverse=False)
+                if key is None or key >= stop:
                     return
-                key = iterator.key()
-                if key >= stop:
-                    return
-                value = iterator.value()
-                iterator.next()
-                is_first = False
-                yield key, value
+                last = key
+                yield key, iterator.value()
 
     def _scan_reverse(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
-        iterator = self._require_iterator()
-        me, key = object(), stop
-        with self._translated:
-            while True:
-                if self._mover is not me:
-                    self._mover = me
-                    found = self._seek(iterator, key, reverse=True)
-                    if found is None:
-                        return
-                    if found == key:
-                        iterator.prev()
-                if not iterator.valid():
-                    iterator.status()
-                    return
-                key = iterator.key()
-                if key < start:
-                    return
-                value = iterator.value()
+        # RocksDB cannot read ahead backwards.
+        me, movers, last, iterator = object(), self._movers, stop, self._require_iterator(0)
+        while True:
+            key: bytes | None = last
+            if movers[0] is not me:
+                movers[0] = me
+                key = self._seek(iterator, last, reverse=True)
+            if key == last:
                 iterator.prev()
-                yield key, value
+                key = iterator.key()
+                if key is None:
+                    self._check_status(iterator)
+            if key is None or key < start:
+                return
+            last = key
+            yield key, iterator.value()
 
     def _seek(self, iterator: RdictIter, key: bytes, *, reverse: bool) -> bytes | None:
         """Seek to a key, or to the nearest one in the given direction, and return the key found.
@@ -288,29 +383,43 @@ class RocksSnapshot:
             _, before, after = self._gaps[place - 1]
             if after is None or key < after:
                 end = before if reverse else after
-                return None if end is None else _seek_iterator(iterator, end, reverse=reverse)
-        found = _seek_iterator(iterator, key, reverse=reverse)
-        return found if found == key else self._record_gap(iterator, key, found, reverse=reverse)
-
-    def _record_gap(self, iterator: RdictIter, key: bytes, found: bytes | None, *, reverse: bool) -> bytes | None:
-        """Count a seek that ended at a different key, and cache the gap if it is hit often. Returns like `_seek`."""
-        if self._count_seek(found, reverse=reverse) != SEEKS_BEFORE_CACHING_GAP:
+                return None if end is None else self._seek_natively(iterator, end, reverse)
+        found = self._seek_natively(iterator, key, reverse)
+        if found == key:
             return found
-        other = _seek_iterator(iterator, key, reverse=not reverse)
-        before, after = (found, other) if reverse else (other, found)
-        insort(self._gaps, (before or b"", before, after), key=_FIRST_ITEM)
-        return None if found is None else _seek_iterator(iterator, found, reverse=reverse)
-
-    def _count_seek(self, end: bytes | None, *, reverse: bool) -> int:
         counts = self._seek_counts
         if len(counts) >= CACHED_GAPS_MAX:
             counts.clear()
             self._gaps.clear()
-        counts[end, reverse] = count = counts.get((end, reverse), 0) + 1
-        return count
+        counts[found, reverse] = count = counts.get((found, reverse), 0) + 1
+        return self._cache_gap(iterator, key, found, reverse=reverse) if count == SEEKS_BEFORE_CACHING_GAP else found
+
+    def _cache_gap(self, iterator: RdictIter, key: bytes, found: bytes | None, *, reverse: bool) -> bytes | None:
+        """Cache the gap around a missing key, for which a seek has found the key `found`. Returns like `_seek`."""
+        other = self._seek_natively(iterator, key, not reverse)
+        before, after = (found, other) if reverse else (other, found)
+        insort(self._gaps, (before or b"", before, after), key=_FIRST_ITEM)
+        return None if found is None else self._seek_natively(iterator, found, reverse)
+
+    def _seek_natively(self, iterator: RdictIter, key: bytes, reverse: bool) -> bytes | None:
+        # These calls never raise. After an error, the iterator just has no key.
+        if reverse:
+            iterator.seek_for_prev(key)
+        else:
+            iterator.seek(key)
+        found: bytes | None = iterator.key()
+        if found is None:
+            self._check_status(iterator)
+        return found
+
+    def _check_status(self, iterator: RdictIter) -> None:
+        """Raise if an iterator has no key because of an error, and not because it is at the end."""
+        with self._translated:
+            iterator.status()
 
     def close(self) -> None:
-        self._iterator = self._pass_over = None
+        self._values = self._unchanged = None
+        self._iterators = ()
 
     def __enter__(self) -> Self:
         return self
@@ -320,9 +429,9 @@ class RocksSnapshot:
     ) -> None:
         self.close()
 
-    def _require_iterator(self) -> RdictIter:
-        assert self._iterator is not None, "the snapshot is closed"
-        return self._iterator
+    def _require_iterator(self, number: int) -> RdictIter:
+        assert self._iterators, "the snapshot is closed"
+        return self._iterators[number]
 
 
 def _build_write_batch(changes: KeyChanges) -> WriteBatch:
@@ -394,6 +503,15 @@ class RocksEngine:
         self._write_options = WriteOptions()
         self._write_options.disable_wal = True  # type: ignore[assignment, method-assign]  # a property, whatever the stub says
         self._write_options.no_slowdown = True
+        self._readahead_options = ReadOptions()
+        self._readahead_options.set_readahead_size(READAHEAD_BYTES)
+        self._borrow = Lock()
+        """Held during a snapshot's multi-get. `close` would fail then, and a node does not wait for its queries."""
+        self.misses = MissDetector(self._needs_disk, self.get, perf_counter_ns)
+
+    def _needs_disk(self, key: bytes) -> bool:
+        probed: object = self._db.key_may_exist(key, True)
+        return probed == (True, None)
 
     def set_fatal_handler(self, on_fatal: Callable[[Fatal], None]) -> None:
         """Call `on_fatal` for each corruption or disk failure before it is raised, in the thread that hits it."""
@@ -430,6 +548,7 @@ class RocksEngine:
         if reverse:
             items = self._db.items(backwards=True, read_opt=options)
         else:
+            options.set_readahead_size(SHORT_READAHEAD_BYTES)
             items = self._db.items(from_key=start, read_opt=options)
         # Safety: create the witness after `items`, so that a delete_range in between cannot leave it with keys that
         # `items` lacks. It is bounded, or at the end of an empty range it would skip over all the tombstones that
@@ -439,22 +558,14 @@ class RocksEngine:
         return checked(items, witness, start, stop)
 
     def snapshot(self) -> RocksSnapshot:
-        pass_over = partial(self._open_bulk_scan, self._db.latest_sequence_number())
-        return RocksSnapshot(self._db.iter(), self._translated, pass_over)
-
-    def _open_bulk_scan(self, sequence_number: int, start: bytes, stop: bytes) -> Iterator[tuple[Any, Any]] | None:
-        """Return native items for a long pass over a snapshot, or None if anything was written since the snapshot.
-
-        They read ahead and bypass the block cache. That takes half the time of the snapshot's own iterator.
-        """
-        options = ReadOptions()
-        options.set_iterate_upper_bound(stop)
-        options.set_readahead_size(READAHEAD_BYTES)
-        options.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks the argument
-        items = self._db.items(from_key=start, read_opt=options)
-        # Safety: the sequence number was read before the snapshot's iterator was created, and is read again after
-        # creating this one.
-        return items if self._db.latest_sequence_number() == sequence_number else None
+        db = self._db
+        while True:
+            sequence_number = db.latest_sequence_number()
+            values, iterators = db.snapshot(), (db.iter(), db.iter(self._readahead_options))
+            # Safety: the three show the same state only if no other thread has written in between.
+            if db.latest_sequence_number() == sequence_number:
+                unchanged = _UnchangedState(db, self._borrow, sequence_number, self._translated)
+                return RocksSnapshot(values, iterators, self._translated, unchanged)
 
     def _scan_forward(
         self, items: Iterator[tuple[Any, Any]], witness: RdictIter, start: bytes, stop: bytes
@@ -577,22 +688,10 @@ class RocksEngine:
     def close(self) -> None:
         """Close the database, flushing if there is space. Anything that is not flushed is still in the Raft log."""
         self._translated.on_fatal = None
-        with suppress(DiskFull), self._translated:
+        with self._borrow, suppress(DiskFull), self._translated:
             self._db.close()
         if self._links is not None:
             self._links.cleanup()
-
-
-def _seek_iterator(iterator: RdictIter, key: bytes, *, reverse: bool) -> bytes | None:
-    """Seek to a key, and return the key at which the iterator ends up."""
-    if reverse:
-        iterator.seek_for_prev(key)
-    else:
-        iterator.seek(key)
-    found: bytes | None = iterator.key()
-    if found is None:
-        iterator.status()
-    return found
 
 
 def has_tables(directory: Path) -> bool:

@@ -13,6 +13,7 @@ from .source_tree import PURE_PACKAGES, Source, all_sources, calls, imports, pro
 
 CATCH_ALL_MODULES = [
     "raftdoc/api/dispatcher.py",
+    "raftdoc/gateway/server.py",
     "raftdoc/routing/rpc/server.py",
     "raftdoc/node/background_tasks.py",
     "raftdoc/node/node.py",

@@ -234,6 +234,8 @@ async def test_a_row_filter_below_a_view_or_join_hides_the_costs(
         answer = await finish(*arguments, **options)
         monkeypatch.setattr(QueryRunner, "run_steps", finish)
         is_read.set()
+        # A fast path gets its task at such a pause.
+        await asyncio.sleep(0)
         await may_end.wait()
         return answer
 

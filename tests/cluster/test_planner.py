@@ -8,6 +8,7 @@ from raftdoc.cluster.members.planner import FREE_BYTES_STEP, GROUPS_ON_LOOP_MAX,
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.node.executors import Executors
 from raftdoc.placement import GroupView, NodeView, PlacementView
+from raftdoc.telemetry.metrics import Counter
 
 N1 = NodeId("n1")
 
@@ -24,6 +25,6 @@ async def test_view_with_an_empty_plan_is_not_replanned_until_it_changes_signifi
         planned.append(view.nodes[N1].free_bytes)
         return ["move"] if view.nodes[N1].is_full else []
 
-    planner = Planner(decide, Executors(asyncio.get_running_loop()))
+    planner = Planner(decide, Executors(asyncio.get_running_loop(), Counter()))
     steps = [await planner.plan_steps(large_view(free_bytes)) for free_bytes in (FREE_BYTES_STEP, 1, 0, 0)]
     assert (planned, steps) == ([FREE_BYTES_STEP, 0, 0], [[], [], ["move"], ["move"]])

@@ -14,6 +14,7 @@ from pymongo import AsyncMongoClient, DeleteOne, InsertOne, UpdateOne
 from pymongo.errors import ClientBulkWriteException, OperationFailure
 
 from raftdoc.database.database import Database
+from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.errors import Conflict
 from raftdoc.gateway.server import GatewayServer
 from tests.database.world import InProcessCluster
@@ -35,6 +36,8 @@ class Gate:
 
         async def wait(*arguments: Any, **options: Any) -> Any:
             self.reached.set()
+            # A fast path gets its task at such a pause.
+            await asyncio.sleep(0)
             await self.event.wait()
             return await method(*arguments, **options)
 
@@ -61,7 +64,7 @@ async def wait_for_in_flight_command(world: InProcessCluster) -> dict[str, Any]:
 async def test_running_read_is_listed_and_fails_when_cancelled(
     world: InProcessCluster, filled: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    Gate(monkeypatch, "run_without_views")
+    Gate(monkeypatch, "run_steps", QueryRunner)
     reading = asyncio.ensure_future(filled.find({"city": "Porto"}).to_list())
     shown = await wait_for_in_flight_command(world)
     assert (shown["operation"], shown["database"], shown["collection"]) == ("find", "shop", "orders")
@@ -171,7 +174,7 @@ async def test_waiting_for_changes_is_not_logged_as_slow(world: InProcessCluster
 async def test_current_op_lists_the_requests_that_match_and_kill_op_ends_one(
     client: Any, filled: Any, monkeypatch: pytest.MonkeyPatch, world: InProcessCluster
 ) -> None:
-    Gate(monkeypatch, "run_without_views")
+    Gate(monkeypatch, "run_steps", QueryRunner)
     reading = asyncio.ensure_future(filled.find({"city": "Porto"}).to_list())
     await wait_for_in_flight_command(world)
     listed = await client.admin.command({"currentOp": 1, "$all": True, "ns": "shop.orders"})

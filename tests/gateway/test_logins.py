@@ -18,6 +18,7 @@ from pymongo.errors import BulkWriteError, ClientBulkWriteException, OperationFa
 
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.auth.audit import AuditLog
+from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.errors import LoginRequired, LoginSlowed
 from raftdoc.gateway.connection import GatewayConnection
 from raftdoc.gateway.server import GatewayServer
@@ -422,13 +423,15 @@ async def test_anonymous_read_is_rejected_if_the_first_user_is_created_while_it_
     world: InProcessCluster, orders: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await orders.insert_one({"n": 1})
-    run_query = world.database("n1").run_without_views
+    run_query = QueryRunner.run_steps
 
     async def add_user_then_query(*arguments: Any, **options: Any) -> Any:
+        # A fast path gets its task at such a pause.
+        await asyncio.sleep(0)
         await add_user(world, "ada", "root")
         return await run_query(*arguments, **options)
 
-    monkeypatch.setattr(world.database("n1"), "run_without_views", add_user_then_query)
+    monkeypatch.setattr(QueryRunner, "run_steps", add_user_then_query)
     with pytest.raises(OperationFailure, match="was locked since"):
         await orders.find_one({"n": 1})
 

@@ -9,6 +9,7 @@ from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.reader import IndexEntry
 from raftdoc.query.validation.rules import CollectionRules
+from raftdoc.storage.engine import KeyValueBatch, group_into_batches
 
 
 class ListReader:
@@ -35,6 +36,15 @@ class ListReader:
 
     def get(self, id_key: bytes) -> bytes | None:
         return self._bodies.get(id_key)
+
+    def get_first(self, id_keys: list[bytes]) -> list[bytes | None]:
+        return [*map(self.get, id_keys[:3])]
+
+    def iter_batches(self, bytes_min: int, start: bytes = b"", stop: bytes | None = None) -> Iterator[KeyValueBatch]:
+        return group_into_batches(self.scan(start, stop), bytes_min)
+
+    def find_uncached(self, id_keys: object) -> None:
+        return None
 
     def scan(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         end = len(self._keys) if stop is None else bisect_left(self._keys, stop)

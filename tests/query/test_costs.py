@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import shutil
 import signal
+from collections import Counter
 from functools import cache
+from statistics import median
 from typing import Any
 
+import orjson
 import pymongo
 import pytest
 
@@ -161,3 +164,55 @@ def test_no_query_examines_much_more_than_in_mongodb() -> None:
             assert documents <= 2 * told["docsExamined"] + (150 if "such a pattern" in name else 12), name
             # Sampling scans a few hundred ids that MongoDB's storage engine can skip.
             assert keys <= 2 * (told["keysExamined"] + told["docsExamined"]) + (512 if "$sample" in name else 100), name
+
+
+@pytest.mark.parametrize(
+    "make_id",
+    [lambda n: n, lambda n: {"$oid": f"{n * 3:024x}"}, lambda n: f"{n * 2654435761 % (1 << 32):08x}"],
+    ids=["numbers", "object ids", "random strings"],
+)
+def test_a_sample_of_evenly_spread_ids_is_uniform_and_reads_few_keys(
+    make_id: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.query.reads.sample.KEYS_PER_DRAW", 64)
+    database, body, drawn = InProcessDatabase(), {"pipeline": [{"$sample": {"size": 10}}]}, Counter[int]()
+    database.insert("c", [{"_id": make_id(n), "n": n} for n in range(1500)])
+    query, examined = READ_KINDS["aggregate"][0](body).query, []
+    for seed in range(150):
+        found = database.read("aggregate", query, body, "c", EvaluationContext(seed=seed))
+        assert len(set(found.documents)) == 10
+        examined.append(found.stats.keys_examined)
+        drawn.update([orjson.loads(each)["n"] // 300 for each in found.documents])
+    assert all(240 < drawn[fifth] < 360 for fifth in range(5)), drawn
+    assert median(examined) < 600
+
+
+@pytest.mark.parametrize("skip", [129, 513, 600, 1199, 1200, 5000])
+def test_a_long_skip_by_keys_returns_the_rows_after_the_skipped_ones(skip: int) -> None:
+    database = InProcessDatabase()
+    database.add_index("c", {"fields": {"at": 1}})
+    database.insert("c", [{"_id": n, "at": n // 3} for n in range(1200)])
+    for filter in {}, {"at": {"$nin": [100]}}:
+        body = {"filter": filter, "sort": {"at": 1}, "skip": skip, "limit": 3, "hint": "at_1"}
+        found = database.read("find", READ_KINDS["find"][0](body).query, body, "c", EvaluationContext())
+        ids = [n for n in range(1200) if not filter or n // 3 != 100]
+        assert [orjson.loads(each)["_id"] for each in found.documents] == ids[skip : skip + 3]
+
+
+@pytest.mark.parametrize("options", ["", "i"])
+def test_a_prefix_reads_only_its_ranges_and_finds_what_a_scan_finds(options: str) -> None:
+    words = ["ask", "ASK", "As\N{KELVIN SIGN}", "a\N{LATIN SMALL LETTER LONG S}k", "asked", "as", "a.sk", "äsk", "task"]
+    values: list[Any] = [*words, ["x", "ask me"], 5, {"$regularExpression": {"pattern": "^ask", "options": "i"}}]
+    database = InProcessDatabase()
+    database.add_index("c", {"fields": {"w": 1}})
+    database.insert("c", [{"_id": n, "w": each} for n, each in enumerate([*values, *map(str, range(300))])])
+    for source in "^ask", "^ask?", r"^a\.s", "^äs", "^as.*d":
+        condition = {"$regex": source, "$options": options}
+        for filter in {"w": condition}, {"w": {"$not": condition}}:
+            indexed, scanned = (
+                database.read("find", READ_KINDS["find"][0](body).query, body, "c", EvaluationContext())
+                for body in ({"filter": filter, "limit": 500, "hint": hint} for hint in ("w_1", "_id_"))
+            )
+            assert indexed.documents == scanned.documents != [], filter
+            is_narrow = filter["w"] is condition and (source.isascii() or not options)
+            assert not is_narrow or indexed.stats.keys_examined <= len(values), filter

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
@@ -192,3 +193,19 @@ def test_each_character_of_a_literal_prefix_matches_only_itself() -> None:
             if literal_prefix(source, "") is not None:
                 assert literal_prefix(source, "") == char
                 assert [*filter(compile_pattern(source, "", "").matches, {char, "a", "\\", ""})] == [char]
+
+
+def test_only_two_other_characters_equal_an_ascii_letter_if_case_is_ignored() -> None:
+    """The planner's ranges for a case-insensitive prefix depend on it."""
+    letters = compile_pattern("[a-z]", "i", "")
+    others = "".join(chr(code) for code in range(0x80, 0x1F000) if not 0xD800 <= code <= 0xDFFF)
+    found = [others[start:stop] for (start, stop), _ in letters.find_all(others)]
+    assert found == ["\N{LATIN SMALL LETTER LONG S}", "\N{KELVIN SIGN}"]
+
+
+@pytest.mark.parametrize("source", ["ask", "^Ask", r"a\.K", "^a k", "k\n"])
+def test_the_fast_path_for_text_without_case_matches_as_re2_does(source: str) -> None:
+    pattern = compile_pattern(source, "i", "")
+    assert pattern.caseless is not None
+    for text in "", "ASK", "task", "as", "A.k", "aXk", "A K\n", "x\nask", "as\N{KELVIN SIGN}", "äASK":
+        assert pattern.matches(text) == replace(pattern, caseless=None).matches(text), text

@@ -388,6 +388,7 @@ def test_cached_vector_pipeline_is_classified_as_cheap_only_if_its_request_is():
 def test_filter_of_a_cached_pipeline_equals_a_newly_built_one():
     filter_ = prepare_read(("aggregate", {"pipeline": [vector_search_stage([0.5])]}, None, None)).query.selection.filter
     new = Filter(filter_.root)
+    assert filter_.fields == new.fields
     assert all(getattr(filter_, name) == getattr(new, name) for name in Filter.__slots__)
 
 

@@ -54,7 +54,7 @@ def test_repeated_reads_scan_a_tombstone_gap_only_a_few_times(
 ) -> None:
     engine.write({key: None for key in KEYS if key not in kept})
     iterator: Any = CountingIterator(engine._db.iter(), kept)
-    with RocksSnapshot(iterator, engine._translated) as snapshot:
+    with RocksSnapshot(engine._db.snapshot(), (iterator, iterator), engine._translated) as snapshot:
         assert sorted(key for key in ORDERS[order] if READS[read](snapshot, key)) == kept
     assert iterator.walk_count <= 10 * (len(kept) + 1)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar
@@ -38,7 +38,7 @@ from raftdoc.query.reads.answers import FindResult
 from raftdoc.query.sharded.share import ShardResponse
 from raftdoc.routing.directory import ClusterDirectory, database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.fast_path import MaybeAwaitable
+from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await
 from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import UNKNOWN_AGE_MS, Request
 from raftdoc.routing.router import Router
@@ -54,6 +54,7 @@ from raftdoc.statemachine.outcome import (
 )
 from raftdoc.statemachine.resharding.state import NOT_IN_SPLIT, SplitStage
 from raftdoc.statemachine.transactions.open_transactions import OpenTransactions
+from raftdoc.storage.engine import UncachedKeys
 
 CommitResolver: TypeAlias = Callable[[Request, Replica, Sequence[bytes]], Awaitable[bool]]
 SlowPathGetter: TypeAlias = Callable[[Request, str, str, DocumentId], Awaitable[StoredDocument | None]]
@@ -133,7 +134,7 @@ class DocumentReads:
         """The slow path of `get`. It reads locally after a barrier, or from another node that has the document."""
 
     def get(
-        self, request: Request, database: str, collection: str, id: DocumentId
+        self, request: Request, database: str, collection: str, id: DocumentId, may_prefetch: bool = True
     ) -> MaybeAwaitable[StoredDocument | None]:
         """Return the document, or None. Fast path: a leader with a lease reads it synchronously.
 
@@ -151,10 +152,13 @@ class DocumentReads:
             if replica.is_leader or not is_plain or self._directory.is_lagging_read_replica(replica):
                 return self.get_later(request, database, collection, id)
             return self._get_from_follower(request, replica, database, collection, id)
-        if machine.has_locks and machine.transactions.find_pending_writer(collection, id_key(id)):
+        key = id_key(id)
+        if machine.has_locks and machine.transactions.find_pending_writer(collection, key):
             return self.get_later(request, database, collection, id)
+        if may_prefetch and (uncached := machine.find_uncached_documents(collection, (key,))):
+            return self._get_after_prefetch(uncached, request, database, collection, id)
         try:
-            document = machine.get(collection, id_key(id))
+            document = machine.get(collection, key)
         except (NotFound, Moved, IsView, Resharded):
             # A negative result also has to be confirmed as current, which the slow path does.
             return self.get_later(request, database, collection, id)
@@ -166,6 +170,21 @@ class DocumentReads:
         if document is not None:
             self._count_documents(replica.group, request.caller, 1)
         return document
+
+    async def _get_after_prefetch(
+        self, uncached: UncachedKeys, request: Request, database: str, collection: str, id: DocumentId
+    ) -> StoredDocument | None:
+        await self._node.executors.prefetch(uncached)
+        # Safety: start again, because the lease and the state may have changed during the wait.
+        return await maybe_await(self.get(request, database, collection, id, may_prefetch=False))
+
+    def prefetch_documents(
+        self, request: Request, database: str, collection: str, id_keys: Iterable[bytes]
+    ) -> Awaitable[object] | None:
+        """Start loading documents of the local replica that are on a slow disk. Return None if there are none."""
+        replica = self._get_local_replica(request, database)
+        uncached = None if replica is None else database_machine(replica).find_uncached_documents(collection, id_keys)
+        return None if uncached is None else self._node.executors.prefetch(uncached)
 
     def get_by_unique(
         self, request: Request, database: str, collection: str, filter: Mapping[str, JsonValue], uses: IndexUsageTracker
@@ -182,7 +201,7 @@ class DocumentReads:
         ):
             return None
         lookup = None if machine.has_locks else machine.look_up_unique(collection, filter)
-        if lookup is None:
+        if lookup is None or (lookup.id_key and machine.find_uncached_documents(collection, (lookup.id_key,))):
             return None
         document = None if lookup.id_key is None else machine.get(collection, lookup.id_key)
         # Safety: as in `get`, check the lease after the read. If an index entry has no document, leave it to the query
@@ -215,10 +234,13 @@ class DocumentReads:
         self, request: Request, replica: Replica, database: str, collection: str, id: DocumentId
     ) -> StoredDocument | None:
         """Fast path of `get_later` for a local follower. It skips the search for a replica."""
+        key = id_key(id)
+        if uncached := database_machine(replica).find_uncached_documents(collection, (key,)):
+            await self._node.executors.prefetch(uncached)
         try:
             replica = await self._router.read_barrier_for(request, replica.group)
             self._directory.check_not_renamed(replica.group, database)
-            machine, key = database_machine(replica), id_key(id)
+            machine = database_machine(replica)
             if not machine.has_locks or not machine.transactions.find_pending_writer(collection, key):
                 document = machine.get(collection, key)
                 self._record_read(request, replica)
@@ -232,6 +254,8 @@ class DocumentReads:
     async def get_here(self, request: Request, database: str, collection: str, id: DocumentId) -> StoredDocument | None:
         """Return the document, or None, from the local replica after a read barrier."""
         key = id_key(id)
+        if (prefetch := self.prefetch_documents(request, database, collection, (key,))) is not None:
+            await prefetch
         # Wait only for the open transactions that change this document.
         replica = await self.read_barrier(request, database, lambda left: left.find_pending_writer(collection, key))
         document = database_machine(replica).get(collection, key)

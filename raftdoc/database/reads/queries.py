@@ -1,10 +1,10 @@
 """Runs queries: one read barrier, one snapshot, then time slices that alternate with other queries.
 
-A brief query starts on the event loop. If it finishes within its first slice of one millisecond, it never waits.
+A brief query starts on the event loop. If it finishes within its first slice, it never waits.
 Otherwise it joins a FIFO queue, from which one slice runs per event loop iteration. So a point read waits for at most
 one slice, however many scans are running. A query whose individual steps may take longer than a slice runs in a thread
 from the start. A brief query moves to a thread at its first large document. The slices of a heavy tenant wait
-for its rounds instead: see `node.fairness`.
+for its rounds instead: see `node.fairness`. A query that is about to read from a slow disk pauses for a prefetch.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from traceback import clear_frames
 from typing import Any, Final, TypeVar, TypeVarTuple
 
@@ -32,9 +33,10 @@ from raftdoc.node.tenants import charge_current_tenant, current_backlog
 from raftdoc.platform.threads import wait_despite_cancellation
 from raftdoc.query.context import EvaluationContext, QueryBudget
 from raftdoc.query.legacy import downgrade_for_cluster_version
+from raftdoc.query.plans.cache import PlanCache, PlanReuse
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, can_run_inline
 from raftdoc.query.reader import DocumentReader
-from raftdoc.query.reads.answers import FindResult, ReadWork
+from raftdoc.query.reads.answers import FindResult, ReadSteps, ReadWork
 from raftdoc.query.reads.paging import RemainingRows
 from raftdoc.query.reads.prepared import PreparedRead, needs_default_collation
 from raftdoc.query.reads.requests import GetManyQuery
@@ -57,6 +59,10 @@ Ts = TypeVarTuple("Ts")
 T = TypeVar("T")
 
 SLICE_NS: Final = SCAN_SLICE_MS * NS_PER_MS
+LONE_FIRST_SLICE_FACTOR: Final = 3
+"""A first slice is this much longer if no other query is waiting. That is enough for a page of a hundred documents,
+which then needs no task.
+"""
 THREAD_SLICE_NS: Final = 20 * NS_PER_MS
 """The length of a slice in a thread. It can be longer, because only other queries wait for it."""
 HEAVY_THREAD_SLICE_NS: Final = 4 * NS_PER_MS
@@ -91,6 +97,7 @@ class QueryRunner:
         self._wall_ms = node.time_ms
         self._turns = asyncio.Lock()
         self._beside = node.executors
+        self._plan_cache: PlanCache = {}
         self._fail = node.fail
         self._slices_beside = node.metrics.query_slices
 
@@ -136,7 +143,6 @@ class QueryRunner:
         # The time is good enough as a seed: the random numbers have to be uniform, not unpredictable.
         context = EvaluationContext(now=now, seed=started_ns, held=[])
         spill = context.budget.spill = RequestSpillFiles(self.spill)
-        context.budget.columns = self.columns.columns
         try:
             context.reader = reader if caller is None else PermittedDocuments(reader, request, database)
             request.work, context.budget.joined_reads = context.budget, request.joined_reads
@@ -151,9 +157,7 @@ class QueryRunner:
                 needs_default_collation(*work.value[:2]) if isinstance(work, PreparedRead) else takes_default
             ):
                 raise DefaultCollation.for_name(collection)
-            steps = work(documents, context)
-            if isinstance(work, PreparedRead):
-                steps = downgrade_for_cluster_version(self._directory.cluster_version, work.value.body, steps)
+            steps = self._start_work(work, documents, context)
             answer = None
             try:
                 answer = await self.run_steps(
@@ -182,6 +186,25 @@ class QueryRunner:
                 self._free_in_background(context.held)
             if spill.files:
                 self.close_files(spill.files)
+
+    def _start_work(
+        self, work: ReadWork[ResultT], documents: DocumentReader, context: EvaluationContext
+    ) -> ReadSteps[ResultT]:
+        if not isinstance(work, PreparedRead):
+            self.lend_caches(context.budget)
+            return work(documents, context)
+        (kind, body), context.budget.columns = work.value[:2], self.columns.columns
+        # An explain describes a fresh plan, and a limit on the examined documents must not depend on the cache.
+        if kind == "explain" or "max_docs_examined" in body:
+            steps = work(documents, context)
+        else:
+            reuse = context.budget.plans = PlanReuse(self._plan_cache, allows_trials=True)
+            steps = reuse.replan_if_misjudged(partial(work.work, documents, context), context.budget)
+        return downgrade_for_cluster_version(self._directory.cluster_version, body, steps)
+
+    def lend_caches(self, budget: QueryBudget) -> None:
+        """Let a query use the node's columns, and those cached plans that need no trial."""
+        budget.columns, budget.plans = self.columns.columns, PlanReuse(self._plan_cache, allows_trials=False)
 
     def record_share(
         self, request: Request, group: GroupId, documents: DocumentReader, budget: QueryBudget, share: object
@@ -343,7 +366,8 @@ class QueryRunner:
         try:
             backlog = current_backlog()
             starts_inline = budget.on_loop and (backlog is None or backlog.credit_ns > 0)
-            answer = self._run_slice(steps, budget, deadline_ns, SLICE_NS, is_first=True) if starts_inline else None
+            slice_ns = SLICE_NS if backlog is not None or self._turns.locked() else LONE_FIRST_SLICE_FACTOR * SLICE_NS
+            answer = self._run_slice(steps, budget, deadline_ns, slice_ns, is_first=True) if starts_inline else None
             if answer is None and is_fast_path:
                 await asyncio.sleep(0)
             return (
@@ -363,6 +387,9 @@ class QueryRunner:
             if budget.is_waiting:
                 budget.is_waiting = False
                 await asyncio.sleep(SEARCH_INDEX_POLL_S)
+            if budget.uncached is not None:
+                uncached, budget.uncached = budget.uncached, None
+                await self._beside.prefetch(uncached)
             backlog = current_backlog()
             if not budget.on_loop:
                 self._slices_beside.value += 1
@@ -409,7 +436,7 @@ class QueryRunner:
                 now_ns = self._now_ns()
                 if now_ns >= deadline_ns:
                     raise DeadlineExceeded("the query took longer than its deadline allows")
-                if now_ns >= stop_ns or budget.on_loop is not begins_on_loop or budget.is_waiting:
+                if now_ns >= stop_ns or budget.on_loop is not begins_on_loop or budget.is_waiting or budget.uncached:
                     return None
         finally:
             spent_ns = self._now_ns() - started_ns

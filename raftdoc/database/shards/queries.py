@@ -586,7 +586,7 @@ class ShardedQueries:
                 context = EvaluationContext(
                     budget=_build_budget(shared, spill, is_on_loop=is_on_loop), gathered=gathered
                 )
-                context.budget.columns = self._queries.columns.columns
+                self._queries.lend_caches(context.budget)
                 documents = reader.collection(collection, row_filter, taken_for=distribution)
                 if documents.has_collation and needs_default_collation(*shared.value[:2]):
                     raise DefaultCollation.for_name(collection)

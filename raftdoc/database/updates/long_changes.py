@@ -89,7 +89,31 @@ class ExpensiveUpdates:
 
     def modify(self, request: Request, database: str, modification: DocumentModification) -> Awaitable[Outcome]:
         """Change a document. The awaitable returns a successful outcome, or raises."""
-        seen = self._read_if_expensive(request, database, modification)
+        reading = self._reads.route_to_local_shard(request, database, modification.collection, modification.document)
+        if modification.step[0] == StepKind.UPDATE:
+            prefetch = self._reads.prefetch_documents(
+                reading, database, modification.collection, modification.step[1:2]
+            )
+            if prefetch is not None:
+                return self._modify_after(prefetch, request, reading, database, modification)
+        return self._modify_now(request, reading, database, modification)
+
+    async def _modify_after(
+        self,
+        prefetch: Awaitable[object],
+        request: Request,
+        reading: Request,
+        database: str,
+        modification: DocumentModification,
+    ) -> Outcome:
+        await prefetch
+        return await self._modify_now(request, reading, database, modification)
+
+    def _modify_now(
+        self, request: Request, reading: Request, database: str, modification: DocumentModification
+    ) -> Awaitable[Outcome]:
+        """`reading` is the request, addressed to the local replica of the document."""
+        seen = self._read_if_expensive(reading, database, modification)
         if seen is None:
             return self._propose(request, database, modification)
         if seen.byte_count > SINGLE_DECODE_BYTES_MAX:
@@ -101,7 +125,7 @@ class ExpensiveUpdates:
         return self._compute_and_propose(request, database, modification, seen)
 
     def _read_if_expensive(
-        self, request: Request, database: str, modification: DocumentModification
+        self, reading: Request, database: str, modification: DocumentModification
     ) -> _ReadDocument | None:
         """Return the document if the change is expensive, or None if the state machine can apply it quickly enough.
 
@@ -109,7 +133,6 @@ class ExpensiveUpdates:
         """
         if modification.step[0] != StepKind.UPDATE:
             return None
-        reading = self._reads.route_to_local_shard(request, database, modification.collection, modification.document)
         stored = self._reads.get_local_document(reading, database, modification.collection, modification.step[1])
         if stored is None:
             return None

@@ -198,6 +198,7 @@ class UpdateTargetSearch:
             Moved: see `_read_barrier`.
         """
         ids = await self._find_ids()
+        await self._prefetch_slice(ids, after)
         replica = await self._read_barrier()
         self._check_epoch(replica)
         if after is not None and ids.keys is None and self._is_past_original_end(replica, after):
@@ -232,11 +233,21 @@ class UpdateTargetSearch:
             if following is None or len(batch) >= count_max:
                 return batch, following
             after = following
+            await self._prefetch_slice(ids, after)
             await self.yield_to_loop()
             if self._reads.now_ns() >= until_ns:
                 return batch, after
             self._reads.check_still_hosted(replica)
             self._check_epoch(replica)
+
+    async def _prefetch_slice(self, ids: _IdLookupResult, after: bytes | None) -> None:
+        """Load the documents that `_read_slice` will read by their ids, if they are on a slow disk."""
+        if ids.keys is not None:
+            start = 0 if after is None else bisect_right(ids.keys, after)
+            keys = ids.keys[start : start + SLICE_DOCUMENTS]
+            prefetch = self._reads.prefetch_documents(self._request, self._database, self._collection, keys)
+            if prefetch is not None:
+                await prefetch
 
     def _discounted_size(self, found: MatchedDocument) -> int:
         """Return the share of a wide document that counts towards the size of a chunk."""

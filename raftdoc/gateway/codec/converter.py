@@ -11,6 +11,7 @@ from raftdoc.gateway.codec.documents import INLINE_CONVERSION_BYTES_MAX
 from raftdoc.gateway.codec.encoding import DocumentArray, build_document_array, encode_documents
 from raftdoc.limits import MIB
 from raftdoc.node.parser import InputParser
+from raftdoc.node.tenants import PARSE_COST_NS_PER_BYTE, charge_current_tenant
 
 CACHE_LOOKUP_DOCUMENTS_MAX: Final = 2000
 CACHE_LOOKUP_BYTES_MAX: Final = 1 * MIB
@@ -37,6 +38,17 @@ class BsonBatchConverter:
             self._cache.offer(text, documents[0])
         return build_document_array(documents)
 
+    def try_convert_inline(self, texts: Sequence[bytes]) -> DocumentArray | None:
+        """Fast path of `convert` for a batch that is small enough for the event loop. Otherwise return None."""
+        if len(texts) > CACHE_LOOKUP_DOCUMENTS_MAX or sum(map(len, texts)) > INLINE_CONVERSION_BYTES_MAX:
+            return None
+        documents = self._cache.get_each(texts)
+        if not all(documents):
+            missing = [text for text, document in zip(texts, documents, strict=True) if not document]
+            charge_current_tenant(sum(map(len, missing)) * PARSE_COST_NS_PER_BYTE)
+            self._fill_in(documents, texts, encode_documents(missing))
+        return build_document_array(documents)
+
     async def convert(self, texts: Sequence[bytes], deadline_ns: int) -> DocumentArray:
         """Convert JSON documents to a batch.
 
@@ -49,18 +61,22 @@ class BsonBatchConverter:
             return await self._parser.run(partial(_encode_array, texts), byte_count, deadline_ns, at_once_bytes=0)
         documents = self._cache.get_each(texts)
         if not all(documents):
-            positions = [position for position, document in enumerate(documents) if not document]
-            missing = [texts[position] for position in positions]
+            missing = [text for text, document in zip(texts, documents, strict=True) if not document]
             encoded = await self._parser.run(
                 partial(encode_documents, missing),
                 sum(map(len, missing)),
                 deadline_ns,
                 at_once_bytes=INLINE_CONVERSION_BYTES_MAX,
             )
-            for position, document in zip(positions, encoded, strict=True):
-                documents[position] = document
-                self._cache.offer(texts[position], document)
+            self._fill_in(documents, texts, encoded)
         return build_document_array(documents)
+
+    def _fill_in(self, documents: list[bytes], texts: Sequence[bytes], encoded: list[bytes]) -> None:
+        """Replace the cache misses among `documents` with their newly encoded BSON, and offer that to the cache."""
+        positions = [position for position, document in enumerate(documents) if not document]
+        for position, document in zip(positions, encoded, strict=True):
+            documents[position] = document
+            self._cache.offer(texts[position], document)
 
 
 def _encode_array(texts: Sequence[bytes]) -> DocumentArray:

@@ -17,13 +17,14 @@ from typing import Any, Final
 
 import bson
 from bson.errors import BSONError
+from bson.objectid import ObjectId
 
 from raftdoc.document.pieces import decode_json
-from raftdoc.document.tagged import UTC_TIME_PATTERN
+from raftdoc.document.tagged import UTC_TIME_PATTERN, object_id_of
 from raftdoc.errors import InvalidDocument
 from raftdoc.gateway.codec.values import BSON_CONVERTERS_BY_TAG, ESCAPED_NUL, decode_to_bson_values
 from raftdoc.limits import KIB
-from raftdoc.primitives.type_tags import DATE_TAG
+from raftdoc.primitives.type_tags import DATE_TAG, OBJECT_ID_TAG
 
 CHUNK_BYTES: Final = 32 * KIB
 """The bytes of documents per library call. Such a call holds the GIL for about 0.3 ms."""
@@ -129,6 +130,8 @@ def _replace_tagged(document: dict[str, Any], count_max: int) -> None:
 def _tagged_to_bson(value: dict[str, Any]) -> Any:
     """Return the BSON value of a tagged scalar, or None if the one-field object is an ordinary object."""
     ((name, content),) = value.items()
+    if name == OBJECT_ID_TAG:
+        return ObjectId(object_id_of(value))
     if name == DATE_TAG and type(content) is str and UTC_TIME_PATTERN.fullmatch(content):
         try:
             # `bson` treats a datetime without a time zone as UTC.

@@ -30,6 +30,7 @@ from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.paging import NO_LIMIT, PageBookmark, Paging
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import ReadRequest
+from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await
 from raftdoc.routing.requests import Request
 
 PREFETCH_BYTES_RANGE: Final = range(64 * KIB, 2 * BATCH_BYTES)
@@ -60,6 +61,11 @@ class _Prefetch(NamedTuple):
     wanted: int
 
 
+def find_paging(query: FindQuery, rows_left: int, *, is_single: bool) -> Paging | None:
+    """Return how the next page of a find is read: with a `Paging` if it may have to be sorted for later pages too."""
+    return None if query.sort is None or is_single else Paging(query.limit, BATCH_BYTES, rows_left)
+
+
 class FindBatchSource:
     """Produces the batches of a find, by continuing the query or by paging through a stored result."""
 
@@ -72,8 +78,13 @@ class FindBatchSource:
         limit: int,
         *,
         is_single: bool,
+        started: MaybeAwaitable[FindResult] | None = None,
     ) -> None:
-        """`names` is the pair of the database name and the collection name."""
+        """`names` is the pair of the database name and the collection name.
+
+        `started` is the first page, if a fast path has already begun to read it.
+        """
+        self._started = started
         self._database, self._converter, self._cursors = sources
         self._run = run
         self._names = names
@@ -205,6 +216,9 @@ class FindBatchSource:
             self._discard_page(prepared.page)
 
     async def _read_page(self, command: MongoCommand, wanted: int) -> FindResult | None:
+        if (started := self._started) is not None:
+            self._started = None
+            return await maybe_await(started)
         if self._bookmark is not None:
             kept = await self._database.results.try_read_page(
                 command.request, self._bookmark, Paging(wanted, BATCH_BYTES)
@@ -215,9 +229,8 @@ class FindBatchSource:
         request, query = self._request, self._request.query
         if query.limit != wanted:
             request = replace(request, query=replace(query, limit=wanted))
-        paging = None if query.sort is None or self._is_single else Paging(wanted, BATCH_BYTES, self._left)
         try:
-            page = await self._run(command, request, paging)
+            page = await self._run(command, request, find_paging(request.query, self._left, is_single=self._is_single))
         except InvalidCursor:
             # The collection was replaced by another one with the same name.
             page = None

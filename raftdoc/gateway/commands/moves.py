@@ -30,6 +30,7 @@ from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.gateway.request.databases import write_creating_database
 from raftdoc.limits import NS_PER_S
 from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.routing.fast_path import maybe_await
 from raftdoc.routing.requests import Request
 
 UNDO_TIMEOUT_NS: Final = 30 * NS_PER_S
@@ -137,7 +138,7 @@ class CollectionMover:
         await IndexBuildWaiter(self._database, in_target, copy.collection, contents.indexes).wait_until_finished()
         pipeline = [{"$out": {"db": copy.database, "coll": copy.collection}}]
         body = {"aggregate": source.collection, "pipeline": pipeline, "cursor": {}}
-        await self._reads.aggregate(command.with_database(source.database).with_body(body))
+        await maybe_await(self._reads.aggregate(command.with_database(source.database).with_body(body)))
 
     async def _undo(
         self, command: MongoCommand, source: Namespace, detached: Namespace, copy: Namespace, error: RaftdocError

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from bson.decimal128 import Decimal128
 from bson.int64 import Int64
@@ -20,7 +20,7 @@ from raftdoc.gateway.change_streams.streams import CHANGE_STREAM_STAGE, ChangeSt
 from raftdoc.gateway.codec.converter import BsonBatchConverter
 from raftdoc.gateway.codec.documents import INLINE_CONVERSION_BYTES_MAX, encode_values
 from raftdoc.gateway.codec.encoding import DocumentArray
-from raftdoc.gateway.commands.batches import CursorDependencies, FindBatchSource, PipelineBatchSource
+from raftdoc.gateway.commands.batches import CursorDependencies, FindBatchSource, PipelineBatchSource, find_paging
 from raftdoc.gateway.commands.operations import (
     build_current_op_source,
     is_current_op_pipeline,
@@ -70,7 +70,7 @@ from raftdoc.query.plans.inline_cost import bson_vector_bytes, can_run_inline
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindResult, ReadWork, ValuesResult
 from raftdoc.query.reads.find import FindQuery
-from raftdoc.query.reads.paging import Paging
+from raftdoc.query.reads.paging import NO_LIMIT, Paging
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import ReadRequest
 from raftdoc.query.reads.viewed import extract_result_fields, find_to_pipeline, reject_text_on_view, request_to_pipeline
@@ -78,6 +78,7 @@ from raftdoc.query.sort import NATURAL, replace_natural_sort
 from raftdoc.query.stages.stage import MALFORMED_STAGE_CODE
 from raftdoc.query.values.collation import contains_string
 from raftdoc.read_sets.dependencies import joined_collections
+from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await
 from raftdoc.statemachine.outcome import StoredDocument
 
 Q = TypeVar("Q")
@@ -91,8 +92,20 @@ OPTIONS_NEEDING_PLAN: Final = (
 )
 """The find options that rule out the fast paths, unless their values are empty."""
 INDEX_BOUND_OPTIONS: Final = frozenset({"min", "max"})
+OPTIONS_NEEDING_LOOKUP: Final = frozenset({"hint", "collation"}) | INDEX_BOUND_OPTIONS | TAILABLE_OPTIONS
+"""The options that depend on the collection or on the cluster version, so that only the general path handles them."""
 COUNT_GROUP_STAGE: Final = {"_id": 1, "n": {"$sum": 1}}
 """The `$group` stage that drivers use to count documents."""
+
+
+class _FindSize(NamedTuple):
+    limit: int
+    """The most documents in all batches, or 0 for no limit."""
+    batch: int | None
+    """The requested size of a batch."""
+    first: int
+    """The most documents in the first page."""
+    is_single: bool
 
 
 class ReadCommands:
@@ -153,11 +166,11 @@ class ReadCommands:
             )
         limit = command.get_integer("limit", 0)
         if not isinstance(filter_, dict) or not _has_only_filter(command.body) or command.reads_snapshot:
-            return self._find(command, collection, filter_, projection, limit)
+            return self._start_find(command, collection, filter_, projection, limit)
         id = extract_filter_id(filter_) if len(filter_) == 1 and "_id" in filter_ else None
         if id is None:
             answer = None if command.is_in_transaction else self._find_by_unique(command, collection, filter_)
-            return self._find(command, collection, filter_, projection, limit) if answer is None else answer
+            return self._start_find(command, collection, filter_, projection, limit) if answer is None else answer
         if (transaction := self._transactions.get_for_running_command(command)) is None:
             return self._find_by_id(command, collection, id)
         return self._find_by_id_in_transaction(transaction, command, collection, id)
@@ -178,6 +191,40 @@ class ReadCommands:
         documents = await self.convert_to_batch(command, [] if got.text is None else [got.text])
         return _build_single_batch_response(command.namespace(collection), documents)
 
+    def _start_find(
+        self, command: MongoCommand, collection: str, filter_: JsonValue, projection: JsonValue, limit: int
+    ) -> CommandResult:
+        """Fast path of `_find`. It needs no task and no cursor if the first slice reads the whole result."""
+        if not _can_start_inline(command):
+            return self._find(command, collection, filter_, projection, limit)
+        sort = command.get_json("sort") if "sort" in command.body else None
+        body, size = _build_find_body(command, filter_, sort, projection), _parse_find_size(command, limit)
+        is_last_page = size.batch != 0 and (size.is_single or limit == size.first)
+        request, started = requests.parse_find(body, size.first, BATCH_BYTES, is_last_page=is_last_page), None
+        if size.batch != 0:
+            paging = find_paging(request.query, limit or NO_LIMIT, is_single=size.is_single)
+            started = self._start_query(command, collection, request, answers.make_find_work, paging)
+        if type(started) is FindResult and started.rest is None:
+            is_last = started.after is None or size.is_single or len(started.documents) == limit
+            if is_last and (batch := self._converter.try_convert_inline(started.documents)) is not None:
+                return _build_single_batch_response(command.namespace(collection), batch)
+        return self._open_find_cursor(command, collection, request, size, started)
+
+    def _start_query(
+        self,
+        command: MongoCommand,
+        collection: str,
+        request: ReadRequest[Q],
+        work: Callable[[Q], ReadWork[T]],
+        paging: Paging | None = None,
+    ) -> MaybeAwaitable[T] | None:
+        """Fast path of `run_query`: see `DocumentStore.query_fast_path`."""
+        self.get_command_time_ms(command)
+        asked = PreparedRead.from_request(request, work)
+        if paging is not None:
+            asked = asked.with_paging(paging, self._database.level)
+        return self._database.query_fast_path(command.request, command.database, collection, asked, max_time_ms=None)
+
     async def _find(
         self, command: MongoCommand, collection: str, filter_: JsonValue, projection: JsonValue, limit: int
     ) -> Body:
@@ -189,30 +236,33 @@ class ReadCommands:
             filter_ = await self._hints.restrict_filter(command, collection, filter_)
         if not sort and "hint" in asked:
             sort = await self._hints.resolve_sort(command, collection)
-        body: dict[str, Any] = {
-            "filter": filter_,
-            "sort": sort or None,
-            "projection": projection or None,
-            "skip": command.get_integer("skip", 0) or None if "skip" in asked else None,
-            "hint": await self._hints.resolve_name(command, collection) if "hint" in asked else None,
-        }
-        is_single = command.get_flag("singleBatch")
+        body = _build_find_body(command, filter_, sort, projection)
+        if "hint" in asked:
+            body["hint"] = await self._hints.resolve_name(command, collection)
         if not TAILABLE_OPTIONS.isdisjoint(asked) and _is_tailable(command):
             body["tail"] = True
-        size = _parse_batch_size(asked)
-        if is_single and size is None:
-            size = limit or None
-        first = min(size or FIRST_BATCH_DOCUMENTS, limit or LIST_LIMIT_MAX, LIST_LIMIT_MAX)
-        request = await self._parse_request(
-            command, collection, partial(requests.parse_find, limit=first, bytes_max=BATCH_BYTES), body
-        )
+        size = _parse_find_size(command, limit)
+        parse = partial(requests.parse_find, limit=size.first, bytes_max=BATCH_BYTES)
+        request = await self._parse_request(command, collection, parse, body)
+        return await self._open_find_cursor(command, collection, request, size)
+
+    async def _open_find_cursor(
+        self,
+        command: MongoCommand,
+        collection: str,
+        request: ReadRequest[FindQuery],
+        find_size: _FindSize,
+        started: MaybeAwaitable[FindResult] | None = None,
+    ) -> Body:
+        limit, size, first, is_single = find_size
         namespace = command.namespace(collection)
         search = TransactionQueryState(request, (first if is_single else limit) or None)
         run = partial(self._run_find, command.database, collection, search)
         if request.query.is_tailing:
             tail = TailableBatchSource(self._sources, run, request, limit, waits=command.get_flag("awaitData"))
             return await self._cursors.open(command, namespace, tail.fetch, size)
-        found = FindBatchSource(self._sources, run, (command.database, collection), request, limit, is_single=is_single)
+        names = command.database, collection
+        found = FindBatchSource(self._sources, run, names, request, limit, is_single=is_single, started=started)
         try:
             return await self._cursors.open(
                 command, namespace, found.fetch, size, held_bytes=found.held_bytes, close=found.close
@@ -223,9 +273,14 @@ class ReadCommands:
             count = first if is_single else limit
             stages = find_to_pipeline(request.body, request.query.skip, count)
             page = await self._run_on_view(command, collection, stages, request.body)
-        made = PipelineBatchSource(self._sources, page, command.request.caller)
+        return await self._open_pipeline_cursor(command, collection, page, size)
+
+    async def _open_pipeline_cursor(
+        self, command: MongoCommand, collection: str, page: MaybeAwaitable[FindResult], size: int | None
+    ) -> Body:
+        made = PipelineBatchSource(self._sources, await maybe_await(page), command.request.caller)
         return await self._cursors.open(
-            command, namespace, made.fetch, size, held_bytes=made.held_bytes, close=made.close
+            command, command.namespace(collection), made.fetch, size, held_bytes=made.held_bytes, close=made.close
         )
 
     async def scan(self, command: MongoCommand, collection: str, page_bytes: int) -> FindBatchSource:
@@ -300,8 +355,10 @@ class ReadCommands:
             collection = command.collection_name()
             if self._database.collations.has_default(command.database, collection) is not False:
                 return await self._find(command, collection, filter_, None, command.get_integer("limit", 0))
+        if document is not None and len(document.body) > INLINE_CONVERSION_BYTES_MAX:
+            return _build_single_batch_response(namespace, await self.convert_to_batch(command, [document.body]))
         return _build_single_batch_response(
-            namespace, [] if document is None else await self.convert_to_batch(command, [document.body])
+            namespace, [] if document is None else self._converter.convert_one(document.body)
         )
 
     async def run_query(
@@ -321,6 +378,9 @@ class ReadCommands:
             asked = asked.with_paging(paging, self._database.level)
         try:
             if transaction is None:
+                started = self._database.query_fast_path(command.request, database, collection, asked, max_time_ms=None)
+                if started is not None:
+                    return await maybe_await(started)
                 return await self._database.run_without_views(
                     command.request, database, collection, asked, max_time_ms=None
                 )
@@ -386,7 +446,7 @@ class ReadCommands:
 
     # aggregate, count, distinct -------------------------------------------------------------------
 
-    async def aggregate(self, command: MongoCommand) -> Body:
+    def aggregate(self, command: MongoCommand) -> CommandResult:
         if "pipeline" not in command.body:
             raise CommandRefused("BSON field 'aggregate.pipeline' is missing but a required field", MISSING_FIELD)
         pipeline = command.evaluate_variables(self.get_command_time_ms(command)).substitute_in_pipeline(
@@ -410,6 +470,24 @@ class ReadCommands:
             }:
                 raise CommandRefused(f"{name} cannot be in a multi-document transaction.", NOT_SUPPORTED_IN_TRANSACTION)
         collection = _parse_aggregate_collection(command)
+        answer = None if collection is None else self._start_pipeline(command, collection, pipeline)
+        return self._aggregate(command, collection, pipeline) if answer is None else answer
+
+    def _start_pipeline(self, command: MongoCommand, collection: str, pipeline: list[Any]) -> CommandResult | None:
+        """Fast path of `_aggregate`, like `_start_find`. Return None if it does not apply."""
+        # A brief pipeline has none of the stages that the gateway runs itself.
+        if not (_can_start_inline(command) and can_run_inline(pipeline)) or _extract_count_filter(pipeline) is not None:
+            return None
+        size = _parse_batch_size(command.cursor_options())
+        request = requests.parse_aggregate({"pipeline": pipeline})
+        started = self._start_query(command, collection, request, answers.make_aggregate_work, FIRST_PAGE_SIZE)
+        if type(started) is FindResult and started.rest is None and size != 0:
+            is_last = len(started.documents) <= (size or FIRST_BATCH_DOCUMENTS)
+            if is_last and (batch := self._converter.try_convert_inline(started.documents)) is not None:
+                return _build_single_batch_response(command.namespace(collection), batch)
+        return None if started is None else self._open_pipeline_cursor(command, collection, started, size)
+
+    async def _aggregate(self, command: MongoCommand, collection: str | None, pipeline: list[Any]) -> Body:
         if pipeline and CHANGE_STREAM_STAGE in pipeline[0]:
             return await self._open_change_stream(command, collection, pipeline)
         pipeline, output = await self._outputs.split_output_stage(command, collection, pipeline)
@@ -422,11 +500,7 @@ class ReadCommands:
             # Safety: ignore the batch size. A size of 0 would keep a cursor open, and if the node had no capacity for
             # it, the driver would retry the command and write again.
             found, size = _build_complete_result([]), None
-        namespace = command.namespace(collection or "$cmd.aggregate")
-        made = PipelineBatchSource(self._sources, found, command.request.caller)
-        return await self._cursors.open(
-            command, namespace, made.fetch, size, held_bytes=made.held_bytes, close=made.close
-        )
+        return await self._open_pipeline_cursor(command, collection or "$cmd.aggregate", found, size)
 
     async def _dispatch_pipeline(
         self, command: MongoCommand, collection: str | None, pipeline: list[Any]
@@ -588,6 +662,35 @@ class ReadCommands:
         }
 
 
+def _can_start_inline(command: MongoCommand) -> bool:
+    """Return whether a read can be parsed on the event loop, and needs no lookup before it runs."""
+    if command.is_in_transaction or command.reads_snapshot or command.size > QUERY_PARSED_AT_ONCE_BYTES_MAX:
+        return False
+    return OPTIONS_NEEDING_LOOKUP.isdisjoint(command.body)
+
+
+def _build_find_body(
+    command: MongoCommand, filter_: JsonValue, sort: JsonValue, projection: JsonValue
+) -> dict[str, Any]:
+    body: dict[str, Any] = {} if filter_ is None else {"filter": filter_}
+    if sort:
+        body["sort"] = sort
+    if projection:
+        body["projection"] = projection
+    if "skip" in command.body and (skip := command.get_integer("skip", 0)):
+        body["skip"] = skip
+    return body
+
+
+def _parse_find_size(command: MongoCommand, limit: int) -> _FindSize:
+    is_single, size = command.get_flag("singleBatch"), _parse_batch_size(command.body)
+    if is_single and size is None:
+        size = limit or None
+    return _FindSize(
+        limit, size, min(size or FIRST_BATCH_DOCUMENTS, limit or LIST_LIMIT_MAX, LIST_LIMIT_MAX), is_single
+    )
+
+
 def _build_complete_result(documents: list[bytes]) -> FindResult:
     return FindResult(documents, None, answers.ReadStats(0, 0, None))
 
@@ -661,7 +764,11 @@ def _insert_sort_stage(pipeline: list[Any], order: JsonValue) -> list[Any]:
 def _extract_count_filter(pipeline: list[Any]) -> JsonValue:
     """Return the filter of a pipeline that only counts matching documents, or None for any other pipeline."""
     # Compare the encodings, because True == 1 in Python, and grouping by true differs from grouping by 1.
-    if len(pipeline) != 2 or encode_json(pipeline[1]) != encode_json({"$group": COUNT_GROUP_STAGE}):
+    if (
+        len(pipeline) != 2
+        or "$group" not in pipeline[1]
+        or encode_json(pipeline[1]) != encode_json({"$group": COUNT_GROUP_STAGE})
+    ):
         return None
     match = pipeline[0]
     return match["$match"] if isinstance(match, dict) and match.keys() == {"$match"} else None

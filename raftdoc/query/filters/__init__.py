@@ -2,6 +2,7 @@
 
     filter         `parse_filter` and `Filter`: the entry point
     parser         from a specification to nodes; `operators` parses the operators of one field
+    shapes         parses simple filters once for all the values that they are sent with
     ast            the nodes
     collated       the nodes under a collation
     matcher        from nodes to a closure; `predicates` has the test of each operator

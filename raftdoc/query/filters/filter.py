@@ -215,13 +215,13 @@ class Filter:
         """Return the filter with a node in the place of its `$text`."""
         return Filter(_replace_text_node(self.root, node), position_root=self._position_root)
 
-    def with_vector_search(self, root: FilterNode) -> Filter:
-        """Return a copy with a new root that differs only in its vector search. The root is not analyzed again."""
+    def with_values(self, root: FilterNode) -> Filter:
+        """Return a copy with a new root that differs only in its values or vector. The root is not analyzed again."""
         other = Filter.__new__(Filter)
         other.root = other._position_root = root
         other._fault, other._is_at_apply, other._idle = self._fault, self._is_at_apply, []
         other.condition_count, other.uses_expressions = self.condition_count, self.uses_expressions
-        other.text, other.spatial, other._fields = self.text, self.spatial, self._fields
+        other.text, other.spatial, other._fields = self.text, self.spatial, (self.fields,)
         return other
 
     @property

@@ -8,7 +8,7 @@ from typing import Final, NoReturn, cast
 
 from raftdoc.document.field_names import DBREF_FIELDS, is_dbref
 from raftdoc.document.path import Path
-from raftdoc.document.tagged import binary_of, tag_of
+from raftdoc.document.tagged import binary_of, tag_of, try_parse_object_ids
 from raftdoc.document.types import check_tagged
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidDocument, InvalidQuery, format_for_message
@@ -115,6 +115,8 @@ def _are_scalars(values: list[JsonValue]) -> bool:
     kinds = set(map(type, values))
     if list in kinds:
         return False
+    if kinds == {dict} and try_parse_object_ids(values) is not None:
+        return True
     try:
         for value in values if dict in kinds else ():
             if isinstance(value, dict):
@@ -281,7 +283,8 @@ def _incomparable_reason(name: str, value: JsonValue) -> str | None:
 def _find_unsupported_tag(value: JsonValue) -> str | None:
     """Return the first name of `_UNSUPPORTED_TAG_HINTS` at any depth."""
     if isinstance(value, list):
-        members = value if {list, dict} & set(map(type, value)) else []
+        has_containers = not {list, dict}.isdisjoint(map(type, value))
+        members = value if has_containers and try_parse_object_ids(value) is None else []
     elif isinstance(value, dict) and tag_of(value) is None:
         if (first := next(iter(value), "")) in _UNSUPPORTED_TAG_HINTS:
             return first

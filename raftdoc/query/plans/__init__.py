@@ -6,11 +6,13 @@ Planning, from a filter to a `plan`:
 - `restrictions`                                      the allowed values, for indexes with computed keys
 - `orders`                                            how an index provides a sort order
 - `requirements`, `access`, `unions`, `costs`, `planner`    the candidate plans, and the choice between them
+- `cache`                                             the chosen plans by the shape of their queries
 
 Execution, from ranges to rows:
 - `entries`, `deduplicate_multikey_entries`, `key_fields`            entries in chunks, one for each document
 - `index_order`, `sort_entries_by_id`                         entries in the order that the plan promises
-- `execute`, `race`, `counters`                       fetching and testing documents
+- `execute`, `fetch`, `race`, `counters`              fetching and testing documents
+- `long_scans`                                        filters batches of documents in a long scan
 - `insertion_order`                                   reads in insertion order
 - `position_token`                                    where a page ends
 - `inline_cost`                                       whether a plan may run on the event loop
@@ -20,4 +22,5 @@ Where to find the logic for:
 - which conditions become index ranges: `conjuncts.conjuncts_of`, `plan_by_index` in `access`
 - whether an index provides an order: `orders.find_scan_order`
 - which index a query uses: `planner.find_best_plans`, called by `reads.find.choose_find_plans`
+- when a cached plan is replaced: `cache.PlanReuse.replan_if_misjudged`
 """

@@ -31,6 +31,7 @@ from raftdoc.query.plans.intervals import (
     FULL_INTERVAL,
     NULL_INTERVAL,
     Intervals,
+    append_field_ranges,
     are_points,
     contains,
     intersection,
@@ -66,6 +67,8 @@ class _FieldBounds(NamedTuple):
 
     intervals: Intervals
     are_points: bool
+    conditions: list[PathCondition]
+    """The conditions whose intervals were intersected."""
     decided: list[PathCondition]
     """The conditions that hold for every entry in the intervals."""
     element: ElemMatch | None
@@ -157,6 +160,7 @@ class AccessPaths:
             order=order,
             are_points=bounds is not None and bounds.are_points,
             needs_predicate=not is_exact,
+            bounding_conditions=() if bounds is None else [bounds.conditions],
         )
 
     def plan_by_index(self, index: IndexDefinition) -> list[Plan]:
@@ -208,6 +212,7 @@ class AccessPaths:
                     needs_predicate=needs_predicate,
                     needs_id=ID_PATH in self._paths_needed(),
                     values_field=values_field,
+                    bounding_conditions=[each.conditions for each in bounds],
                 )
                 plans.append(plan)
         return plans
@@ -311,9 +316,7 @@ class AccessPaths:
             return _ALL_KEYS
         ranges = self._field_ranges(fields[0], bounds[0])
         for field, each in zip(fields[1:], bounds[1:], strict=False):
-            # The range of a point begins with the key of its value.
-            own = self._field_ranges(field, each)
-            ranges = [(prefix + start, prefix + stop) for prefix, _ in ranges for start, stop in own]
+            ranges = append_field_ranges(ranges, self._field_ranges(field, each))
         return ranges
 
     # The residual filter --------------------------------------------------------------------------
@@ -421,4 +424,4 @@ def _bounds_from_conditions(conditions: list[PathCondition], choice: int, *, is_
     if intervals == (FULL_INTERVAL,):
         return None
     decided = [each for each in conditions if each.is_exact and (not is_multikey or each.with_arrays == "exact")]
-    return _FieldBounds(intervals, are_points(intervals), decided, conditions[0].element)
+    return _FieldBounds(intervals, are_points(intervals), conditions, decided, conditions[0].element)

@@ -12,8 +12,10 @@ import re
 from functools import reduce
 from typing import Final, Literal, NamedTuple
 
+from raftdoc.document.key import ascending_key
 from raftdoc.document.order import rank_of
 from raftdoc.document.path import Path, is_array_index
+from raftdoc.document.tagged import regex_value
 from raftdoc.document.text_key import encode_text
 from raftdoc.document.types import KEY_NUMBER, RANK_ARRAY, RANK_MAX_KEY, RANK_MIN_KEY, VALUE_TYPES
 from raftdoc.document.value import JsonValue
@@ -64,6 +66,10 @@ _OPTIONAL_QUANTIFIER_TOKENS: Final = ("*", "?", "{", "(?", r"\Q", r"\E")
 """These tokens can make the preceding character optional: a quantifier also applies across a comment, flags or an empty
 quotation.
 """
+CASELESS_RANGES_MAX: Final = 32
+"""Five letters leave few other strings in the ranges, and each range costs a seek."""
+_NON_ASCII_CASES: Final = {"k": "\N{KELVIN SIGN}", "s": "\N{LATIN SMALL LETTER LONG S}"}
+"""The only other characters that equal an ASCII letter under Unicode's simple case folding."""
 
 
 class PathCondition(NamedTuple):
@@ -134,12 +140,12 @@ def intervals_for_types(node: TypeIs) -> Intervals | None:
 
 def _collect_conditions(node: FilterNode, conditions: list[PathCondition]) -> bool:
     """Add the conditions of a node. Return whether they are equivalent to it."""
-    if isinstance(node, And):
+    if isinstance(node, (And, All)):
         # No short-circuit: every child must add its conditions.
         wholes = [_collect_conditions(child, conditions) for child in node.children]
         return all(wholes)
-    if isinstance(node, All | ExprMatch):
-        for child in node.children if isinstance(node, All) else node.implied:
+    if isinstance(node, ExprMatch):
+        for child in node.implied:
             _collect_conditions(child, conditions)
         return False
     if isinstance(node, ElemMatch) and not node.is_value:
@@ -164,6 +170,8 @@ def _elem_match_condition(node: ElemMatch, inner: PathCondition) -> PathConditio
 
 def _node_to_condition(node: FilterNode) -> PathCondition | None:
     match node:
+        case Compare(path, "$eq", value) if value is not None and not isinstance(value, list):
+            return _exact_condition(path, PointIntervals([ascending_key(value)]), has_null=False)
         case Compare(path, op, value):
             intervals = _comparison_intervals(node, is_element=False)
             has_null = value is None and op in ("$eq", "$gte", "$lte")
@@ -189,8 +197,12 @@ def _node_to_condition(node: FilterNode) -> PathCondition | None:
                 False,
                 True,
             )
-        case Regex(path):
-            return PathCondition(path, (_regex_prefix_interval(node), _stored_regex_interval(node)), False, True)
+        case Regex(path, pattern):
+            strings = _regex_prefix_interval(node)
+            if pattern.prefix is not None and strings.low.key == _TYPE_KEY_PREFIXES["string"] + pattern.prefix.encode():
+                same_regex = point_interval(regex_value(pattern.source, "".join(sorted(set(pattern.options)))))
+                return _exact_condition(path, (strings, same_regex), has_null=False)
+            return PathCondition(path, (strings, _stored_regex_interval(node)), False, True)
         case ElemMatch(path, child, True):
             return PathCondition(path, _element_intervals(child), False, True)
     return None
@@ -254,11 +266,28 @@ def _stored_regex_interval(node: Regex) -> Interval:
 
 
 def _regex_prefix_interval(node: Regex) -> Interval:
+    text = "" if "i" in node.pattern.options else _required_prefix(node)
+    return prefix_interval(b"\x30" + text.encode()) if text else interval_around_key(b"\x30")
+
+
+def _required_prefix(node: Regex) -> str:
+    """Return literal text with which every match begins, if case is not ignored. It may be empty."""
     source = node.pattern.source
     prefix = _REGEX_PREFIX_PATTERN.match(source)
-    if prefix is None or "|" in source or set(node.pattern.options) & set("imx"):
-        return interval_around_key(b"\x30")
-    text = prefix[1]
-    if source.startswith(_OPTIONAL_QUANTIFIER_TOKENS, prefix.end()):
-        text = text[:-1]
-    return prefix_interval(b"\x30" + text.encode())
+    if prefix is None or "|" in source or set(node.pattern.options) & set("mx"):
+        return ""
+    return prefix[1][:-1] if source.startswith(_OPTIONAL_QUANTIFIER_TOKENS, prefix.end()) else prefix[1]
+
+
+def caseless_prefix_conjunction(node: Regex) -> Conjunction:
+    """Return the condition of a case-insensitive regex, with a range for each spelling of its first ASCII letters."""
+    spellings = [""]
+    for character in _required_prefix(node) if node.pattern.backtracker is None else "":
+        cases = {character.lower(), character.upper(), *_NON_ASCII_CASES.get(character.lower(), "")}
+        if not character.isascii() or len(spellings) * len(cases) > CASELESS_RANGES_MAX:
+            break
+        spellings = [before + case for before in spellings for case in sorted(cases)]
+    if spellings == [""]:
+        return conjunction_of(node)
+    intervals = [prefix_interval(b"\x30" + text.encode()) for text in spellings]
+    return Conjunction((PathCondition(node.path, (*intervals, _stored_regex_interval(node)), False, True),), False)

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.document.path import Path
 from raftdoc.query.context import EvaluationContext
-from raftdoc.query.filters.ast import ExprMatch, FilterNode, In, Nor, Not, Or
+from raftdoc.query.filters.ast import ExprMatch, FilterNode, In, Nor, Not, Or, Regex
 from raftdoc.query.filters.collated import translate_for_collated_index
 from raftdoc.query.filters.fields import iter_conjuncts
 from raftdoc.query.filters.filter import Filter
@@ -19,6 +19,7 @@ from raftdoc.query.plans.bounds import (
     UNKNOWN_CONJUNCTION,
     Conjunction,
     PathCondition,
+    caseless_prefix_conjunction,
     conjunction_of,
     negation_of,
     selectivity_sort_key,
@@ -94,6 +95,8 @@ def _node_conjuncts(root: FilterNode, context: EvaluationContext | None) -> list
             conjuncts += [Conjunct(Not(child), negation_of(child)) for child in node.children]
         elif isinstance(node, ExprMatch):
             conjuncts += _expression_conjuncts(node.spec, context, node.collation)
+        elif isinstance(node, Regex) and "i" in node.pattern.options:
+            conjuncts.append(Conjunct(node, caseless_prefix_conjunction(node)))
         else:
             conjuncts.append(Conjunct(node, conjunction_of(node)))
     return conjuncts

@@ -53,11 +53,13 @@ class EntryScan:
         # Discard a seek that is left over from an earlier scan.
         self._take_seek_target()
         for bounds in reversed(ranges) if reverse else ranges:
-            entries = self._scan_range(bounds, edge, after, reverse=reverse)
+            position = after
             while True:
-                read = list(islice(entries, left))
+                read = self._read(bounds if edge is None else _clip(bounds, edge, reverse), left, position, reverse)
                 is_end = len(read) < left
-                found += self._filter_entries(read, reverse=reverse)
+                if read:
+                    position = read[-1][:2]
+                    found += self._filter_entries(read, reverse=reverse)
                 # Count an empty range as one entry, because there may be thousands of them.
                 left -= len(read) or 1
                 if not left:
@@ -65,7 +67,6 @@ class EntryScan:
                     found, left = [], self._next_chunk_size()
                 if (further := self._take_seek_target()) is not None:
                     edge = further
-                    entries = self._scan_range(bounds, edge, after, reverse=reverse)
                 if is_end:
                     break
         if found:
@@ -75,19 +76,14 @@ class EntryScan:
         edge, self._edge = self._edge, None
         return edge
 
-    def _scan_range(
-        self, bounds: KeyRange, edge: bytes | None, after: tuple[bytes, bytes] | None, *, reverse: bool
-    ) -> Iterator[IndexEntry]:
-        start, stop = bounds
-        if edge is not None:
-            start, stop = (start, edge if stop is None else min(stop, edge)) if reverse else (max(start, edge), stop)
-        if self._index is None:
-            return (IndexEntry(key, key, b"") for key, _ in self._reader.scan(start, stop, reverse=reverse))
-        return self._reader.scan_index(self._index, start, stop, after=after, reverse=reverse)
+    def _read(self, bounds: KeyRange, count: int, after: tuple[bytes, bytes] | None, reverse: bool) -> list[IndexEntry]:
+        if self._index is not None:
+            return self._reader.read_entries(self._index, bounds, count, after, reverse)
+        if after is not None:
+            bounds = _clip(bounds, after[1] if reverse else after[1] + b"\0", reverse)
+        return [IndexEntry(key, key, b"") for key, _ in islice(self._reader.scan(*bounds, reverse=reverse), count)]
 
     def _filter_entries(self, read: list[IndexEntry], *, reverse: bool) -> list[IndexEntry]:
-        if not read:
-            return read
         self._counters.keys_examined += len(read)
         self.last_key = read[-1].value_key
         if len(self.last_key) > LARGE_DOCUMENT_BYTES:
@@ -112,3 +108,9 @@ class EntryScan:
             return size
         size, self._size = self._size, min(2 * self._size, CHUNK_SIZE_MAX)
         return size
+
+
+def _clip(bounds: KeyRange, edge: bytes, reverse: bool) -> KeyRange:
+    """Return the part of a range from `edge` on, in the direction of the scan."""
+    start, stop = bounds
+    return (start, edge if stop is None else min(stop, edge)) if reverse else (max(start, edge), stop)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import dataclass
 from itertools import chain
+from operator import itemgetter
 from typing import Final, NamedTuple, TypeAlias
 
 import orjson
@@ -26,11 +27,13 @@ from raftdoc.query.indexes.keys import decode_values
 from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.plans.entries import EntryChunks, EntryScan
+from raftdoc.query.plans.fetch import fetch_chunks, split_into_chunks
 from raftdoc.query.plans.first_entries import deduplicate_multikey_entries
 from raftdoc.query.plans.index_order import ordered_entries
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.intervals import prefix_successor
 from raftdoc.query.plans.key_fields import clip_ranges
+from raftdoc.query.plans.long_scans import can_filter_batches, scan_candidates
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import INDEX_POSITION_KINDS, CursorPosition, PositionKind
 from raftdoc.query.plans.sorted_ids import ID_ONLY_MARKER
@@ -43,8 +46,14 @@ Predicate: TypeAlias = Callable[[Document], bool]
 ROWS_PER_PAUSE: Final = 16
 CHUNK_COST_ROWS: Final = 4
 """For pausing, reading a chunk of entries counts as this many rows."""
+SKIPPED_KEYS_PER_READ: Final = 512
 _RANGE_PLACEHOLDER: Final = ((b"", None),)
 """A placeholder that makes each scanned range count towards a pause, because thousands of ranges may be empty."""
+_PAUSE_PLACEHOLDERS: Final = _RANGE_PLACEHOLDER * ROWS_PER_PAUSE
+"""Enough placeholders to cause a pause."""
+_ENTRY_ID_KEY: Final = itemgetter(1)
+_new: Final = tuple.__new__
+"""Creates a NamedTuple in half the time of its constructor, which is written in Python."""
 
 
 class MatchedRow(NamedTuple):
@@ -116,12 +125,43 @@ def run_plan(
         QueryOverBudget: there are too many documents.
         InvalidCursor: the position does not belong to this plan.
     """
+    if skip is not None and skip.left > SKIPPED_KEYS_PER_READ // 4 and after is None and _can_skip_by_keys(plan):
+        return _run_after_skipping_keys(plan, reader, counters, row_count, skip)
     if not plan.is_primary_scan:
         return fetch_matching_rows(
             iter_plan_entries(plan, reader, counters, after, row_count), plan, reader, predicate, counters, skip
         )
     counters.begin_plan(plan)
     return _scan_by_id(plan, reader, predicate if plan.needs_predicate else None, counters, after, skip or RowSkipper())
+
+
+def _can_skip_by_keys(plan: Plan) -> bool:
+    """Return whether each index key in the ranges is one row, and the rows are in the order of the keys."""
+    is_in_key_order = (
+        plan.order is not None and plan.order.groups == "read" and plan.run_count == 1 and not plan.reverse
+    )
+    return plan.index is not None and plan.is_exact and plan.has_one_entry_per_document and is_in_key_order
+
+
+def _run_after_skipping_keys(
+    plan: Plan, reader: DocumentReader, counters: QueryCounters, row_count: int | None, skip: RowSkipper
+) -> Rows:
+    """Fast path of `run_plan` for a long skip: count keys instead of decoding entries.
+
+    The last key that was counted is skipped again in the ordinary way, which records its id.
+    """
+    counters.begin_plan(plan)
+    (start, stop), *later = plan.ranges or ((b"", b""),)
+    while (
+        skip.left > 1
+        and len(keys := reader.read_keys(plan.index, start, stop, min(skip.left, SKIPPED_KEYS_PER_READ))) > 1
+    ):
+        start, count = keys[-1], len(keys) - 1
+        skip.left, counters.keys_examined = skip.left - count, counters.keys_examined + count
+        row_count = None if row_count is None else row_count - count
+        yield None
+    chunks = iter_plan_entries(plan.with_ranges([(start, stop), *later]), reader, counters, None, row_count)
+    yield from fetch_matching_rows(chunks, plan, reader, None, counters, skip)
 
 
 def iter_plan_entries(
@@ -165,27 +205,32 @@ def fetch_matching_rows(
         predicate = None
         chunks = skip.skip_entries(chunks) if skip is not None and skip.left else chunks
     kind, origin = _position_kind(plan), 0 if plan.index is None else plan.index.id
-    get, budget, is_covered = reader.get, counters.budget, plan.is_covered
+    budget, is_covered = counters.budget, plan.is_covered
+    batches = (
+        ([(entry, None) for entry in chunk] for chunk in chunks)
+        if is_covered
+        else fetch_chunks(chunks, _ENTRY_ID_KEY, reader, budget)
+    )
     row_count = byte_count = 0
-    for chunk in chunks:
-        row_count += CHUNK_COST_ROWS if chunk else ROWS_PER_PAUSE
-        for entry in chunk:
-            position = CursorPosition(kind, origin, entry[0], entry[1])
+    for batch in batches:
+        row_count += CHUNK_COST_ROWS if batch else ROWS_PER_PAUSE
+        for entry, fetched in batch:
+            position = _new(CursorPosition, (kind, origin, entry[0], entry[1]))
             if is_covered and (document := _rebuild_from_entry(entry, plan)) is not None:
                 yield MatchedRow(position, None, document)
             else:
-                body = get(entry[1])
+                body = fetched or reader.get(entry[1])
                 assert body is not None, (plan.name, entry)
                 counters.count_document()
                 if len(body) > LARGE_DOCUMENT_BYTES and budget.on_loop:
                     budget.on_loop = False
                     yield None
                 if predicate is None:
-                    yield MatchedRow(position, body, None)
+                    yield _new(MatchedRow, (position, body, None))
                 elif len(body) > WIDE_DOCUMENT_BYTES:
                     yield from _match_wide_document(predicate, position, body)
                 elif predicate.matches(document := orjson.loads(body)):
-                    yield MatchedRow(position, body, document)
+                    yield _new(MatchedRow, (position, body, document))
                 byte_count += len(body)
             row_count += 1
             if budget.burst_left < DOCUMENT_STEPS_MAX:
@@ -248,7 +293,7 @@ def _scan_by_id(
             else clip_ranges(ranges, prefix_successor(after.id_key), None)
         )
     byte_count, row_count, budget = 0, 0, counters.budget
-    for key, body in _read_bodies(plan, ranges[::-1] if plan.reverse else ranges, reader):
+    for key, body in _read_bodies(plan, ranges[::-1] if plan.reverse else ranges, reader, predicate, counters):
         row_count += 1
         if body is not None:
             byte_count += len(body)
@@ -260,7 +305,7 @@ def _scan_by_id(
                     budget.on_loop = False
                     yield None
                 if predicate is None:
-                    yield MatchedRow(CursorPosition(kind, 0, b"", key), body, None)
+                    yield _new(MatchedRow, (_new(CursorPosition, (kind, 0, b"", key)), body, None))
                 elif len(body) > WIDE_DOCUMENT_BYTES:
                     yield from _match_wide_document(predicate, CursorPosition(kind, 0, b"", key), body)
                 elif predicate.matches(document := orjson.loads(body)):
@@ -274,10 +319,18 @@ def _scan_by_id(
 
 
 def _read_bodies(
-    plan: Plan, ranges: Sequence[KeyRange], reader: DocumentReader
+    plan: Plan,
+    ranges: Sequence[KeyRange],
+    reader: DocumentReader,
+    predicate: BoundFilter | None,
+    counters: QueryCounters,
 ) -> Iterator[tuple[bytes, bytes | None]]:
     if plan.are_points:
-        get = reader.get
-        return ((key, get(key)) for key, _ in ranges)
+        # The start of a point's range is the whole id key, so `bytes` returns it as it is.
+        chunks = fetch_chunks(split_into_chunks(map(itemgetter(0), ranges)), bytes, reader, counters.budget)
+        return chain.from_iterable(batch or _PAUSE_PLACEHOLDERS for batch in chunks)
+    if len(ranges) == 1 and not plan.reverse and predicate is not None and can_filter_batches(predicate, counters):
+        candidates = scan_candidates(ranges[0], reader, predicate, counters)
+        return chain.from_iterable(_PAUSE_PLACEHOLDERS if each is None else (each,) for each in candidates)
     scans = (reader.scan(start, stop, reverse=plan.reverse) for start, stop in ranges)
     return chain.from_iterable(chain(scan, _RANGE_PLACEHOLDER) for scan in scans)

@@ -14,8 +14,10 @@ from typing import Any, Final
 from raftdoc.document import encode_key
 from raftdoc.document.order import rank_of
 from raftdoc.document.path import MISSING, Path
+from raftdoc.document.tagged import tag_of
 from raftdoc.document.types import RANK_MIN_KEY
 from raftdoc.errors import InvalidQuery
+from raftdoc.primitives.type_tags import DATE_TAG, OBJECT_ID_TAG
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.expression import evaluate, parse_expression
 from raftdoc.query.expressions.fields_read import find_fields_read, is_field_path
@@ -55,6 +57,11 @@ def condition_from_expression(
 def _evaluate_constant_operand(operand: Any, context: EvaluationContext | None, collation: Collation | None) -> Any:
     if not isinstance(operand, dict | list | str):
         return operand
+    # Fast paths: a join plans its pipeline for each document, and parsing costs more than the rest of planning.
+    if isinstance(operand, dict) and tag_of(operand) in (DATE_TAG, OBJECT_ID_TAG):
+        return operand
+    if isinstance(operand, str) and operand[:2] == "$$" and context is not None and operand[2:] in context.variables:
+        return context.variables[operand[2:]]
     if find_fields_read(operand) == set():
         # Ignore errors here: the filter raises the same error if it is evaluated for any document.
         with suppress(InvalidQuery):

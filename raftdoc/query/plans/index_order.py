@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Generator, Iterator, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from itertools import groupby
 from operator import itemgetter
 from typing import Final
@@ -25,6 +25,7 @@ from raftdoc.query.plans.key_fields import (
     ranges_with_prefix,
     split_fields,
 )
+from raftdoc.query.plans.orders import FIELDS_CACHE_SIZE, IndexField, ScanOrder
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import CursorPosition
 from raftdoc.query.plans.sorted_ids import IDS_PER_PASS_MAX, sort_entries_by_id
@@ -40,7 +41,6 @@ RUN_IDS_MIN: Final = 1000
 """The runs of a merge share the memory for ids, but each may hold this many."""
 
 _ENTRY_ID_KEY = itemgetter(1)
-_MERGE_KEY = itemgetter(0)
 
 
 def ordered_entries(
@@ -66,26 +66,39 @@ def _split_into_runs(plan: Plan) -> list[Sequence[KeyRange]]:
     if plan.run_count == 1:
         return [plan.ranges] if plan.ranges else []
     assert plan.order is not None, plan.name
+    if plan.run_count == len(plan.ranges) and plan.bounded_count == plan.order.fixed:
+        return [[bounds] for bounds in plan.ranges]
     fixed = plan.order.fixed
     return [list(ranges) for _, ranges in groupby(plan.ranges, lambda bounds: leading_field_keys(bounds[0], fixed))]
 
 
 def _merge_runs(runs: list[_OrderedRun], after: CursorPosition | None, wanted: int | None) -> EntryChunks:
+    """Merge the runs. The heap has the next entry of each run, or None with the smallest key if the run must read."""
+    heap: list[tuple[bytes, int, IndexEntry | None]] = [(b"", number, None) for number in range(len(runs))]
+    chunks = [run.iter_chunks(after) for run in runs]
+    merge_keys = [run.make_merge_key_function() for run in runs]
+    unmerged: list[Iterator[IndexEntry]] = [iter(())] * len(runs)
     found: list[IndexEntry] = []
     last, work, size = None, 0, min(wanted or CHUNK_SIZE_INITIAL, CHUNK_SIZE_MAX)
-    for merge_key, entry in heapq.merge(*[run.iter_with_merge_keys(after) for run in runs], key=_MERGE_KEY):
-        work += CHUNK_SIZE_INITIAL if entry is None else 1
-        # The entries of one document have the same merge key.
-        if entry is not None and merge_key != last:
+    while heap:
+        merge_key, number, entry = heap[0]
+        if entry is None:
+            chunk = next(chunks[number], None)
+            if chunk is None:
+                heapq.heappop(heap)
+                continue
+            unmerged[number] = iter(chunk)
+        elif merge_key != last:
+            # The entries of one document have the same merge key.
             last = merge_key
             found.append(entry)
+        work += CHUNK_SIZE_INITIAL if entry is None else 1
+        entry = next(unmerged[number], None)
+        heapq.heapreplace(heap, (b"" if entry is None else merge_keys[number](entry), number, entry))
         if len(found) >= size or work >= 2 * CHUNK_SIZE_MAX:
             yield found
-            found, work, size = (
-                [],
-                0,
-                CHUNK_SIZE_INITIAL if wanted is not None and wanted <= size else min(2 * size, CHUNK_SIZE_MAX),
-            )
+            found, work = [], 0
+            size = CHUNK_SIZE_INITIAL if wanted is not None and wanted <= size else min(2 * size, CHUNK_SIZE_MAX)
     if found:
         yield found
 
@@ -103,6 +116,11 @@ class _OrderedRun:
 
     def iter_chunks(self, after: CursorPosition | None) -> EntryChunks:
         """Yield the entries after a position."""
+        if after is None and self._order.groups == "read":
+            return self._scan.iter_chunks(self._ranges, reverse=self._order.reverse)
+        return self._iter_groups(after)
+
+    def _iter_groups(self, after: CursorPosition | None) -> EntryChunks:
         order, ranges = self._order, self._ranges
         if after is not None:
             prefix, side = self._locate(after)
@@ -117,16 +135,6 @@ class _OrderedRun:
             while ranges and (large := (yield from self._iter_small_groups(ranges))) is not None:
                 yield from self._iter_group(large, None)
                 ranges = ranges_after_prefix(ranges, large, reverse=order.reverse)
-
-    def iter_with_merge_keys(self, after: CursorPosition | None) -> Iterator[tuple[bytes, IndexEntry | None]]:
-        """Yield the entries of `iter_chunks` with their merge keys. Each chunk is preceded by a pause, which has the
-        smallest merge key.
-        """
-        yield b"", None
-        merge_key_of = self._make_merge_key_function()
-        for chunk in self.iter_chunks(after):
-            yield from zip(map(merge_key_of, chunk), chunk, strict=True)
-            yield b"", None
 
     def _iter_small_groups(self, ranges: Sequence[KeyRange]) -> Generator[list[IndexEntry], None, bytes | None]:
         """Yield entries up to the first large group, and return that group's key prefix, or
@@ -197,15 +205,18 @@ class _OrderedRun:
                 own.append(key if is_alike else key.translate(BYTE_INVERSION_TABLE))
         return b"".join(own), 0
 
-    def _make_merge_key_function(self) -> Callable[[IndexEntry], bytes]:
+    def make_merge_key_function(self) -> Callable[[IndexEntry], bytes]:
         """Return the function that gives an entry's merge key: the keys of the sort, which end with the id."""
-        *keys, last = self._order.keys
-        if not keys:
-            return (lambda entry: entry[1].translate(BYTE_INVERSION_TABLE)) if last.is_descending else _ENTRY_ID_KEY
-        positions = {field.path: at for at, field in enumerate(self._fields) if not field.is_multikey}
-        steps = [
-            (positions[key.path], self._fields[positions[key.path]].is_descending != key.is_descending) for key in keys
-        ]
+        order = self._order
+        ids = BYTE_INVERSION_TABLE if order.is_id_descending else None
+        if len(order.keys) == 1:
+            return _ENTRY_ID_KEY if ids is None else lambda entry: entry[1].translate(ids)
+        steps = _locate_sort_fields(order, self._fields)
+        if steps is None:
+            # Fast path. The fixed fields have the same length in all entries of a run.
+            start = len(leading_field_keys(self._ranges[0][0], order.fixed))
+            values = BYTE_INVERSION_TABLE if order.reverse else None
+            return lambda entry: entry[0][start:].translate(values) + entry[1].translate(ids)
         count = max(steps)[0] + 1
 
         def merge_key_of(entry: IndexEntry) -> bytes:
@@ -213,6 +224,19 @@ class _OrderedRun:
             sort_key = b"".join(
                 [parts[at].translate(BYTE_INVERSION_TABLE) if is_turned else parts[at] for at, is_turned in steps]
             )
-            return sort_key + (entry[1].translate(BYTE_INVERSION_TABLE) if last.is_descending else entry[1])
+            return sort_key + entry[1].translate(ids)
 
         return merge_key_of
+
+
+@lru_cache(FIELDS_CACHE_SIZE)
+def _locate_sort_fields(order: ScanOrder, fields: tuple[IndexField, ...]) -> Sequence[tuple[int, bool]] | None:
+    """Return the position in the index of each sort field before the id, and whether its direction differs there.
+
+    Return None if the sort fields are exactly the fields after the fixed ones, in the direction of the scan.
+    """
+    positions = {field.path: at for at, field in enumerate(fields) if not field.is_multikey}
+    steps = [
+        (positions[key.path], fields[positions[key.path]].is_descending != key.is_descending) for key in order.keys[:-1]
+    ]
+    return None if steps == [(at, order.reverse) for at in range(order.fixed, len(fields))] else steps

@@ -9,13 +9,17 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable
 from itertools import islice
+from operator import itemgetter
 from typing import Final
 
 from raftdoc.errors import InvalidCursor
 from raftdoc.limits import SCAN_SLICE_BYTES
+from raftdoc.query.context import QueryBudget
 from raftdoc.query.filters.filter import BoundFilter
 from raftdoc.query.plans.counters import QueryCounters
+from raftdoc.query.plans.entries import CHUNK_SIZE_MAX
 from raftdoc.query.plans.execute import ROWS_PER_PAUSE, MatchedRow, Rows, run_plan
+from raftdoc.query.plans.fetch import fetch_each
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import CursorPosition
@@ -62,7 +66,7 @@ def scan_in_insertion_order(
         matches = run_plan(plan, reader, predicate, counters)
         found: list[tuple[int, bytes]] = []
         while len(found) < SORTED_DOCUMENTS_MAX:
-            is_complete = yield from _collect_sequence_numbers(matches, order, found)
+            is_complete = yield from _collect_sequence_numbers(matches, order, found, counters.budget)
             counters.begin_plan(plan)
             if is_complete:
                 left = [each for each in found if last is None or (each[0] < last if is_reverse else each[0] > last)]
@@ -79,26 +83,35 @@ def scan_in_insertion_order(
 
 
 def _collect_sequence_numbers(
-    rows: Rows, order: InsertionOrder, found: list[tuple[int, bytes]]
+    rows: Rows, order: InsertionOrder, found: list[tuple[int, bytes]], budget: QueryBudget
 ) -> Generator[None, None, bool]:
     """Append the sequence number and id key of the rows of one turn to `found`. Return whether the rows have ended."""
-    stop = len(found) + TURN_DOCUMENTS
+    id_keys: list[bytes] = []
     for row in rows:
         if row is None:
             yield None
             continue
-        found.append((order.sequence_number_of(row.position.id_key), row.position.id_key))
-        if len(found) == stop:
-            return False
-    return True
+        id_keys.append(row.position.id_key)
+        if len(id_keys) == TURN_DOCUMENTS:
+            break
+    for start in range(0, len(id_keys), CHUNK_SIZE_MAX):
+        chunk = id_keys[start : start + CHUNK_SIZE_MAX]
+        budget.uncached = order.find_uncached(chunk)
+        if start or budget.uncached is not None:
+            yield None
+        found += [(order.sequence_number_of(id_key), id_key) for id_key in chunk]
+    return len(id_keys) < TURN_DOCUMENTS
 
 
 def _fetch_rows(
     inserts: Iterable[tuple[int, bytes]], reader: DocumentReader, predicate: BoundFilter | None, counters: QueryCounters
 ) -> Rows:
     budget, row_count, byte_count = counters.budget, 0, 0
-    for number, id_key in inserts:
-        body = reader.get(id_key)
+    for fetched in fetch_each(inserts, itemgetter(1), reader, budget):
+        if fetched is None:
+            yield None
+            continue
+        (number, id_key), body = fetched
         assert body is not None, (number, id_key)
         counters.count_document()
         if len(body) > LARGE_DOCUMENT_BYTES and budget.on_loop:

@@ -17,6 +17,8 @@ from raftdoc.document.number_key import NAN_KEY
 from raftdoc.document.types import KEY_NUMBER
 from raftdoc.document.value import JsonValue
 
+_NEXT_BYTES: Final = [bytes([byte + 1]) for byte in range(0xFF)]
+
 
 class IntervalEdge(NamedTuple):
     key: bytes
@@ -54,7 +56,7 @@ def prefix_successor(key: bytes) -> bytes:
     """Return the smallest key above all those that begin with `key`."""
     trimmed = key.rstrip(b"\xff")
     assert trimmed, key
-    return trimmed[:-1] + bytes((trimmed[-1] + 1,))
+    return trimmed[:-1] + _NEXT_BYTES[trimmed[-1]]
 
 
 def interval_around_key(key: bytes) -> Interval:
@@ -121,6 +123,14 @@ def intervals_to_ranges(intervals: Intervals, *, is_descending: bool) -> list[tu
         return [(key, prefix_successor(key)) for key in keys]
     ranges = [interval.key_range(is_descending=is_descending) for interval in intervals]
     return ranges[::-1] if is_descending else ranges
+
+
+def append_field_ranges(
+    points: Sequence[tuple[bytes, bytes]], ranges: Sequence[tuple[bytes, bytes]]
+) -> list[tuple[bytes, bytes]]:
+    """Return the ranges of the keys whose leading fields are one of the points, and whose next field is in a range."""
+    # The range of a point begins with the key of its value.
+    return [(prefix + start, prefix + stop) for prefix, _ in points for start, stop in ranges]
 
 
 def point_interval(value: JsonValue) -> Interval:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Any, Final, Literal
 
 from raftdoc.document import decode_key
@@ -11,6 +12,7 @@ from raftdoc.document.path import Path
 from raftdoc.errors import StateCorrupt
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
 from raftdoc.query.indexes.searches import KeyRange
+from raftdoc.query.plans.bounds import PathCondition
 from raftdoc.query.plans.key_filter import KeyFilter
 from raftdoc.query.plans.orders import ID_FIELDS, IndexField, ScanOrder, get_index_fields
 from raftdoc.query.sort import Sort
@@ -69,6 +71,8 @@ class Plan:
     """The direction, if documents are returned in insertion order: see `insertion_order`."""
     presorted: Sort | None = None
     """A prefix of the sort by which the rows already arrive ordered. It lets an in-memory sort stop early."""
+    bounding_conditions: Sequence[Sequence[PathCondition]] = ()
+    """For each bounded field, the conditions from which its ranges were computed: see `cache`."""
 
     @property
     def name(self) -> str:
@@ -113,6 +117,12 @@ class Plan:
             each.needs_full_id_sort for each in self.branches
         )
 
+    def with_ranges(self, ranges: Sequence[KeyRange]) -> Plan:
+        """Return a copy with other ranges, several times as fast as `dataclasses.replace`."""
+        plan = Plan(*_ALL_FIELDS(self))
+        plan.ranges = ranges
+        return plan
+
     def describe(self) -> dict[str, Any]:
         """Return the plan in the form of `explain`."""
         shown = [_describe_range(bounds) for bounds in self.ranges[:EXPLAIN_RANGES_MAX]] if self.is_bounded else []
@@ -134,6 +144,9 @@ class Plan:
         if self.branches:
             described["branches"] = [branch.describe() for branch in self.branches[:EXPLAIN_RANGES_MAX]]
         return described
+
+
+_ALL_FIELDS: Final = attrgetter(*Plan.__match_args__)
 
 
 def _describe_range(bounds: KeyRange) -> dict[str, Any]:

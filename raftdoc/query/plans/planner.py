@@ -5,6 +5,8 @@ Estimating a large range takes as long as running a small query. So the choice i
 1. A plan that reads nothing but the result is chosen without estimates.
 2. Entries are counted up to a small limit. If the cheapest plan stays below it, better estimates would change nothing.
 3. The large ranges are estimated.
+
+A query of a known shape skips all three: see `cache`.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from typing import Final
 from raftdoc.errors import InvalidQuery, format_for_message
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.plans.access import AccessPaths
+from raftdoc.query.plans.cache import PlanReuse
 from raftdoc.query.plans.conjuncts import Conjuncts, conjuncts_of, legacy_conjuncts
 from raftdoc.query.plans.costs import LARGE_RANGE_KEYS, RangeEstimator, estimate_key_count, set_costs
 from raftdoc.query.plans.plan import Plan
@@ -34,7 +37,12 @@ def rank_all_plans(requirements: PlanRequirements, reader: PlannerStatistics) ->
     Raises:
         InvalidQuery: the hint names no index, or one that cannot answer the query.
     """
-    conjuncts, plans = _generate_plans(requirements, reader)
+    conjuncts = (
+        conjuncts_of(requirements.filter, requirements.context)
+        if requirements.uses_branches
+        else legacy_conjuncts(requirements.filter)
+    )
+    plans = _generate_plans(requirements, conjuncts, reader)
     ideal = _find_ideal_plan(plans, requirements)
     plans = _rank_by_cost(plans, requirements, conjuncts, reader, reader.estimate)
     return sorted(plans, key=lambda plan: plan is not ideal)
@@ -46,10 +54,23 @@ def find_best_plans(requirements: PlanRequirements, reader: DocumentReader) -> l
 
     Raises as `rank_all_plans` does.
     """
-    conjuncts, plans = _generate_plans(requirements, reader)
+    assert requirements.uses_branches
+    conjuncts = conjuncts_of(requirements.filter, requirements.context)
+    reuse: PlanReuse | None = None if requirements.context is None else requirements.context.budget.plans
+    shape = None if reuse is None else reuse.shape_of(requirements, conjuncts, reader)
+    if reuse is not None and shape is not None and (cached := reuse.find_plan(shape)) is not None:
+        return [cached]
+    plans = _generate_plans(requirements, conjuncts, reader)
     ideal = _find_ideal_plan(plans, requirements)
-    if ideal is not None:
-        return [ideal]
+    plans = _rank_with_few_estimates(plans, requirements, conjuncts, reader) if ideal is None else [ideal]
+    if reuse is not None and shape is not None:
+        reuse.offer_plan(shape, plans[0], is_ideal=ideal is not None)
+    return plans
+
+
+def _rank_with_few_estimates(
+    plans: list[Plan], requirements: PlanRequirements, conjuncts: Conjuncts, reader: DocumentReader
+) -> list[Plan]:
     if len(plans) == 1 and not any(each.branches for each in conjuncts):
         return plans
     counted = _rank_by_cost(plans, requirements, conjuncts, reader, partial(_count_entries_capped, reader))
@@ -58,12 +79,7 @@ def find_best_plans(requirements: PlanRequirements, reader: DocumentReader) -> l
     return _rank_by_cost(plans, requirements, conjuncts, reader, reader.estimate)
 
 
-def _generate_plans(requirements: PlanRequirements, reader: PlannerStatistics) -> tuple[Conjuncts, list[Plan]]:
-    conjuncts = (
-        conjuncts_of(requirements.filter, requirements.context)
-        if requirements.uses_branches
-        else legacy_conjuncts(requirements.filter)
-    )
+def _generate_plans(requirements: PlanRequirements, conjuncts: Conjuncts, reader: PlannerStatistics) -> list[Plan]:
     plans = AccessPaths(requirements, conjuncts).build_plans(reader.indexes)
     if not plans:
         is_of_kind = any(each.name == requirements.hint and not each.kind.keys_are_values for each in reader.indexes)
@@ -72,7 +88,7 @@ def _generate_plans(requirements: PlanRequirements, reader: PlannerStatistics) -
             pointer=requirements.hint_pointer,
             mongo_code=NO_PLAN if is_of_kind else 2,
         )
-    return conjuncts, plans
+    return plans
 
 
 def _rank_by_cost(

@@ -36,3 +36,5 @@ class PlanRequirements(NamedTuple):
     """Whether an id may contain a string. If so, id order differs from the order under a collation."""
     needs_origins: bool = False
     """Whether each distinct value must come with the ids of all documents that contain it."""
+    is_join: bool = False
+    """Whether the plan reads the documents that a stage joins, and not the main input of the request."""

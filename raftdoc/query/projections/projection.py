@@ -13,7 +13,9 @@ from collections.abc import Callable
 from typing import Final, NamedTuple, assert_never
 
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES, decode_around_bulky_fields
+from raftdoc.document.json_writer import encode_each
 from raftdoc.document.member_search import decode_named_fields
+from raftdoc.document.members import decode_fields
 from raftdoc.document.path import MISSING, MissingType, Path
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
@@ -160,6 +162,18 @@ class Projection:
         # Whole top-level fields are kept or dropped without a look at their values.
         around = None if self._flat is None else decode_around_bulky_fields(body)
         return decode_named_fields(body, self.included_fields()) if around is None else around
+
+    @property
+    def only_includes_fields(self) -> bool:
+        """Whether it only keeps some top-level fields. Then it cannot fail, and no result is longer than its input."""
+        return self._flat is not None and self.mode == "include"
+
+    def apply_to_each(self, bodies: list[bytes]) -> list[bytes]:
+        """Fast path of `apply` if `only_includes_fields`: project short stored documents, and return their JSON."""
+        names = self._flat
+        assert names is not None
+        documents = decode_fields(bodies, names)
+        return encode_each([{name: each[name] for name in each if name in names} for each in documents])
 
     def included_fields(self) -> frozenset[str] | None:
         """Return the top-level fields of `included_paths`."""

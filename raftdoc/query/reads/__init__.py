@@ -1,6 +1,6 @@
 """The read requests find, count, distinct and aggregate: from a request body to a result, in steps.
 
-    requests      parses the request bodies
+    requests      parses the request bodies; `parse_cache` retains the parts that programs repeat
     prepared      a request as plain values, to send to another node
     answers       the work of each request
     selection     the documents that a request selects
@@ -8,7 +8,7 @@
     search_index_reads  how a request reads from a derived index; `text_search` implements it for `$text`
     ranked_search   implements it for `$search` and `$searchMeta`; `search_inputs` reads what they need first
     vector_search   implements it for `$vectorSearch`
-    vector_pipeline_cache  caches the parsing of repeated `$vectorSearch`es; `vector_pipelines` runs the common ones
+    vector_pipelines  runs the common pipelines with a `$vectorSearch`
     geo_plans     chooses a geospatial index; `geo_search` reads it
     find          a page of documents; `sorted_rows` and `long_finds` sort if no index provides the order
     count         the number of documents

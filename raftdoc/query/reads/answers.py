@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import replace
+from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from raftdoc.document.bson_size import bson_size
@@ -23,9 +24,10 @@ from raftdoc.limits import (
     VIOLATIONS_EXAMINED_MAX,
 )
 from raftdoc.query.context import EvaluationContext, QueryBudget
-from raftdoc.query.filters.filter import MATCH_ALL, parse_filter
+from raftdoc.query.filters.filter import MATCH_ALL
 from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.plans.execute import MatchedRow
+from raftdoc.query.plans.fetch import fetch_each
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import CursorPosition
@@ -195,14 +197,17 @@ def iter_documents_by_id(
     query: GetManyQuery, reader: DocumentReader, context: EvaluationContext
 ) -> Iterator[tuple[int, bytes] | None]:
     """Yield each existing document with its position in the list of ids, and None as pauses."""
-    everything, row_filter = parse_filter({}), reader.row_filter
+    everything, row_filter = MATCH_ALL, reader.row_filter
     is_parsed = row_filter is not None or query.projection is not None
     slice_bytes = 0
-    for position, key in enumerate(query.keys):
+    for fetched in fetch_each(enumerate(query.keys), itemgetter(1), reader, context.budget):
+        if fetched is None:
+            yield None
+            continue
+        (position, _), body = fetched
         if position % 16 == 15 or slice_bytes >= SCAN_SLICE_BYTES:
             slice_bytes = 0
             yield None
-        body = reader.get(key)
         if body is None:
             continue
         if len(body) > LARGE_DOCUMENT_BYTES and is_parsed and context.budget.on_loop:

@@ -93,7 +93,7 @@ class IndexedJoinFinder:
     ) -> DocumentStream:
         if equality is not None:
             head = head.with_condition(apply_collation(In(equality.path, tuple(equality.values)), equality.collation))
-        run = PipelineHeadRun(head, _UNRESTRICTED_SELECTION, self._reader, context)
+        run = PipelineHeadRun(head, _UNRESTRICTED_SELECTION, self._reader, context, is_join=True)
         # The plan that is reported for a request is the one for its own collection.
         run.counters.plan = run.plan
         rows, rest = run.output()

@@ -11,27 +11,31 @@ the plan and the shards. So such a read must examine the documents.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, Final
 
+from raftdoc.document.json_writer import encode_json
 from raftdoc.document.order import sort_key
 from raftdoc.document.path import MISSING, Path, elements_at
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import tag_of
-from raftdoc.document.types import NUMBER_TAGS
+from raftdoc.document.text_key import decode_text
+from raftdoc.document.types import KEY_STRING, NUMBER_TAGS
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
 from raftdoc.limits import DISTINCT_BYTES_MAX
 from raftdoc.query.context import EvaluationContext
+from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.keys import EMPTY_ARRAY_KEY, EMPTY_ARRAY_KEY_DESCENDING, decode_values
+from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.plans.entries import EntryScan
 from raftdoc.query.plans.execute import Rows
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.intervals import prefix_successor
-from raftdoc.query.plans.key_fields import leading_field_keys
+from raftdoc.query.plans.key_fields import clip_ranges, leading_field_keys
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
@@ -39,6 +43,8 @@ from raftdoc.query.reads.selection import PlanExecution, Selection, choose_plans
 from raftdoc.query.values.collation import Collation, with_collation
 from raftdoc.query.values.extent import encode_result
 
+FIRST_SEEK_COUNT: Final = 8
+SEEKS_PER_PAUSE: Final = 32
 SORT_RUN_KEYS: Final = 256
 VALUE_OVERHEAD_BYTES: Final = 32
 """The overhead charged for each distinct value in addition to its JSON size. A value takes a few hundred bytes of
@@ -111,9 +117,12 @@ def _add_entries(
     assert plan.index is not None, plan.name
     assert position is not None, plan.name
     counters.begin_plan(plan)
+    ranges = plan.ranges
+    if plan.key_filter is None:
+        ranges = yield from _add_first_entries(values, plan.index, position, ranges, reader, counters)
     scan = EntryScan(plan, reader, counters, 2)
     done: bytes | None = None
-    for chunk in scan.iter_chunks(plan.ranges):
+    for chunk in scan.iter_chunks(ranges):
         is_repeated = False
         for key, id_key, exact in chunk:
             is_repeated = done is not None and key.startswith(done)
@@ -134,6 +143,41 @@ def _add_entries(
         if is_repeated and done is not None and scan.last_key.startswith(done):
             scan.seek_to(prefix_successor(done), 2)
         yield
+
+
+def _add_first_entries(
+    values: DistinctValues,
+    index: IndexDefinition,
+    position: int,
+    ranges: Sequence[KeyRange],
+    reader: DocumentReader,
+    counters: QueryCounters,
+) -> Generator[None, None, Sequence[KeyRange]]:
+    """Fast path of `_add_entries`, which reads only the first entry of each value.
+
+    It stops at a value that may have a shorter form in another entry, or that is large, and returns the rest of the
+    ranges.
+    """
+    for first, stop in ranges:
+        start, count = first, FIRST_SEEK_COUNT
+        while entries := reader.read_first_entries(index, (start, stop), position + 1, count):
+            counters.keys_examined += len(entries)
+            found: list[JsonValue] = []
+            for key, _, exact in entries:
+                # The key of a string is exact, even if other fields of the entry are not.
+                is_string = not position and key[0] == KEY_STRING
+                value = decode_text(key, 1)[0] if is_string else decode_values(key, exact)[position]
+                if len(key) > LARGE_DOCUMENT_BYTES or not (is_string or _is_shortest_form(value)):
+                    values.add_all(found)
+                    return clip_ranges(ranges, key, None)
+                found.append(value)
+            values.add_all(found)
+            if len(entries) < count:
+                break
+            start, count = prefix_successor(leading_field_keys(entries[-1].value_key, position + 1)), SEEKS_PER_PAUSE
+            yield
+        yield
+    return ()
 
 
 def _add_document(
@@ -172,7 +216,9 @@ class DistinctValues:
         known = self._values.get(key, MISSING)
         if known is MISSING:
             self._values[key] = value
-            self._byte_count += len(encode_result(value)) + VALUE_OVERHEAD_BYTES
+            self._byte_count += (
+                len(encode_json(value) if type(value) is str else encode_result(value)) + VALUE_OVERHEAD_BYTES
+            )
         elif type(value) is not type(known) or type(value) is dict or type(value) is list or value == 0:
             # A zero may have a sign.
             self._values[key] = _pick_shorter_form(known, value)
@@ -200,11 +246,9 @@ class DistinctValues:
     def sort_values(self) -> Iterator[list[JsonValue] | None]:
         """Yield None as pauses, and finally the sorted values."""
         ordered: list[JsonValue] = []
-        for found in _sort_keys_in_steps(self._values):
-            if found is None:
-                yield None
-            else:
-                ordered.append(self._values[found])
+        for keys in _sort_keys_in_steps(self._values):
+            ordered += map(self._values.__getitem__, keys)
+            yield None
         yield ordered
 
 
@@ -215,13 +259,17 @@ def _pick_shorter_form(left: JsonValue, right: JsonValue) -> JsonValue:
     return min(left, right, key=lambda value: (len(written := encode_result(value)), written))
 
 
-def _sort_keys_in_steps(keys: Iterable[tuple[object, ...]]) -> Iterator[tuple[object, ...] | None]:
-    """Yield the keys in sorted order, and None as pauses. Sorts in small runs to keep each step short."""
-    runs, left = [], iter(keys)
+def _sort_keys_in_steps(keys: Iterable[tuple[object, ...]]) -> Iterator[list[tuple[object, ...]]]:
+    """Yield the sorted keys in short lists, which may be empty. Sorts in small runs to keep each step short."""
+    runs: list[list[Any]] = []
+    left = iter(keys)
     while run := sorted(islice(left, SORT_RUN_KEYS)):
-        runs.append(run)
-        yield None
-    for count, key in enumerate(heapq.merge(*runs), 1):
-        yield key
-        if count % SORT_RUN_KEYS == 0:
-            yield None
+        # The values of an index are already in order.
+        if runs and runs[-1][-1] < run[0]:
+            runs[-1] += run
+        else:
+            runs.append(run)
+        yield []
+    merged = iter(runs[0]) if len(runs) == 1 else heapq.merge(*runs)
+    while some := list(islice(merged, SORT_RUN_KEYS)):
+        yield some

@@ -35,6 +35,8 @@ from raftdoc.query.values.extent import encode_result
 
 LOOK_AHEAD_STEPS: Final = 4
 """The number of steps to look ahead after a page is full, to find out whether it is the last page."""
+PROJECTED_BATCH_ROWS: Final = 64
+"""Projecting this many documents takes about 0.3 ms, and less than half as long for each as projecting one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,6 +52,8 @@ class FindQuery(Selection):
     """The approximate size of the documents in a page."""
     is_tailing: bool = False
     """Whether the last page of a capped collection also has a position, from which later inserts can be read."""
+    is_last_page: bool = False
+    """Whether the caller reads nothing after `limit` rows, so that a full page needs no position."""
 
 
 class FoundPage(NamedTuple):
@@ -155,23 +159,68 @@ def execute_find(
     run, rows = ordered_rows(
         plans or choose_find_plans(query, reader, None, context), query, reader, context, counters, skip
     )
-    documents: list[bytes] = []
-    byte_count = 0
+    page = _PageBuilder(query, context)
+    documents, projection = page.documents, query.projection
     for row in rows:
         if row is None:
             yield None
             continue
-        documents.append(document := project_row(row, query, context))
-        byte_count += len(document)
-        if query.projection is not None and context.budget.start_next_document():
+        if projection is None and (body := row.body) is not None:
+            documents.append(body)
+            page.byte_count += len(body)
+        elif page.add(row):
             yield None
-        if len(documents) >= query.limit or byte_count >= query.bytes_max:
+        if len(documents) >= query.limit or (page.byte_count >= query.bytes_max and page.is_full()):
             # Documents that are examined from here on do not count for the query.
             counters.documents_max = None
-            after = stamp_with_epoch(_row_position(row, query), reader.epoch) if may_have_more_rows(rows) else end
-            yield FoundPage(documents, after, run.plan, counters)
+            has_more = not (query.is_last_page and len(documents) >= query.limit) and may_have_more_rows(rows)
+            after = stamp_with_epoch(_row_position(row, query), reader.epoch) if has_more else end
+            yield FoundPage(page.finish(), after, run.plan, counters)
             return
-    yield FoundPage(documents, end, run.plan, counters)
+    yield FoundPage(page.finish(), end, run.plan, counters)
+
+
+class _PageBuilder:
+    """Projects the rows of a page. A projection that only selects fields is applied to several documents at a time."""
+
+    __slots__ = ("_context", "_is_batched", "_projected_count", "_query", "byte_count", "documents")
+
+    def __init__(self, query: FindQuery, context: EvaluationContext) -> None:
+        self._query = query
+        self._context = context
+        self._is_batched = query.projection is not None and query.projection.only_includes_fields
+        self.documents: list[bytes] = []
+        self._projected_count = 0
+        """If the projection is batched, the documents after these are still as they are stored."""
+        self.byte_count = 0
+        """The size of `documents`, which a pending projection can only reduce."""
+
+    def add(self, row: MatchedRow) -> bool:
+        """Add a row, and return whether a pause is due."""
+        body = row.body
+        if self._is_batched and body is not None and row.document is None and len(body) <= WIDE_DOCUMENT_BYTES:
+            self.documents.append(body)
+            self.byte_count += len(body)
+            if len(self.documents) - self._projected_count >= PROJECTED_BATCH_ROWS:
+                self.finish()
+            return False
+        self.finish().append(document := project_row(row, self._query, self._context))
+        self._projected_count += 1
+        self.byte_count += len(document)
+        return self._query.projection is not None and self._context.budget.start_next_document()
+
+    def is_full(self) -> bool:
+        self.finish()
+        return self.byte_count >= self._query.bytes_max
+
+    def finish(self) -> list[bytes]:
+        """Apply the pending projections, and return the documents."""
+        projection, documents = self._query.projection, self.documents
+        if self._is_batched and projection is not None and (stored := documents[self._projected_count :]):
+            documents[self._projected_count :] = projected = projection.apply_to_each(stored)
+            self.byte_count += sum(map(len, projected)) - sum(map(len, stored))
+            self._projected_count = len(documents)
+        return documents
 
 
 def _tail_position(query: FindQuery, reader: DocumentReader) -> CursorPosition | None:

@@ -118,7 +118,7 @@ def _iter_group_ends(
     ranges = plan.ranges
     while ranges:
         prefix = None
-        for row in run_plan(replace(plan, ranges=ranges), reader, predicate, counters, row_count=2):
+        for row in run_plan(plan.with_ranges(ranges), reader, predicate, counters, row_count=2):
             if row is not None and prefix is not None and row.position.first.startswith(prefix):
                 break
             prefix = prefix if row is None else leading_field_keys(row.position.first, field_count)
@@ -126,7 +126,7 @@ def _iter_group_ends(
         else:
             return
         if "$last" in ends.accumulators:
-            of_group = replace(backwards, ranges=ranges_with_prefix(ranges, prefix))
+            of_group = backwards.with_ranges(ranges_with_prefix(ranges, prefix))
             yield (yield from _first_row(run_plan(of_group, reader, predicate, counters, row_count=1)))
         ranges = ranges_after_prefix(ranges, prefix, reverse=plan.reverse)
         yield None

@@ -71,7 +71,8 @@ class PipelineHead:
 
     def with_condition(self, node: FilterNode) -> PipelineHead:
         """Return the head with an additional condition, which is tested first."""
-        return replace(self, filter=Filter(node if self.filter.is_match_all else And((node, self.filter.root))))
+        filter = Filter(node if self.filter.is_match_all else And((node, self.filter.root)))
+        return PipelineHead(filter, self.filter_count, self.sort, self.skip, self.limit, self.rest)
 
 
 def split_pipeline_head(stages: Sequence[Stage]) -> PipelineHead:
@@ -149,6 +150,7 @@ class PipelineHeadRun:
         context: EvaluationContext,
         *,
         explains: bool = False,
+        is_join: bool = False,
     ) -> None:
         """`selection` comes from the request before rewriting. Raises as `choose_plans` does."""
         self._head = head
@@ -167,7 +169,7 @@ class PipelineHeadRun:
         row_count = None if head.limit is None else min(head.skip + head.limit, INTEGER_MAX)
         paths = () if head.sort is None and needs_only_count(rest) else None
         self.wanted = PlanRequirements(
-            query.filter, head.sort, row_count, paths, query.hint, skip=head.skip, context=context
+            query.filter, head.sort, row_count, paths, query.hint, skip=head.skip, context=context, is_join=is_join
         )
         self.plans = self._choose_plans(explains=explains)
 

@@ -21,15 +21,16 @@ from raftdoc.limits import (
 )
 from raftdoc.query.aggregate import Pipeline, parse_pipeline
 from raftdoc.query.expressions.scope import SpecParseState
-from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.filters.filter import MATCH_ALL, Filter, parse_filter
+from raftdoc.query.filters.shapes import try_parse_by_shape
 from raftdoc.query.filters.text import TEXT_METADATA
 from raftdoc.query.metadata import GEO_METADATA
 from raftdoc.query.pipeline_specs import split_write_stage
 from raftdoc.query.plans.position_token import CursorPosition
 from raftdoc.query.projections.projection import METADATA_REMOVING_PROJECTION, Projection, parse_projection
 from raftdoc.query.reads.find import FindQuery
+from raftdoc.query.reads.parse_cache import OutputOptions, try_parse_output_options, try_parse_pipeline
 from raftdoc.query.reads.selection import Selection
-from raftdoc.query.reads.vector_pipeline_cache import parse_pipeline_cached
 from raftdoc.query.sort import SORT_BY_DISTANCE, Sort, exact_id_first_sort, parse_sort
 from raftdoc.query.values.collation import Collation, parse_collation
 
@@ -117,7 +118,9 @@ def check_known_fields(body: Body, known: tuple[str, ...]) -> None:
             raise unknown_field_error(name, known)
 
 
-def parse_find(body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: int = LIST_BYTES_MAX) -> ReadRequest[FindQuery]:
+def parse_find(
+    body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: int = LIST_BYTES_MAX, *, is_last_page: bool = False
+) -> ReadRequest[FindQuery]:
     """Parse a `C/query` request. `limit` is the default if the body has none; `bytes_max` is the page size.
 
     Raises:
@@ -125,29 +128,24 @@ def parse_find(body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: int = LIS
     """
     check_known_fields(body, FIND_FIELDS)
     cursor = _parse_cursor(body)
-    return ReadRequest(_parse_find_query(body, limit, bytes_max), _parse_max_time_ms(body), cursor, "find", body)
+    return ReadRequest(
+        _parse_find_query(body, limit, bytes_max, is_last_page), _parse_max_time_ms(body), cursor, "find", body
+    )
 
 
-def _parse_find_query(body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: int = LIST_BYTES_MAX) -> FindQuery:
+def _parse_find_query(
+    body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: int = LIST_BYTES_MAX, is_last_page: bool = False
+) -> FindQuery:
     collation = parse_body_collation(body)
     filter = _parse_filter_field(body, collation)
     if body.get("exact_filter") is not None:
         filter = filter.restrict_to(parse_filter(body["exact_filter"], "/exact_filter").validate_for_request())
-    selection, reading = _parse_selection(body, filter), SpecParseState(collation)
-    if filter.text is not None:
-        reading.metadata = TEXT_METADATA
-    elif filter.near_node is not None:
-        reading.metadata = GEO_METADATA
-    projection: Projection | None = None
-    if body.get("projection") is not None:
-        projection = parse_projection(body["projection"], "/projection", reading=reading)
-        projection.check_filter(selection.filter)
-    sort, is_tailing = _parse_sort_field(body, reading), _parse_flag(body, "tail")
-    if filter.near_node is not None and sort is None:
-        sort = SORT_BY_DISTANCE
-    if reading.metadata_read_count or sort is SORT_BY_DISTANCE:
-        filter = filter.with_score_output() if filter.near_node is None else filter.with_distance_output()
-        projection = METADATA_REMOVING_PROJECTION if projection is None else projection.without_metadata()
+    selection, output = _parse_selection(body, filter), None
+    if collation is None and filter.text is None and filter.spatial is None and not filter.uses_expressions:
+        output = try_parse_output_options(body.get("sort"), body.get("projection"))
+    if output is None:
+        filter, output = _parse_output_options(body, filter, collation)
+    (sort, projection), is_tailing = output, _parse_flag(body, "tail")
     if is_tailing and filter.text is not None:
         raise _build_query_error("the tail of a collection cannot be searched with $text", "/tail")
     if is_tailing and sort is not None and (not sort.is_natural or sort.fields[0].is_descending):
@@ -163,6 +161,7 @@ def _parse_find_query(body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: in
         documents_max=selection.documents_max,
         sort=sort,
         is_tailing=is_tailing,
+        is_last_page=is_last_page,
         projection=projection,
         limit=_parse_integer(body, "limit", 1, LIST_LIMIT_MAX) or limit,
         skip=_parse_integer(body, "skip", 0, SKIP_MAX) or 0,
@@ -170,9 +169,29 @@ def _parse_find_query(body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: in
     )
 
 
+def _parse_output_options(body: Body, filter: Filter, collation: Collation | None) -> tuple[Filter, OutputOptions]:
+    """Parse the sort and the projection. Also return the filter, changed to yield the metadata that they read."""
+    reading = SpecParseState(collation)
+    if filter.text is not None:
+        reading.metadata = TEXT_METADATA
+    elif filter.near_node is not None:
+        reading.metadata = GEO_METADATA
+    projection: Projection | None = None
+    if body.get("projection") is not None:
+        projection = parse_projection(body["projection"], "/projection", reading=reading)
+        projection.check_filter(filter)
+    sort = _parse_sort_field(body, reading)
+    if filter.near_node is not None and sort is None:
+        sort = SORT_BY_DISTANCE
+    if reading.metadata_read_count or sort is SORT_BY_DISTANCE:
+        filter = filter.with_score_output() if filter.near_node is None else filter.with_distance_output()
+        projection = METADATA_REMOVING_PROJECTION if projection is None else projection.without_metadata()
+    return filter, OutputOptions(sort, projection)
+
+
 def resume_query_after(query: FindQuery, after: CursorPosition, *, limit: int | None = None) -> FindQuery:
     """Return the query that continues after a position. If `limit` is None, the limit is unchanged."""
-    return replace(query, after=after, limit=query.limit if limit is None else limit)
+    return replace(query, after=after, limit=query.limit if limit is None else limit, is_last_page=False)
 
 
 def with_page_bytes(query: FindQuery, bytes_max: int) -> FindQuery:
@@ -218,9 +237,9 @@ def parse_aggregate(body: Body) -> ReadRequest[AggregateQuery]:
         raise _build_query_error("the member pipeline is missing", "/pipeline", TYPE_MISMATCH)
     has_options = len(body) > 1
     specs, collation = body["pipeline"], parse_body_collation(body) if has_options else None
-    shaped = parse_pipeline_cached(specs) if collation is None else None
+    shaped = try_parse_pipeline(specs) if collation is None else None
     pipeline, is_known_brief = shaped or (parse_pipeline(specs, "/pipeline", collation=collation), False)
-    filter = pipeline.filter or parse_filter({})
+    filter = pipeline.filter or MATCH_ALL
     selection, time_ms = (
         (_parse_selection(body, filter), _parse_max_time_ms(body)) if has_options else (Selection(filter=filter), None)
     )
@@ -292,6 +311,8 @@ def parse_body_collation(body: Body) -> Collation | None:
 
 def _parse_filter_field(body: Body, collation: Collation | None) -> Filter:
     spec = body.get("filter")
+    if collation is None and (known := MATCH_ALL if spec is None else try_parse_by_shape(spec)) is not None:
+        return known
     reading = None if collation is None else SpecParseState(collation)
     return parse_filter(
         {} if spec is None else spec, "/filter", reading=reading, may_search=True

@@ -152,6 +152,8 @@ def get_finder(collection: str | None, context: EvaluationContext) -> JoinFinder
 
 def _local_values(document: Document, path: Path) -> list[Value]:
     """Return the values to look up: the elements of arrays, or null if there is no value in the whole document."""
+    if len(path) == 1 and type(value := document.get(path[0])) is not list:
+        return [value]
     return elements_at(document, path) or [None]
 
 

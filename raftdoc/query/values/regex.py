@@ -118,6 +118,8 @@ class Pattern:
     """The literal prefix, if the pattern matches nothing but a prefix. There is no matcher in that case."""
     backtracker: BacktrackingPattern | None = field(default=None, compare=False, repr=False)
     """Set if RE2 rejects the pattern. The caller must then search with it instead of with the methods of this class."""
+    caseless: tuple[str, bool] | None = field(default=None, compare=False)
+    """If the pattern is only ASCII text whose case is ignored: that text in lower case, and whether it is anchored."""
 
     @property
     def re2_source(self) -> str | None:
@@ -134,6 +136,10 @@ class Pattern:
         """Return whether the pattern is found anywhere in the text."""
         if self.prefix is not None:
             return text.startswith(self.prefix)
+        if self.caseless is not None and text.isascii():
+            # A call of RE2 costs ten times as much.
+            needle, is_prefix = self.caseless
+            return text[: len(needle)].lower() == needle if is_prefix else needle in text.lower()
         data = text.encode()
         found = self._matcher.search(data)
         return found is not None and (self._may_begin_at_end(text) or found.start() < len(data))
@@ -216,6 +222,10 @@ def compile_pattern(
     matcher, finder = (
         (None, None) if prefix else _compile(source, options, pointer, mongo_code, finds_spans=finds_spans)
     )
+    is_prefix = source.startswith("^")
+    ignores_case = options in ("i", "iu", "ui") and source.isascii()
+    text = literal_prefix(source if is_prefix else f"^{source}", "") if ignores_case else None
+    caseless = None if text is None else (text.lower(), is_prefix)
     positions = position_count(source)
     many = max(0, positions - CACHED_POSITIONS_MAX)
     costs = (
@@ -223,7 +233,7 @@ def compile_pattern(
         positions + MATCH_COST_PER_POSITION * many,
         BASE_COST_PER_CHARACTER + CAPTURE_COST_PER_POSITION * many,
     )
-    return Pattern(source, options, matcher, finder, *costs, _may_scan_past_match(source), prefix)
+    return Pattern(source, options, matcher, finder, *costs, _may_scan_past_match(source), prefix, None, caseless)
 
 
 def compile_query_pattern(

@@ -6,7 +6,7 @@ and reads, then every Ready, then apply.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from typing import Any, Protocol
 
@@ -107,6 +107,9 @@ class ObservedStateMachine:
 
     def command_weight(self, command: bytes) -> int:
         return self.database.command_weight(command)
+
+    def find_uncached_for_entries(self, entries: Iterable[Entry]) -> None:
+        """Return None, because the whole state is in memory."""
 
     def speculate_entry(self, entry: Entry) -> None:
         self.database.speculate_entry(entry)

@@ -9,14 +9,14 @@ index. A document has two entries:
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from struct import Struct
 from typing import Final
 
 from raftdoc.statemachine.effort import INDEX_ENTRY_EFFORT
 from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, StagedWrites, digest_of, digest_of_all
-from raftdoc.storage.engine import EngineSnapshot
+from raftdoc.storage.engine import Engine, EngineSnapshot, UncachedKeys, find_uncached
 from raftdoc.storage.keyspace import prefix_stop
 
 ORDER_INDEX_ID: Final = 0
@@ -145,9 +145,10 @@ class OrderIndex:
 class OrderIndexReader:
     """See `query.reader.InsertionOrder`."""
 
-    __slots__ = ("_order", "_snapshot", "evicted_sequence_number", "is_capped", "last_sequence_number")
+    __slots__ = ("_engine", "_order", "_snapshot", "evicted_sequence_number", "is_capped", "last_sequence_number")
 
-    def __init__(self, order: OrderIndex, snapshot: EngineSnapshot) -> None:
+    def __init__(self, order: OrderIndex, engine: Engine, snapshot: EngineSnapshot) -> None:
+        self._engine = engine
         self._order = order
         self._snapshot = snapshot
         self.is_capped = order.is_capped
@@ -156,6 +157,11 @@ class OrderIndexReader:
 
     def sequence_number_of(self, id_key: bytes) -> int:
         return self._order.sequence_number_of(self._snapshot, id_key)
+
+    def find_uncached(self, id_keys: Iterable[bytes]) -> UncachedKeys | None:
+        if not self._engine.misses.should_probe():
+            return None
+        return find_uncached(self._engine, [self._order.prefix + b"i" + id_key for id_key in id_keys])
 
     def scan(self, after: int | None, *, reverse: bool) -> Iterator[tuple[int, bytes]]:
         order = self._order

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 
 from raftdoc.access.quotas import Quota
@@ -236,6 +236,9 @@ class CatalogMachine:
     def command_weight(self, command: bytes) -> int:
         """Return the size of the command. The catalog has no large records that would add to its cost."""
         return len(command)
+
+    def find_uncached_for_entries(self, entries: Iterable[Entry]) -> None:
+        """Return None, because the whole state is in memory."""
 
     def speculate_entry(self, entry: Entry) -> None:
         """Precompute the effect of the entry after applied_index, without changing any state.

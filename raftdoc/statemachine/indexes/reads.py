@@ -15,6 +15,8 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.plans.intervals import prefix_successor
+from raftdoc.query.plans.key_fields import leading_field_keys
 from raftdoc.query.reader import IndexEntry
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.indexes.estimate import estimate_entry_count
@@ -72,21 +74,53 @@ class IndexView:
 
         `after` is the (value key, id key) of an entry. The scan resumes just past it, in the scan's direction.
         """
+        first, end = self._key_range(start, stop) if after is None else self._range_after(start, stop, after, reverse)
+        return (parse_entry(self._index, key, value) for key, value in reader.scan(first, end, reverse=reverse))
+
+    def read(
+        self,
+        snapshot: EngineSnapshot,
+        bounds: tuple[bytes, bytes | None],
+        count: int,
+        after: tuple[bytes, bytes] | None,
+        reverse: bool,
+    ) -> list[IndexEntry]:
+        """Return the first `count` entries of `scan`."""
+        first, end = self._key_range(*bounds) if after is None else self._range_after(*bounds, after, reverse)
+        return self._parse_entries(snapshot.read(first, end, count, reverse=reverse))
+
+    def read_first_entries(
+        self, snapshot: EngineSnapshot, bounds: tuple[bytes, bytes | None], field_count: int, count: int
+    ) -> list[IndexEntry]:
+        """Return the first entry of each combination of values in the leading fields, at most `count`."""
+        offset = len(self._index.prefix)
+        pairs = snapshot.skip_scan(
+            *self._key_range(*bounds), count, lambda key: prefix_successor(leading_field_keys(key, field_count, offset))
+        )
+        return self._parse_entries(pairs)
+
+    def _parse_entries(self, pairs: list[tuple[bytes, bytes]]) -> list[IndexEntry]:
         index = self._index
-        first, end = self._key_range(start, stop)
-        if after is not None:
-            place = index.encode_entry(*after, b"")[0]
-            first, end = (first, min(place, end)) if reverse else (max(place + b"\x00", first), end)
-        pairs = reader.scan(first, end, reverse=reverse)
-        if index.definition.unique:
-            return (parse_entry(index, key, value) for key, value in pairs)
         # An inlined version of `parse_entry`, for speed: a query may read every entry in a range.
         length, new = len(index.prefix), tuple.__new__
-        return (
+        if index.definition.unique:
+            return [
+                new(IndexEntry, (key[length:], value[2:split], value[split:]))
+                for key, value in pairs
+                for split in [2 + (value[0] << 8 | value[1])]
+            ]
+        return [
             new(IndexEntry, (key[length:split], key[split:], value[2:]))
             for key, value in pairs
             for split in [-((len(key) - length - (value[0] << 8 | value[1])) & LENGTH_MASK)]
-        )
+        ]
+
+    def _range_after(
+        self, start: bytes, stop: bytes | None, after: tuple[bytes, bytes], reverse: bool
+    ) -> tuple[bytes, bytes]:
+        first, end = self._key_range(start, stop)
+        place = self._index.encode_entry(*after, b"")[0]
+        return (first, min(place, end)) if reverse else (max(place + b"\x00", first), end)
 
     def estimate_count(self, engine: Engine, start: bytes = b"", stop: bytes | None = None) -> int:
         """Return the number of entries with start <= value key < stop. Small numbers are exact, others estimated."""
@@ -128,13 +162,3 @@ def scale_step_documents(collection: Collection | None, ref: IndexRef, documents
         if index.definition.id == ref.index_id and index.entry_count > index.documents_done > 0:
             return max(1, documents_max * index.documents_done // index.entry_count)
     return documents_max
-
-
-def find_step_end(engine: Engine, prefix: bytes, start: bytes, documents_max: int, bytes_max: int) -> bytes | None:
-    """Return the exclusive end id key of the next build step, or None if the step covers all the rest."""
-    byte_count = 0
-    for position, (key, value) in enumerate(engine.scan(prefix + start, prefix_stop(prefix))):
-        if position and (position >= documents_max or byte_count + len(value) > bytes_max):
-            return key[len(prefix) :]
-        byte_count += len(value)
-    return None

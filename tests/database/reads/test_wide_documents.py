@@ -95,4 +95,4 @@ async def test_partial_decoding_changes_no_result_and_no_stored_byte(documents: 
 
 def test_copy_of_a_filter_for_a_cached_pipeline_matches_a_wide_document() -> None:
     original = parse_filter({"n": 1})
-    assert original.with_vector_search(original.root).matches_json(orjson.dumps({"n": 1, "long": LONG_VALUES[0]}))
+    assert original.with_values(original.root).matches_json(orjson.dumps({"n": 1, "long": LONG_VALUES[0]}))

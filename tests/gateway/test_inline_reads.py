@@ -1,0 +1,52 @@
+"""A short query that starts without a task returns the same batches as the general path, wherever its slices end."""
+
+from __future__ import annotations
+
+from itertools import product
+from typing import Any
+
+import pytest
+
+from raftdoc.database.reads import queries
+from raftdoc.gateway.commands import batches, reads
+
+SORTS = [{}, {"_id": -1}, {"n": 1}, {"unindexed": 1}]
+SIZES = [{}, {"limit": 4}, {"limit": 9, "batchSize": 4}, {"batchSize": 0}, {"batchSize": 4, "singleBatch": True}]
+
+
+async def read_batches(database: Any, command: dict[str, Any]) -> list[Any]:
+    """Return the batches of a command. Later batches are asked to be smaller than the first."""
+    async with database.client.start_session() as session:
+        cursor = (await database.command(command, session=session))["cursor"]
+        found = [cursor["firstBatch"]]
+        while cursor["id"]:
+            more = {"getMore": cursor["id"], "collection": "orders", "batchSize": 2}
+            cursor = (await database.command(more, session=session))["cursor"]
+            found.append(cursor["nextBatch"])
+        return found
+
+
+@pytest.mark.parametrize(
+    ("slice_ns", "batch_bytes"), [(10**12, reads.BATCH_BYTES), (0, 100)], ids=["one slice", "short slices and pages"]
+)
+async def test_the_fast_path_returns_the_batches_of_the_general_path(
+    orders: Any, monkeypatch: pytest.MonkeyPatch, slice_ns: int, batch_bytes: int
+) -> None:
+    monkeypatch.setattr(queries, "SLICE_NS", slice_ns)
+    for module in reads, batches:
+        monkeypatch.setattr(module, "BATCH_BYTES", batch_bytes)
+    await orders.create_index("n")
+    await orders.insert_many([{"_id": n, "n": n % 5, "unindexed": -n} for n in range(20)])
+    match = {"n": {"$gte": 2}}
+    commands = [
+        {"find": "orders", "filter": match, "sort": sort, "projection": projection, **size}
+        for sort, size, projection in product(SORTS, SIZES, [{}, {"n": 1}])
+    ]
+    commands += [
+        {"aggregate": "orders", "pipeline": [{"$match": match}, {"$sort": {"n": -1}}], "cursor": cursor}
+        for cursor in [{}, {"batchSize": 0}, {"batchSize": 11}, {"batchSize": 12}]
+    ]
+    fast = [await read_batches(orders.database, command) for command in commands]
+    monkeypatch.setattr(reads, "_can_start_inline", lambda _command: False)
+    for command, found in zip(commands, fast, strict=True):
+        assert found == await read_batches(orders.database, command), command
