@@ -26,8 +26,15 @@ PEER_PORTS_BELOW: Final = 1000
 class Raftdoc:
     """The nodes of `raftdoc dev`, from a checkout of the repository."""
 
-    def __init__(self, machine: Machine, checkout: Path = ROOT, *, with_gateway: bool = False) -> None:
-        environment = os.environ | {"PYTHONPATH": str(checkout)}
+    def __init__(
+        self,
+        machine: Machine,
+        checkout: Path = ROOT,
+        *,
+        with_gateway: bool = False,
+        variables: dict[str, str] | None = None,
+    ) -> None:
+        environment = os.environ | {"PYTHONPATH": str(checkout)} | (variables or {})
         self._options: dict[str, Any] = {"cwd": checkout, "env": environment}
         port = PEER_PORTS_BELOW + machine.port([*NODES, *(PEER_PORTS_BELOW + node for node in NODES)])
         flags = ["--port", port, "--data", machine.folder()]
@@ -66,13 +73,31 @@ class SingleNodeRaftdoc:
 class MongoDB:
     """A replica set. Its URI requests the write durability of raftdoc, and the default read concern."""
 
-    def __init__(self, machine: Machine, mongod: str, node_count: int = len(NODES)) -> None:
+    def __init__(
+        self,
+        machine: Machine,
+        mongod: str,
+        node_count: int = len(NODES),
+        cache_mib: int = 1024,
+        variables: dict[str, str] | None = None,
+    ) -> None:
         import pymongo
 
         ports = [machine.port() for _ in range(node_count)]
-        flags = ["--bind_ip", LOOPBACK, "--nounixsocket", "--replSet", "rs", "--wiredTigerCacheSizeGB", 1]
+        flags = [
+            "--bind_ip",
+            LOOPBACK,
+            "--nounixsocket",
+            "--replSet",
+            "rs",
+            "--wiredTigerCacheSizeGB",
+            cache_mib / 1024,
+        ]
+        environment = os.environ | (variables or {})
         self.process_ids = [
-            machine.start([mongod, *flags, "--port", port, "--dbpath", machine.folder()], signal.SIGKILL)
+            machine.start(
+                [mongod, *flags, "--port", port, "--dbpath", machine.folder()], signal.SIGKILL, env=environment
+            )
             for port in ports
         ]
         machine.wait_until("MongoDB listens", lambda: all(map(is_listening, ports)))

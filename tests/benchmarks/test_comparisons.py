@@ -78,6 +78,21 @@ def test_two_checkouts_are_compared(tmp_path: Path) -> None:
     }
 
 
+@pytest.mark.long
+@pytest.mark.processes
+def test_both_systems_are_compared_on_a_slow_disk(tmp_path: Path) -> None:
+    skip_unless_installed("mongod", "cc")
+    rows = run_and_load_results("compare_cold", 31600, tmp_path, "--seconds", 0.05, "--rounds", 1)
+    assert [min(row["rate"].values()) > 0 for row in rows.values()] == [True] * 8
+
+
+@pytest.mark.extended
+@pytest.mark.processes
+def test_three_nodes_are_measured_on_a_slow_disk(tmp_path: Path) -> None:
+    skip_unless_installed("cc")
+    assert len(run_and_load_results("measure_slow_disk", 31700, tmp_path)) == 6
+
+
 @pytest.mark.extended
 @pytest.mark.processes
 def test_growth_benchmark_runs_every_step_and_reports_the_peak_memory(tmp_path: Path) -> None:
