@@ -70,7 +70,8 @@ WRITE_BUFFER_BYTES: Final = 48 * MIB
 """Larger than what is applied between two of the node's flushes, so that RocksDB starts no flush of its own."""
 WRITE_BUFFERS_MAX: Final = 2
 DELETE_BATCH_KEYS: Final = 1000
-BLOCK_BYTES: Final = 4 * KIB
+BLOCK_BYTES: Final = 16 * KIB
+"""A disk reads this about as fast as 4 KiB. A cold cache then fills with a quarter of the reads."""
 READAHEAD_BYTES: Final = 256 * KIB
 SHORT_READAHEAD_BYTES: Final = 64 * KIB
 """For scans of unknown length. A disk reads this much about as fast as one block."""
