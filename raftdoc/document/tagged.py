@@ -248,13 +248,26 @@ def try_parse_utc_dates_ms(values: list[Any]) -> list[int] | None:
 
     Return None unless all are valid dates in `UTC_TIME_PATTERN` form.
     """
+    texts = _try_extract_utc_times(values)
+    return None if texts is None else try_parse_utc_times_ms(texts)
+
+
+def try_parse_utc_datetimes(values: list[Any]) -> list[datetime] | None:
+    """Like `try_parse_utc_dates_ms`, but return `datetime` objects."""
+    texts = _try_extract_utc_times(values)
+    try:
+        return None if texts is None else [*map(_parse_iso_datetime, texts)]
+    except ValueError:
+        return None
+
+
+def _try_extract_utc_times(values: list[Any]) -> list[str] | None:
     try:
         texts = [value[DATE_TAG] for value in values]
-        if sum(map(len, values)) > len(values) or not _UTC_TIME_LIST_PATTERN.fullmatch(" ".join(texts) + " "):
-            return None
+        is_valid = sum(map(len, values)) == len(values) and _UTC_TIME_LIST_PATTERN.fullmatch(" ".join(texts) + " ")
     except (KeyError, TypeError):
         return None
-    return try_parse_utc_times_ms(texts)
+    return texts if is_valid else None
 
 
 def try_parse_utc_times_ms(texts: list[str]) -> list[int] | None:

@@ -14,7 +14,7 @@ from raftdoc.document import encode_json
 from raftdoc.errors import InvalidDocument
 from raftdoc.gateway.codec.cache import ENTRY_OVERHEAD_BYTES, BsonCache
 from raftdoc.gateway.codec.converter import CACHE_LOOKUP_DOCUMENTS_MAX, BsonBatchConverter
-from raftdoc.gateway.codec.encoding import CHUNK_BYTES, build_document_array, encode_documents
+from raftdoc.gateway.codec.encoding import CHUNK_BYTES, COLUMN_DOCUMENTS_MIN, build_document_array, encode_documents
 from raftdoc.gateway.codec.values import decode_to_bson_values
 from raftdoc.gateway.protocol.framing import WireMessage, encode_fields, encode_response
 from raftdoc.node.parser import InputParser
@@ -35,6 +35,16 @@ values = st.recursive(
     max_leaves=6,
 )
 documents = st.dictionaries(names.filter(lambda name: name != "$date"), values, max_size=4)
+object_ids = st.binary(min_size=12, max_size=12).map(lambda id: {"$oid": id.hex()})
+dates = st.fixed_dictionaries({"$date": times})
+alike_documents = st.lists(
+    st.fixed_dictionaries(
+        {"_id": object_ids, "by": st.fixed_dictionaries({"id": object_ids, "at": dates}), "rest": values},
+        optional={"at": dates | object_ids},
+    ),
+    min_size=COLUMN_DOCUMENTS_MIN,
+    max_size=COLUMN_DOCUMENTS_MIN,
+)
 
 
 def encode_cursor_response(batch: Any, name: str = "firstBatch") -> bytes:
@@ -52,7 +62,9 @@ def test_fields_next_to_a_batch_keep_their_order(in_cursor: dict[str, int], besi
     assert made[21:] == bson.encode(body([{"x": 1}]) | {"last": 3})
 
 
-@given(st.lists(documents, max_size=3), st.sampled_from(["firstBatch", "nextBatch"]))
+@example([{"a": {"$date": "2025-01-31T00:00:00.001Z"}, "b": [{"$oid": "a1" * 12}]}] * COLUMN_DOCUMENTS_MIN, "nextBatch")
+@example([{"a": {"$date": f"2025-02-{day}T00:00:00Z"}} for day in range(26, 30)], "nextBatch")
+@given(st.lists(documents, max_size=3) | alike_documents, st.sampled_from(["firstBatch", "nextBatch"]))
 @example(
     [{"a": 1, "_id": {"$date": "0001-01-01T00:00:00.001Z"}, "b": [{"$date": "1969-12-31T23:59:59.999Z"}]}], "nextBatch"
 )

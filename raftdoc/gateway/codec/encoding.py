@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import accumulate
@@ -20,7 +20,7 @@ from bson.errors import BSONError
 from bson.objectid import ObjectId
 
 from raftdoc.document.pieces import decode_json
-from raftdoc.document.tagged import UTC_TIME_PATTERN, object_id_of
+from raftdoc.document.tagged import UTC_TIME_PATTERN, object_id_of, try_parse_object_ids, try_parse_utc_datetimes
 from raftdoc.errors import InvalidDocument
 from raftdoc.gateway.codec.values import BSON_CONVERTERS_BY_TAG, ESCAPED_NUL, decode_to_bson_values
 from raftdoc.limits import KIB
@@ -28,6 +28,8 @@ from raftdoc.primitives.type_tags import DATE_TAG, OBJECT_ID_TAG
 
 CHUNK_BYTES: Final = 32 * KIB
 """The bytes of documents per library call. Such a call holds the GIL for about 0.3 ms."""
+COLUMN_DOCUMENTS_MIN: Final = 4
+"""From this many documents on, converting a field of all of them together is faster."""
 
 _TAG_PREFIX: Final = b'{"$'
 _INT32: Final = struct.Struct("<i")
@@ -102,14 +104,42 @@ def _encode_chunk(texts: Sequence[bytes]) -> list[bytes]:
                 # This raises InvalidDocument if the NUL is in a field name.
                 decode_to_bson_values(text)
     if ord("$") in joined:
+        replaced_count = _replace_tagged_columns(documents) if len(texts) >= COLUMN_DOCUMENTS_MIN else 0
         for document, text in zip(documents, texts, strict=True):
-            if count := text.count(_TAG_PREFIX, 1):
+            if count := text.count(_TAG_PREFIX, 1) - replaced_count:
                 _replace_tagged(document, count)
     try:
         # Wrap the documents, because `bson.encode` moves a top-level `_id` to the front.
         return _split_array_elements(bson.encode({"": documents}), len(texts))
     except (BSONError, OverflowError) as error:
         raise InvalidDocument(f"a document cannot be written as BSON: {str(error)[:200]}") from None
+
+
+def _replace_tagged_columns(documents: list[dict[str, Any]]) -> int:
+    """Fast path of `_replace_tagged` for the fields that hold an ObjectId, or a date, in all the documents.
+
+    Return how many values it has replaced in each document.
+    """
+    count, tables = 0, [documents]
+    for objects in tables:
+        for name, first in objects[0].items():
+            if type(first) is not dict:
+                continue
+            column: list[Any] = [each.get(name) for each in objects]
+            converted: Iterable[object]
+            if OBJECT_ID_TAG in first and (ids := try_parse_object_ids(column)):
+                converted = map(ObjectId, ids)
+            elif DATE_TAG in first and (dates := try_parse_utc_datetimes(column)):
+                converted = dates
+            else:
+                # An object with several fields is not a tagged scalar.
+                if {*map(type, column)} == {dict} and min(map(len, column)) > 1:
+                    tables.append(column)
+                continue
+            for each, value in zip(objects, converted, strict=True):
+                each[name] = value
+            count += 1
+    return count
 
 
 def _replace_tagged(document: dict[str, Any], count_max: int) -> None:

@@ -94,6 +94,8 @@ OPTIONS_NEEDING_PLAN: Final = (
 INDEX_BOUND_OPTIONS: Final = frozenset({"min", "max"})
 OPTIONS_NEEDING_LOOKUP: Final = frozenset({"hint", "collation"}) | INDEX_BOUND_OPTIONS | TAILABLE_OPTIONS
 """The options that depend on the collection or on the cluster version, so that only the general path handles them."""
+INLINE_SCALARS_MAX: Final = 1000
+"""Converting this many strings or numbers to BSON takes less time than the hand-over to a thread."""
 COUNT_GROUP_STAGE: Final = {"_id": 1, "n": {"$sum": 1}}
 """The `$group` stage that drivers use to count documents."""
 
@@ -655,11 +657,13 @@ class ReadCommands:
         values = (await self._run_count_or_distinct(command, collection, request, answers.make_distinct_work)).get(
             "values", []
         )
+        is_brief = can_run_inline(values) or _are_few_plain_scalars(values)
         convert = partial(encode_values, values)
-        return {
-            "values": convert() if can_run_inline(values) else await self._parser.run_without_rejecting(convert),
-            "ok": 1.0,
-        }
+        return {"values": convert() if is_brief else await self._parser.run_without_rejecting(convert), "ok": 1.0}
+
+
+def _are_few_plain_scalars(values: list[Any]) -> bool:
+    return len(values) <= INLINE_SCALARS_MAX and {dict, list}.isdisjoint(map(type, values))
 
 
 def _can_start_inline(command: MongoCommand) -> bool:
