@@ -32,7 +32,9 @@ class KeyScale:
         return place
 
     def key_at(self, position: int) -> bytes:
-        """Return the key at a position."""
+        """Return the key at a position between those of two keys."""
+        if self._digits is ALL_BYTES:
+            return self._prefix + position.to_bytes(KEY_DIGIT_COUNT, "big")
         found = bytearray()
         for _ in range(KEY_DIGIT_COUNT):
             position, digit = divmod(position, len(self._digits))

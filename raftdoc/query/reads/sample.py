@@ -25,9 +25,9 @@ FULL_READ_THRESHOLD_DIVISOR: Final = 4
 """A sample of more than 1/FULL_READ_THRESHOLD_DIVISOR of the collection is taken by reading all documents."""
 KEYS_PER_DRAW: Final = 512
 """Scanning this many ids takes as long as estimating two halves."""
-CELL_KEYS_MEAN: Final = 12
-CELL_KEYS_MAX: Final = 32
-"""Random ids exceed this in one of two million cells. If a cell does, the ids are not evenly spread."""
+CELL_KEYS_MEAN: Final = 24
+CELL_KEYS_MAX: Final = 50
+"""Random ids exceed this in one of a million cells. If a cell does, the ids are not evenly spread."""
 CELLS_PER_CHECK: Final = 12
 CELL_FILL_MIN: Final = 0.7
 """If the cells that were read have a smaller share of the expected ids, the others are in dense spots."""
@@ -106,7 +106,8 @@ def _draw_from_cells(
     """Return `count` different ids by rejection sampling, or None if the ids turn out not to be evenly spread."""
     drawn: dict[bytes, None] = {}
     cell_count = key_count = 0
-    while len(drawn) < count or cell_count % CELLS_PER_CHECK:
+    is_done = False
+    while not is_done:
         number, slot = divmod(context.next_random_bits() % (cells.count * CELL_KEYS_MAX), CELL_KEYS_MAX)
         keys = reader.read_keys(None, *cells.range_of(number), CELL_KEYS_MAX + 1)
         counters.keys_examined += len(keys)
@@ -115,7 +116,8 @@ def _draw_from_cells(
         if slot < len(keys) and len(drawn) < count:
             drawn[keys[slot]] = None
         cell_count, key_count = cell_count + 1, key_count + len(keys)
-        if not cell_count % CELLS_PER_CHECK:
+        is_done = len(drawn) == count and cell_count >= CELLS_PER_CHECK
+        if is_done or not cell_count % CELLS_PER_CHECK:
             # The second test ends the draws if the range has fewer ids than its estimate, and too few for them.
             if key_count < CELL_FILL_MIN * CELL_KEYS_MEAN * cell_count or cell_count > CELL_KEYS_MAX * (count + 1):
                 return None
