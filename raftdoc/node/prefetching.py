@@ -17,6 +17,7 @@ from threading import Thread
 from typing import Final
 
 from raftdoc.errors import Fatal
+from raftdoc.platform.current import system
 from raftdoc.storage.engine import Engine, UncachedKeys
 from raftdoc.telemetry.metrics import Counter
 
@@ -104,6 +105,8 @@ class Prefetcher:
         self._jobs.put(job)
 
     def _run_jobs(self) -> None:
+        # A thread wakes up after each read, and would take the CPU from a busy event loop each time.
+        system.disable_wakeup_preemption()
         for job in iter(self._jobs.get, None):
             try:
                 if not (self._is_closed or all(each.future.done() for each in job.prefetches)):

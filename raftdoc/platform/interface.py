@@ -263,6 +263,9 @@ class OperatingSystem(ABC):
     def lower_priority(self, pid: int) -> None:
         """Let a process yield the CPU to this one. Do nothing if it has already exited."""
 
+    def disable_wakeup_preemption(self) -> None:  # noqa: B027
+        """Keep the calling thread from interrupting others whenever it wakes up, on systems that can do that."""
+
     def exit_with_parent(self) -> None:  # noqa: B027
         """Have this process killed when its parent exits, on systems that can do that."""
 

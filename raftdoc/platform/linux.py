@@ -184,6 +184,11 @@ class Linux(Posix):
 
     # Processes ------------------------------------------------------------------------------------
 
+    def disable_wakeup_preemption(self) -> None:
+        # This is only a hint to the scheduler, and some sandboxes forbid the call.
+        with suppress(OSError):
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
     def exit_with_parent(self) -> None:
         self._libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 

@@ -79,8 +79,7 @@ def estimate_weight(state: DatabaseState, command: bytes) -> int:
     collection, id_key = state.collections.get(write.collection), write.step[1] if op == Op.MODIFY else write.id_key
     if collection is None:
         return size
-    can_defer = state.progress.feature_level >= Feature.ENTRY_BUDGETS
-    if can_defer and state.engine.misses.find_uncached([collection.prefix + id_key]):
+    if state.engine.misses.is_disk_slow and state.progress.feature_level >= Feature.ENTRY_BUDGETS:
         # Don't wait for the disk. If the document is larger, apply defers the writes that do not fit into the entry.
         return size + collection.mean_document_bytes
     return size + len(state.engine.get(collection.prefix + id_key) or b"")

@@ -47,8 +47,6 @@ _BODY_OFFSET: Final = DOCUMENT_HEADER.size
 _LOOKUPS_BEFORE_RESCAN: Final = 64
 """After this many point lookups, `iter_versions` tries a scan again."""
 DOCUMENTS_PER_YIELD: Final = 64
-FIRST_FETCH_DOCUMENTS: Final = 2
-FETCH_GROWTH_FACTOR: Final = 8
 FETCHED_DOCUMENTS_MAX: Final = 16
 FETCHED_BYTES_MAX: Final = 128 * KIB
 """The limits of one batch of `get_first`. A larger batch is no faster for each document."""
@@ -204,10 +202,10 @@ class CollectionReader:
     """See `query.reader.DocumentReader`."""
 
     __slots__ = (
-        "_batch_size",
         "_collection",
         "_engine",
         "_estimates",
+        "_fetched_mean_bytes",
         "_snapshot",
         "_usable",
         "indexes",
@@ -227,7 +225,7 @@ class CollectionReader:
         self._snapshot = snapshot
         self._collection = collection
         self._estimates = estimates
-        self._batch_size = FIRST_FETCH_DOCUMENTS
+        self._fetched_mean_bytes = 0
         self.row_filter = row_filter
         self.insertion_order = (
             None if collection.order is None else OrderIndexReader(collection.order, engine, snapshot)
@@ -308,14 +306,15 @@ class CollectionReader:
         return None if value is None else value[_BODY_OFFSET:]
 
     def get_first(self, id_keys: Sequence[bytes]) -> list[bytes | None]:
-        prefix = self._collection.prefix
-        values = self._snapshot.get_many([prefix + id_key for id_key in id_keys[: self._batch_size]])
-        bodies = [value and value[_BODY_OFFSET:] for value in values]
-        # Sizes are known only after the read, so the batch grows while these documents and the mean are small.
-        if byte_count := sum(map(len, filter(None, bodies))):
-            fitting = 1 + FETCHED_BYTES_MAX // max(byte_count // len(bodies), self._collection.mean_document_bytes)
-            self._batch_size = min(FETCH_GROWTH_FACTOR * self._batch_size, FETCHED_DOCUMENTS_MAX, fitting)
-        return bodies
+        # Sizes are known only after the read, so go by the collection's mean and by the last batch.
+        mean_bytes, prefix = (
+            max(self._collection.mean_document_bytes, self._fetched_mean_bytes),
+            self._collection.prefix,
+        )
+        count = min(FETCHED_DOCUMENTS_MAX, 1 + FETCHED_BYTES_MAX // mean_bytes)
+        values = self._snapshot.get_many([prefix + id_key for id_key in id_keys[:count]])
+        self._fetched_mean_bytes = sum(map(len, filter(None, values))) // len(values)
+        return [value and value[_BODY_OFFSET:] for value in values]
 
     def find_uncached(self, id_keys: Iterable[bytes]) -> UncachedKeys | None:
         return find_uncached_documents(self._engine, self._collection, id_keys)

@@ -10,6 +10,7 @@ from typing import Any
 import orjson
 import pytest
 
+from raftdoc.database.updates.long_changes import UNREAD_BYTES_MAX
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.document import id_key
 from raftdoc.limits import MIB
@@ -117,6 +118,27 @@ async def test_updates_wait_for_their_documents_in_threads(filters: list[Any]) -
         assert all(each.loop_wait_count <= LOOP_WAITS_MAX < each.thread_wait_count for each in engines)
 
 
+@pytest.mark.parametrize("text_bytes", [1, UNREAD_BYTES_MAX])
+async def test_an_update_waits_for_its_document_before_the_proposal_only_if_it_may_be_expensive(
+    text_bytes: int,
+) -> None:
+    async with cold_cluster(1) as (world, leader, _):
+        await asyncio.gather(*[maybe_await(leader.get_document(world.request(), "shop", "c", n)) for n in range(5)])
+        replica, held = world.processes["n1"].directory.database_replica("shop"), hold_next_prefetch(world)
+        executors, spec = (
+            world.node("n1").executors,
+            UpdateSpec(filter={"_id": 7}, update={"$set": {"t": "x" * text_bytes}}),
+        )
+        hold, update = (
+            executors.prefetch,
+            asyncio.ensure_future(leader.change_documents(world.request(), "shop", "c", spec)),
+        )
+        await world.wait_until("the prefetch starts", lambda: executors.prefetch is not hold)
+        assert bool(replica.prefetching) == (text_bytes == 1)
+        held.set_result(None)
+        assert (await update).modified == 1
+
+
 async def test_a_read_sees_a_write_that_completes_during_its_prefetch() -> None:
     async with cold_cluster(1) as (world, leader, _):
         await asyncio.gather(*[maybe_await(leader.get_document(world.request(), "shop", "c", n)) for n in range(5)])
@@ -170,7 +192,7 @@ def test_a_batch_of_documents_stays_small_if_the_collection_has_large_ones() -> 
     database.insert("c", [{"_id": n, "text": "x" * (0 if n < 20 else MIB)} for n in range(24)])
     with closing(database.machine.open_reader()) as reader:
         documents, keys = reader.collection("c"), [*map(id_key, range(24))]
-        assert [len(documents.get_first(keys[start:])) for start in (0, 2, 20)] == [2, 1, 1]
+        assert [len(documents.get_first(keys[start:])) for start in (0, 2, 20)] == [1, 1, 1]
 
 
 async def test_the_prefetches_of_a_busy_event_loop_share_jobs() -> None:

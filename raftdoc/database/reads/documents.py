@@ -174,17 +174,25 @@ class DocumentReads:
     async def _get_after_prefetch(
         self, uncached: UncachedKeys, request: Request, database: str, collection: str, id: DocumentId
     ) -> StoredDocument | None:
-        await self._node.executors.prefetch(uncached)
+        await self.prefetch(uncached)
         # Safety: start again, because the lease and the state may have changed during the wait.
         return await maybe_await(self.get(request, database, collection, id, may_prefetch=False))
 
-    def prefetch_documents(
+    def find_uncached_documents(
         self, request: Request, database: str, collection: str, id_keys: Iterable[bytes]
-    ) -> Awaitable[object] | None:
-        """Start loading documents of the local replica that are on a slow disk. Return None if there are none."""
+    ) -> UncachedKeys | None:
+        """Return the keys to `prefetch` before these documents of the local replica are read, or None."""
         replica = self._get_local_replica(request, database)
-        uncached = None if replica is None else database_machine(replica).find_uncached_documents(collection, id_keys)
-        return None if uncached is None else self._node.executors.prefetch(uncached)
+        return None if replica is None else database_machine(replica).find_uncached_documents(collection, id_keys)
+
+    def prefetch(self, uncached: UncachedKeys) -> Awaitable[object]:
+        return self._node.executors.prefetch(uncached)
+
+    def get_mean_document_bytes(self, request: Request, database: str, collection: str) -> int:
+        """The collection must exist in the local replica."""
+        replica = self._get_local_replica(request, database)
+        assert replica is not None
+        return database_machine(replica).get_mean_document_bytes(collection)
 
     def get_by_unique(
         self, request: Request, database: str, collection: str, filter: Mapping[str, JsonValue], uses: IndexUsageTracker
@@ -236,7 +244,7 @@ class DocumentReads:
         """Fast path of `get_later` for a local follower. It skips the search for a replica."""
         key = id_key(id)
         if uncached := database_machine(replica).find_uncached_documents(collection, (key,)):
-            await self._node.executors.prefetch(uncached)
+            await self.prefetch(uncached)
         try:
             replica = await self._router.read_barrier_for(request, replica.group)
             self._directory.check_not_renamed(replica.group, database)
@@ -254,8 +262,8 @@ class DocumentReads:
     async def get_here(self, request: Request, database: str, collection: str, id: DocumentId) -> StoredDocument | None:
         """Return the document, or None, from the local replica after a read barrier."""
         key = id_key(id)
-        if (prefetch := self.prefetch_documents(request, database, collection, (key,))) is not None:
-            await prefetch
+        if uncached := self.find_uncached_documents(request, database, collection, (key,)):
+            await self.prefetch(uncached)
         # Wait only for the open transactions that change this document.
         replica = await self.read_barrier(request, database, lambda left: left.find_pending_writer(collection, key))
         document = database_machine(replica).get(collection, key)

@@ -59,10 +59,12 @@ Ts = TypeVarTuple("Ts")
 T = TypeVar("T")
 
 SLICE_NS: Final = SCAN_SLICE_MS * NS_PER_MS
-LONE_FIRST_SLICE_FACTOR: Final = 3
+LONE_FIRST_SLICE_FACTOR: Final = 5
 """A first slice is this much longer if no other query is waiting. That is enough for a page of a hundred documents,
 which then needs no task.
 """
+ITERATION_OVERRUN_NS_MAX: Final = 20 * NS_PER_MS
+"""How much the longer first slices may add to one event loop iteration, in which hundreds of queries can arrive."""
 THREAD_SLICE_NS: Final = 20 * NS_PER_MS
 """The length of a slice in a thread. It can be longer, because only other queries wait for it."""
 HEAVY_THREAD_SLICE_NS: Final = 4 * NS_PER_MS
@@ -96,6 +98,8 @@ class QueryRunner:
         self._now_ns = node.clock.now_ns
         self._wall_ms = node.time_ms
         self._turns = asyncio.Lock()
+        self._overrun_ns = 0
+        """The time by which the first slices of this event loop iteration have exceeded a slice."""
         self._beside = node.executors
         self._plan_cache: PlanCache = {}
         self._fail = node.fail
@@ -182,7 +186,8 @@ class QueryRunner:
             raise
         finally:
             reader.close()
-            if context.held:
+            # Freeing takes less time than building did, so a short query's data needs no thread.
+            if context.held and not _is_in_first_slice(context.budget):
                 self._free_in_background(context.held)
             if spill.files:
                 self.close_files(spill.files)
@@ -366,8 +371,7 @@ class QueryRunner:
         try:
             backlog = current_backlog()
             starts_inline = budget.on_loop and (backlog is None or backlog.credit_ns > 0)
-            slice_ns = SLICE_NS if backlog is not None or self._turns.locked() else LONE_FIRST_SLICE_FACTOR * SLICE_NS
-            answer = self._run_slice(steps, budget, deadline_ns, slice_ns, is_first=True) if starts_inline else None
+            answer = self._run_first_slice(steps, budget, deadline_ns, backlog is None) if starts_inline else None
             if answer is None and is_fast_path:
                 await asyncio.sleep(0)
             return (
@@ -376,6 +380,21 @@ class QueryRunner:
         finally:
             if group is not None:
                 self._reads.record_query_time(group, budget.spent_ns)
+
+    def _run_first_slice(
+        self, steps: Iterator[ResultT | None], budget: QueryBudget, deadline_ns: int, is_tenant_light: bool
+    ) -> ResultT | None:
+        is_lone = is_tenant_light and not self._turns.locked() and self._overrun_ns < ITERATION_OVERRUN_NS_MAX
+        slice_ns, before_ns = LONE_FIRST_SLICE_FACTOR * SLICE_NS if is_lone else SLICE_NS, budget.spent_ns
+        answer = self._run_slice(steps, budget, deadline_ns, slice_ns, is_first=True)
+        if (overrun_ns := budget.spent_ns - before_ns - SLICE_NS) > 0:
+            if not self._overrun_ns:
+                asyncio.get_running_loop().call_soon(self._reset_overrun)
+            self._overrun_ns += overrun_ns
+        return answer
+
+    def _reset_overrun(self) -> None:
+        self._overrun_ns = 0
 
     async def _run_remaining_slices(
         self, steps: Iterator[ResultT | None], budget: QueryBudget, deadline_ns: int, cancellation: Cancellation | None
@@ -387,8 +406,8 @@ class QueryRunner:
             if budget.is_waiting:
                 budget.is_waiting = False
                 await asyncio.sleep(SEARCH_INDEX_POLL_S)
-            if budget.uncached is not None:
-                uncached, budget.uncached = budget.uncached, None
+            uncached, budget.uncached = budget.uncached, None
+            if uncached is not None:
                 await self._beside.prefetch(uncached)
             backlog = current_backlog()
             if not budget.on_loop:
@@ -401,6 +420,9 @@ class QueryRunner:
                 # A query that has not started is probably short, so several of them may share a round.
                 await backlog.wait(SLICE_NS if budget.spent_ns else SLICE_NS // 4)
                 answer = self._run_slice(steps, budget, deadline_ns, SLICE_NS)
+            elif uncached is not None and _is_in_first_slice(budget):
+                # The prefetch has only interrupted the first slice, so the query does not queue behind long ones yet.
+                answer = self._run_slice(steps, budget, deadline_ns, SLICE_NS, is_first=True)
             else:
                 async with self._turns:
                     # Hold the lock for one event loop iteration, so that only one slice runs per iteration.
@@ -444,6 +466,11 @@ class QueryRunner:
             if begins_on_loop:
                 charge_current_tenant(spent_ns)
         raise AssertionError("work ended without an answer")
+
+
+def _is_in_first_slice(budget: QueryBudget) -> bool:
+    """Return whether a query has run on the event loop, and for no longer than the longest first slice."""
+    return budget.on_loop and budget.spent_ns < LONE_FIRST_SLICE_FACTOR * SLICE_NS
 
 
 def documents_needed_by(collection: str, body: Mapping[str, Any], query: object) -> WantedDocuments:

@@ -41,6 +41,7 @@ from raftdoc.query.filters.ast import And, Compare, FilterNode
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.filters.named import extract_filter_id, is_id_only_filter
 from raftdoc.query.filters.portable import is_portable
+from raftdoc.query.filters.shapes import try_parse_by_shape
 from raftdoc.query.filters.text import TEXT_METADATA
 from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.projections.projection import Projection, parse_projection
@@ -590,6 +591,8 @@ class UpdatePlan:
 
 
 def _parse_spec_filter(spec: JsonValue, collation: Collation | None) -> Filter:
+    if collation is None and (filter := try_parse_by_shape(spec)) is not None:
+        return filter
     reading = None if collation is None else SpecParseState(collation)
     return parse_filter(spec, "/filter", reading=reading, may_search=True).validate_for_request()
 

@@ -245,9 +245,8 @@ class UpdateTargetSearch:
         if ids.keys is not None:
             start = 0 if after is None else bisect_right(ids.keys, after)
             keys = ids.keys[start : start + SLICE_DOCUMENTS]
-            prefetch = self._reads.prefetch_documents(self._request, self._database, self._collection, keys)
-            if prefetch is not None:
-                await prefetch
+            if uncached := self._reads.find_uncached_documents(self._request, self._database, self._collection, keys):
+                await self._reads.prefetch(uncached)
 
     def _discounted_size(self, found: MatchedDocument) -> int:
         """Return the share of a wide document that counts towards the size of a chunk."""

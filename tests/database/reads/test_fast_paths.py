@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from inspect import isawaitable
-from itertools import chain, product
+from itertools import chain, count, product
 from typing import Any
 
 import orjson
@@ -155,6 +155,18 @@ async def test_a_leader_without_leases_never_takes_the_fast_path() -> None:
     async with InProcessCluster(3, leases=False) as world:
         await load_documents(world)
         assert try_fast_path(world, prepare_query("count", {}), on=await world.wait_for_leader("shop")) is None
+
+
+async def test_only_a_few_queries_of_one_iteration_get_a_longer_first_slice(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    runner = world.database("n1").components.queries
+    # The query then takes between one and five slices.
+    monkeypatch.setattr(runner, "_now_ns", count(runner._now_ns(), queries.SLICE_NS // 8).__next__)
+    for _ in range(2):
+        started = [try_fast_path(world, prepare_query(*ALL)) for _ in range(40)]
+        assert [isawaitable(started[0]), isawaitable(started[-1])] == [False, True]
+        assert [(await maybe_await(each)).members for each in started] == [{"count": COUNT}] * 40
 
 
 async def test_a_long_query_continues_on_its_initial_snapshot(
