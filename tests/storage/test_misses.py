@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from itertools import chain, cycle, repeat
 from pathlib import Path
 
@@ -103,6 +102,6 @@ def test_rocksdb_closes_while_a_thread_reads_many_keys_from_a_snapshot(tmp_path:
     with engine.snapshot() as snapshot, ThreadPoolExecutor(1) as pool:
         read = pool.submit(snapshot.get_many, keys)
         while not (engine._borrow.locked() or read.done()):
-            time.sleep(0)
+            wait([read], timeout=0)
         engine.close()
         assert read.result() == [b"v"] * len(keys)
