@@ -18,6 +18,7 @@ from raftdoc.columns.column import Column, ValueKind
 from raftdoc.columns.encoding import concatenate_columns, encode_struct_fields, json_column, struct_attribute_name
 from raftdoc.columns.needs import NeededPaths
 from raftdoc.columns.steps import ColumnarUnsupported, NumberArray, Pausable
+from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES, shorten_document
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.member_search import decode_named_fields
 from raftdoc.document.path import MISSING
@@ -118,6 +119,9 @@ class _Extractor:
                 raise ColumnsTooLarge(
                     f"a document has more than {NEEDED_FIELDS_BYTES_MAX} bytes at the paths of the query"
                 )
+        if max(map(len, bodies)) > WIDE_DOCUMENT_BYTES:
+            # The decoder would still read every byte of a field that it skips.
+            bodies = [shorten_document(body, self._needs.keys()) for body in bodies]
         text = b"\n".join(bodies)
         try:
             self._structs += self._decoder.decode_lines(text)

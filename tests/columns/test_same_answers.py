@@ -50,3 +50,15 @@ def test_column_engine_matches_the_row_engine_on_random_queries(seed, monkeypatc
         assert answer == read_outcome(database, kind, body, None)[0], (kind, body)
         stage_count += 0 if use is None else len(use.stages)
     assert stage_count > READS // 4
+
+
+@pytest.mark.parametrize("field", ["before", "vector", "after", "missing"])
+def test_columns_of_wide_documents_have_the_fields_on_both_sides_of_a_bulky_one(field):
+    database = InProcessDatabase()
+    database.create_collection("c")
+    for n in range(9):
+        put(database, {"_id": n, "before": n % 2, "vector": [n % 3] * (3000 if n % 4 else 2), "after": n % 3}, "c")
+    body = {"pipeline": [{"$match": {field: {"$ne": 1}}}, {"$group": {"_id": "$before", "n": {"$sum": 1}}}]}
+    answer, use = read_outcome(database, "aggregate", body, eager_column_engine())
+    assert use is not None
+    assert answer == read_outcome(database, "aggregate", body, None)[0]
