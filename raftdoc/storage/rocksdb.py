@@ -85,8 +85,10 @@ INDEX_BLOCK_BYTES: Final = 8 * KIB
 
 It must hold several of the longest keys, or the top level lists most keys.
 """
-INDEX_RESTART_KEYS: Final = 16
-"""A file's index stores one in this many keys in full. The others omit the prefix shared with the previous key."""
+INDEX_RESTART_KEYS: Final = 4
+"""A file's index stores one in this many keys in full. The others omit the prefix shared with the previous key,
+and a lookup decodes them one by one.
+"""
 DELETION_WINDOW_KEYS: Final = 1000
 DELETIONS_PER_WINDOW_TRIGGER: Final = 750
 """A file with this many deletions among DELETION_WINDOW_KEYS adjacent keys is compacted, however few files there are.
