@@ -14,7 +14,7 @@ from raftdoc.document import encode_json
 from raftdoc.errors import InvalidDocument
 from raftdoc.gateway.codec.cache import ENTRY_OVERHEAD_BYTES, BsonCache
 from raftdoc.gateway.codec.converter import CACHE_LOOKUP_DOCUMENTS_MAX, BsonBatchConverter
-from raftdoc.gateway.codec.encoding import CHUNK_BYTES, COLUMN_DOCUMENTS_MIN, build_document_array, encode_documents
+from raftdoc.gateway.codec.encoding import BATCHED_DOCUMENTS_MIN, CHUNK_BYTES, build_document_array, encode_documents
 from raftdoc.gateway.codec.values import decode_to_bson_values
 from raftdoc.gateway.protocol.framing import WireMessage, encode_fields, encode_response
 from raftdoc.node.parser import InputParser
@@ -42,8 +42,8 @@ alike_documents = st.lists(
         {"_id": object_ids, "by": st.fixed_dictionaries({"id": object_ids, "at": dates}), "rest": values},
         optional={"at": dates | object_ids},
     ),
-    min_size=COLUMN_DOCUMENTS_MIN,
-    max_size=COLUMN_DOCUMENTS_MIN,
+    min_size=BATCHED_DOCUMENTS_MIN,
+    max_size=BATCHED_DOCUMENTS_MIN,
 )
 
 
@@ -62,7 +62,9 @@ def test_fields_next_to_a_batch_keep_their_order(in_cursor: dict[str, int], besi
     assert made[21:] == bson.encode(body([{"x": 1}]) | {"last": 3})
 
 
-@example([{"a": {"$date": "2025-01-31T00:00:00.001Z"}, "b": [{"$oid": "a1" * 12}]}] * COLUMN_DOCUMENTS_MIN, "nextBatch")
+@example(
+    [{"a": {"$date": "2025-01-31T00:00:00.001Z"}, "b": [{"$oid": "a1" * 12}]}] * BATCHED_DOCUMENTS_MIN, "nextBatch"
+)
 @example([{"a": {"$date": f"2025-02-{day}T00:00:00Z"}} for day in range(26, 30)], "nextBatch")
 @given(st.lists(documents, max_size=3) | alike_documents, st.sampled_from(["firstBatch", "nextBatch"]))
 @example(

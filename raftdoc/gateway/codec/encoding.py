@@ -28,7 +28,7 @@ from raftdoc.primitives.type_tags import DATE_TAG, OBJECT_ID_TAG
 
 CHUNK_BYTES: Final = 32 * KIB
 """The bytes of documents per library call. Such a call holds the GIL for about 0.3 ms."""
-COLUMN_DOCUMENTS_MIN: Final = 4
+BATCHED_DOCUMENTS_MIN: Final = 4
 """From this many documents on, converting a field of all of them together is faster."""
 
 _TAG_PREFIX: Final = b'{"$'
@@ -104,7 +104,7 @@ def _encode_chunk(texts: Sequence[bytes]) -> list[bytes]:
                 # This raises InvalidDocument if the NUL is in a field name.
                 decode_to_bson_values(text)
     if ord("$") in joined:
-        replaced_count = _replace_tagged_columns(documents) if len(texts) >= COLUMN_DOCUMENTS_MIN else 0
+        replaced_count = _replace_tagged_columns(documents) if len(texts) >= BATCHED_DOCUMENTS_MIN else 0
         for document, text in zip(documents, texts, strict=True):
             if count := text.count(_TAG_PREFIX, 1) - replaced_count:
                 _replace_tagged(document, count)
