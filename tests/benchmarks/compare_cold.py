@@ -30,7 +30,9 @@ NEIGHBOUR_PAUSE_S: Final = 0.01
 
 async def measure_call(uri: str, call: Call, task_count: int, seconds: float) -> tuple[float, float]:
     """Return the calls per second, and the p99 in ms of a cached read beside them."""
-    async with pymongo.AsyncMongoClient(uri) as client:
+    # In the busy tasks' pool, the cached read would wait for a connection until the driver has opened all of theirs.
+    async with pymongo.AsyncMongoClient(uri) as client, pymongo.AsyncMongoClient(uri) as neighbour:
+        await neighbour.cold.c.find_one({"_id": 0})
         collection, began_s = client.cold.c, time.perf_counter()
 
         async def work() -> int:
@@ -43,7 +45,7 @@ async def measure_call(uri: str, call: Call, task_count: int, seconds: float) ->
         async def read_cached() -> list[float]:
             waits_ms = []
             while (sent_s := time.perf_counter()) < began_s + seconds:
-                await collection.find_one({"_id": 0})
+                await neighbour.cold.c.find_one({"_id": 0})
                 waits_ms.append((time.perf_counter() - sent_s) * 1000)
                 await asyncio.sleep(NEIGHBOUR_PAUSE_S)
             return sorted(waits_ms)

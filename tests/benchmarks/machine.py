@@ -109,7 +109,7 @@ def find_program(name: str) -> str:
     """
     found = shutil.which(name)
     if found is None:
-        raise ComparisonFailed(f"{name} is not installed, or not in PATH: see docs/internals/performance.md")
+        raise ComparisonFailed(f"{name} is not installed, or not in PATH: see docs/internals/benchmarking.md")
     return found
 
 
