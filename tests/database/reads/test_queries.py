@@ -91,9 +91,11 @@ async def test_pipeline_reads_other_collections_of_the_same_database(world: InPr
 
 
 @pytest.mark.real_time
-async def test_pipeline_buffers_are_freed_in_a_thread_on_success_and_failure(
+async def test_buffers_of_a_long_pipeline_are_freed_in_a_thread_on_success_and_failure(
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # A fast machine would otherwise finish these pipelines in their first slice, and free the buffers inline.
+    monkeypatch.setattr("raftdoc.database.reads.queries.SLICE_NS", 0)
     freed: list[tuple[int, bool]] = []
 
     def record_release(held: list[Any]) -> None:
