@@ -23,6 +23,8 @@ WIDE_DOCUMENT_BYTES: Final = 2 * BULKY_VALUE_BYTES
 """A document up to this size is always decoded whole."""
 UNPARSED_BYTES_DIVISOR: Final = 16
 """Reading and copying this many bytes takes about as long as parsing, processing and encoding one."""
+DOCUMENT_WEIGHT_MAX: Final = 4
+"""In `weigh_collection`, a document counts as at most this many, so that a few huge ones are no large collection."""
 
 Unparsed: Final = orjson.Fragment
 """The type of a skipped value. `encode_json` writes it as it was stored. No other code may look at it."""
@@ -83,6 +85,11 @@ def weigh_document(document: bytes, names: Set[str]) -> int:
     """Return the cost of reading a document and decoding these fields, in bytes of a document that is decoded whole."""
     parsed_bytes = len(shorten_document(document, names))
     return parsed_bytes + (len(document) - parsed_bytes) // UNPARSED_BYTES_DIVISOR
+
+
+def weigh_collection(document_count: int, document_bytes: int) -> int:
+    """Return the number of small documents that take about as long to scan as a collection."""
+    return min(max(document_count, document_bytes // WIDE_DOCUMENT_BYTES), DOCUMENT_WEIGHT_MAX * document_count)
 
 
 class SplitDocument(NamedTuple):

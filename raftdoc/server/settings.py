@@ -454,7 +454,8 @@ class Settings:
         values.count_parser(0, 10**12),
         limits.COLUMN_DOCUMENTS_MIN,
         "N",
-        "a collection with fewer documents gets no columns; 0 forces columns wherever possible, for tests",
+        "a collection with fewer documents gets no columns; a large document counts as up to four; 0 forces columns"
+        " wherever possible, for tests",
     )
     block_cache_bytes: int | None = declare_setting(
         values.byte_count_parser(1 * limits.MIB, 1024 * 1024 * limits.MIB),

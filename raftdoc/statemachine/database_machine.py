@@ -404,9 +404,9 @@ class DatabaseMachine:
         """Return the public description of each index. Raises the same errors as `indexes`."""
         return [index.info() for index in self._state.collection(collection).indexes]
 
-    def largest_document_count(self) -> int:
-        """Return the number of documents in the largest collection."""
-        return self._state.summary.largest_document_count(self._state.collections)
+    def largest_collection_weight(self) -> int:
+        """Return the `weigh_collection` of the largest collection."""
+        return self._state.summary.largest_collection_weight(self._state.collections)
 
     @property
     def claims(self) -> ClaimsView | None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from raftdoc.document.bulky_fields import weigh_collection
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.indexes.expiry import ExpirySchedule
 from raftdoc.statemachine.indexes.reads import list_running_builds
@@ -28,24 +29,22 @@ class CollectionSummary:
         self.expiry = ExpirySchedule(engine)
         self.document_bytes = 0
         """The size of the documents of all collections."""
-        self._largest_count: int | None = 0
-        """The document count of the largest collection. None after that collection has shrunk."""
+        self._largest_weight: int | None = 0
+        """The weight of the largest collection. None after that collection has shrunk."""
         self._has_new_build = False
         self._changed_derived: set[str] = set()
 
     def on_collection_changed(self, name: str, before: Collection | None, after: Collection | None) -> None:
         """Record a change of a collection. `before` is None if it is new, and `after` is None if it is gone."""
-        count = 0
         if after is not None:
-            count = after.document_count
             self.document_bytes += after.document_bytes
         if before is not None:
             self.document_bytes -= before.document_bytes
-        if (largest := self._largest_count) is not None:
-            if count >= largest:
-                self._largest_count = count
-            elif before is not None and before.document_count == largest:
-                self._largest_count = None
+        if (largest := self._largest_weight) is not None:
+            if (weight := _weigh(after)) >= largest:
+                self._largest_weight = weight
+            elif _weigh(before) == largest:
+                self._largest_weight = None
         if (before is not None and before.indexes) or (after is not None and after.indexes):
             self._track_indexes(name, before, after)
 
@@ -55,12 +54,12 @@ class CollectionSummary:
         for names in (self.building, self.deriving, self.claiming, self.failed_claiming):
             names.clear()
         self.expiry = ExpirySchedule(self._engine)
-        self.document_bytes = self._largest_count = 0
+        self.document_bytes = self._largest_weight = 0
 
-    def largest_document_count(self, collections: Mapping[str, Collection]) -> int:
-        if self._largest_count is None:
-            self._largest_count = max([each.document_count for each in collections.values()], default=0)
-        return self._largest_count
+    def largest_collection_weight(self, collections: Mapping[str, Collection]) -> int:
+        if self._largest_weight is None:
+            self._largest_weight = max(map(_weigh, collections.values()), default=0)
+        return self._largest_weight
 
     def take_new_build_flag(self) -> bool:
         """Return whether an index that needs a build was created since the last call."""
@@ -97,3 +96,7 @@ def _set_membership(names: set[str], name: str, is_included: bool) -> None:
         names.add(name)
     else:
         names.discard(name)
+
+
+def _weigh(collection: Collection | None) -> int:
+    return 0 if collection is None else weigh_collection(collection.document_count, collection.document_bytes)

@@ -289,6 +289,15 @@ def test_high_cardinality_string_column_stays_correct_under_writes():
         put(database, {"_id": -1 - number, "t": f"u{number}"})
 
 
+@pytest.mark.parametrize(
+    ("count", "text_bytes", "uses_columns"), [(600, 10, False), (600, 9000, True), (550, 8000, False)]
+)
+def test_wide_documents_get_columns_at_a_lower_count(count, text_bytes, uses_columns):
+    database = make_database(count, lambda number: {"n": 1, "text": "x" * text_bytes})
+    answer, use = run_read(database, "aggregate", SUM, ColumnEngine(1 << 24, documents_min=1200))
+    assert (answer.documents, use is not None) == ([b'{"_id":null,"n":%d}' % count], uses_columns)
+
+
 @pytest.mark.extended
 class TestWhenColumnsAreUsed:
     @pytest.fixture

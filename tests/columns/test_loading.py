@@ -36,6 +36,15 @@ def test_missing_library_is_reported_only_if_columns_would_be_used():
     assert not loader_of(database, column_engine_factory()).is_library_missing()
 
 
+def test_library_is_needed_for_as_long_as_a_collection_has_a_wide_document():
+    database = InProcessDatabase()
+    loader = loader_of(database, None)
+    put(database, {"_id": 1, "text": "x" * 10_000})
+    assert loader.is_library_missing()
+    put(database, {"_id": 1})
+    assert not loader.is_library_missing()
+
+
 @pytest.mark.parametrize(("memory_bytes_max", "bytes_max"), [(0, 1000), (400, 100)])
 async def test_the_library_is_loaded_for_the_first_large_collection(monkeypatch, memory_bytes_max, bytes_max):
     monkeypatch.setattr(module, "POLL_INTERVAL_S", 0)

@@ -64,5 +64,5 @@ class ColumnarLibraryLoader:
 
     def _is_library_needed(self) -> bool:
         machines = (replica.machine for replica in self._node.replicas.values())
-        counts = (each.largest_document_count() for each in machines if isinstance(each, DatabaseMachine))
-        return bool(self._bytes_max) and max(counts, default=0) >= self._documents_min
+        weights = (each.largest_collection_weight() for each in machines if isinstance(each, DatabaseMachine))
+        return bool(self._bytes_max) and max(weights, default=0) >= self._documents_min

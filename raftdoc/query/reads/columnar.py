@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
+from raftdoc.document.bulky_fields import weigh_collection
 from raftdoc.document.path import Path
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.filter import Filter
@@ -45,9 +46,7 @@ class ColumnarEngine(Protocol):
 
     @property
     def documents_min(self) -> int:
-        """The minimum collection size for columns. If 0, every read that can use columns
-        does so, regardless of cost.
-        """
+        """The minimum `weigh_collection` for columns. If 0, every read that can use columns does so, at any cost."""
 
     @property
     def byte_count(self) -> int:
@@ -102,7 +101,7 @@ def choose_columnar_scan(
     columns do not support.
     """
     columns: ColumnarEngine | None = context.budget.columns
-    if columns is None or reader.document_count < columns.documents_min:
+    if columns is None or weigh_collection(reader.document_count, reader.document_bytes) < columns.documents_min:
         return None
     if reader.insertion_order is not None or counters.documents_max is not None or plan.presorted is not None:
         return None
