@@ -392,6 +392,9 @@ class Replica:
     def _resolve_waiters(self, entries: list[Entry], results: list[list[Outcome]], now_ns: int) -> None:
         self.is_busy = False
         core = self.core
+        # Wake the reads first. They are cheap, and would otherwise queue behind the responses to all of these writes.
+        if self.reads.applying:
+            self.reads.on_applied(entries[-1].index)
         for entry, outcomes in zip(entries, results, strict=True):
             self.to_apply.popleft()
             if self.proposals.in_flight:
@@ -399,8 +402,6 @@ class Replica:
         if self.proposals.has_large:
             self.proposals.advance_large_command(entries[-1].index)
         core.on_applied(entries[-1].index, now_ns)
-        if self.reads.applying:
-            self.reads.on_applied(entries[-1].index)
 
     def freeze(self) -> None:
         """Stop applying, because a snapshot is about to replace this state."""

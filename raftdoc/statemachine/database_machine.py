@@ -188,9 +188,6 @@ class DatabaseMachine:
         found = self._state.collections.get(collection)
         return None if found is None else find_uncached_documents(self._state.engine, found, id_keys)
 
-    def get_mean_document_bytes(self, collection: str) -> int:
-        return self._state.collections[collection].mean_document_bytes
-
     def command_weight(self, command: bytes) -> int:
         return estimate_weight(self._state, command)
 

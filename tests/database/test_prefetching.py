@@ -10,7 +10,6 @@ from typing import Any
 import orjson
 import pytest
 
-from raftdoc.database.updates.long_changes import UNREAD_BYTES_MAX
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.document import id_key
 from raftdoc.limits import MIB
@@ -118,25 +117,38 @@ async def test_updates_wait_for_their_documents_in_threads(filters: list[Any]) -
         assert all(each.loop_wait_count <= LOOP_WAITS_MAX < each.thread_wait_count for each in engines)
 
 
-@pytest.mark.parametrize("text_bytes", [1, UNREAD_BYTES_MAX])
-async def test_an_update_waits_for_its_document_before_the_proposal_only_if_it_may_be_expensive(
-    text_bytes: int,
-) -> None:
+async def test_an_update_that_waits_for_its_document_delays_no_read() -> None:
+    async with cold_cluster(1) as (world, leader, _):
+        await asyncio.gather(*[maybe_await(leader.get_document(world.request(), "shop", "c", n)) for n in range(5)])
+        executors, held = world.node("n1").executors, hold_next_prefetch(world)
+        hold, spec = executors.prefetch, UpdateSpec(filter={"_id": 7}, update={"$inc": {"n": 1}})
+        update = asyncio.ensure_future(leader.change_documents(world.request(), "shop", "c", spec))
+        await world.wait_until("the prefetch starts", lambda: executors.prefetch is not hold)
+        core = world.processes["n1"].directory.database_replica("shop").core
+        await world.wait_until("all entries are committed", lambda: core.first_uncommitted_entry() is None)
+        assert await maybe_await(leader.get_document(world.request(), "shop", "c", 0)) is not None
+        assert not update.done()
+        held.set_result(None)
+        assert (await update).modified == 1
+
+
+async def test_a_read_that_waits_for_an_entry_is_answered_before_the_writes_of_that_entry() -> None:
     async with cold_cluster(1) as (world, leader, _):
         await asyncio.gather(*[maybe_await(leader.get_document(world.request(), "shop", "c", n)) for n in range(5)])
         replica, held = world.processes["n1"].directory.database_replica("shop"), hold_next_prefetch(world)
-        executors, spec = (
-            world.node("n1").executors,
-            UpdateSpec(filter={"_id": 7}, update={"$set": {"t": "x" * text_bytes}}),
-        )
-        hold, update = (
-            executors.prefetch,
-            asyncio.ensure_future(leader.change_documents(world.request(), "shop", "c", spec)),
-        )
-        await world.wait_until("the prefetch starts", lambda: executors.prefetch is not hold)
-        assert bool(replica.prefetching) == (text_bytes == 1)
+        calls = [leader.delete_document(world.request(), "shop", "c", n, if_match=None) for n in range(10, 20)]
+        deletions = [*map(asyncio.ensure_future, calls)]
+        await world.wait_until("the entry is committed", lambda: replica.to_apply)
+
+        async def count_writes_answered_before_read() -> int:
+            await leader.get_document(world.request(), "shop", "c", 0)
+            return sum(each.done() for each in deletions)
+
+        read = asyncio.ensure_future(count_writes_answered_before_read())
+        await world.wait_until("the read waits", lambda: replica.reads.applying)
         held.set_result(None)
-        assert (await update).modified == 1
+        assert await read == 0
+        assert all(outcome.is_ok for outcome in await asyncio.gather(*deletions))
 
 
 async def test_a_read_sees_a_write_that_completes_during_its_prefetch() -> None:

@@ -188,12 +188,6 @@ class DocumentReads:
     def prefetch(self, uncached: UncachedKeys) -> Awaitable[object]:
         return self._node.executors.prefetch(uncached)
 
-    def get_mean_document_bytes(self, request: Request, database: str, collection: str) -> int:
-        """The collection must exist in the local replica."""
-        replica = self._get_local_replica(request, database)
-        assert replica is not None
-        return database_machine(replica).get_mean_document_bytes(collection)
-
     def get_by_unique(
         self, request: Request, database: str, collection: str, filter: Mapping[str, JsonValue], uses: IndexUsageTracker
     ) -> list[StoredDocument] | None:

@@ -20,7 +20,6 @@ from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.document import DocumentId
 from raftdoc.document.pieces import SINGLE_DECODE_BYTES_MAX
 from raftdoc.errors import NotFound, PreconditionFailed, RaftdocError
-from raftdoc.limits import KIB
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents import update_steps
@@ -38,11 +37,6 @@ from raftdoc.statemachine.outcome import Outcome, StoredDocument
 APPLY_COST_US_MAX: Final = 20_000
 """The maximum estimated time that the state machine may spend on a change to one document. The estimate is usually too
 high.
-"""
-UNREAD_BYTES_MAX: Final = 8 * KIB
-"""If a change and the collection's mean document are this small together, a document on a slow disk is not read first.
-
-It is then prefetched while its entry is replicated. If it turns out to be large, apply computes the change in a thread.
 """
 ATTEMPTS_MAX: Final = 3
 TURN_TIMEOUT_S: Final = 30.0
@@ -102,9 +96,7 @@ class ExpensiveUpdates:
         uncached = self._reads.find_uncached_documents(reading, database, collection, step[1:2])
         if uncached is None:
             return self._modify_now(request, reading, database, modification)
-        mean_bytes = self._reads.get_mean_document_bytes(reading, database, collection)
-        if mean_bytes + len(modification.changes[step[3]][1]) <= UNREAD_BYTES_MAX:
-            return self._propose(request, database, modification)
+        # Prefetch before the proposal, because all reads would wait for a committed entry that waits for the disk.
         return self._modify_after(self._reads.prefetch(uncached), request, reading, database, modification)
 
     async def _modify_after(
