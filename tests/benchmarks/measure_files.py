@@ -30,7 +30,8 @@ def memory_mib(pid: int, name: str) -> float:
 
 def main() -> None:
     mib, nodes, parts = (int(value) for value in (*sys.argv[1:], *("64", "3", "1")[len(sys.argv) - 1 :]))
-    with LocalCluster(nodes) as cluster, Client(cluster.urls) as client:
+    # The default block cache follows the machine's memory, and would hide what a transfer itself takes.
+    with LocalCluster(nodes, settings={"block-cache-bytes": "64MiB"}) as cluster, Client(cluster.urls) as client:
         info = client.create_database("shop", {"parts": parts} if parts > 1 else {}).info()
         print(f"{nodes} nodes, {parts} parts, database {info['group']}")
         connection = http.client.HTTPConnection(cluster.url("n1").removeprefix("http://"), timeout=60)

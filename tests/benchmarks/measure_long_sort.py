@@ -74,7 +74,8 @@ def count_in_order(documents: Iterable[Any]) -> int:
 
 def measure(mib: int, document_bytes: int, parts: int, port: int) -> bool:
     count, is_right = mib * MIB // document_bytes, True
-    with LocalCluster(1, settings={"mongo": f"127.0.0.1:{port}"}) as cluster:
+    # The default block cache follows the machine's memory, and would hide what the sort itself takes.
+    with LocalCluster(1, settings={"mongo": f"127.0.0.1:{port}", "block-cache-bytes": "64MiB"}) as cluster:
         with Client(cluster.urls) as client:
             client.create_database("shop", **({"parts": parts} if parts > 1 else {}))
         driver: Any = MongoClient("127.0.0.1", port, retryReads=False)
