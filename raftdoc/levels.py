@@ -234,7 +234,7 @@ class Feature:
     STATEMENT_BATCHES: Final = 3
     """One command can apply a driver's statements up to the first that fails (`BulkMode.PREFIX`)."""
 
-    # Cluster version 4 (release 0.4.0, not released yet)
+    # Cluster version 4 (release 0.4.0)
 
     RECORD_ARCHIVE: Final = 4
     """The primary shard keeps a copy of the idempotency records of retired shards, and answers in their place."""
