@@ -67,6 +67,11 @@ async def cold_cluster(node_count: int, **options: Any) -> AsyncIterator[tuple[I
         yield world, leader, engines
 
 
+async def detect_slow_disk(world: InProcessCluster, leader: Any) -> None:
+    """Read the first five documents. A node prefetches only after it has timed some slow reads."""
+    await asyncio.gather(*[maybe_await(leader.get_document(world.request(), "shop", "c", n)) for n in range(5)])
+
+
 async def wait_until_applied_everywhere(world: InProcessCluster) -> None:
     replicas = [process.directory.database_replica("shop") for process in world.processes.values()]
     await world.wait_until("all have applied", lambda: len({each.machine.applied_index for each in replicas}) == 1)
@@ -119,7 +124,7 @@ async def test_updates_wait_for_their_documents_in_threads(filters: list[Any]) -
 
 async def test_an_update_that_waits_for_its_document_delays_no_read() -> None:
     async with cold_cluster(1) as (world, leader, _):
-        await asyncio.gather(*[maybe_await(leader.get_document(world.request(), "shop", "c", n)) for n in range(5)])
+        await detect_slow_disk(world, leader)
         executors, held = world.node("n1").executors, hold_next_prefetch(world)
         hold, spec = executors.prefetch, UpdateSpec(filter={"_id": 7}, update={"$inc": {"n": 1}})
         update = asyncio.ensure_future(leader.change_documents(world.request(), "shop", "c", spec))
@@ -134,7 +139,7 @@ async def test_an_update_that_waits_for_its_document_delays_no_read() -> None:
 
 async def test_a_read_that_waits_for_an_entry_is_answered_before_the_writes_of_that_entry() -> None:
     async with cold_cluster(1) as (world, leader, _):
-        await asyncio.gather(*[maybe_await(leader.get_document(world.request(), "shop", "c", n)) for n in range(5)])
+        await detect_slow_disk(world, leader)
         replica, held = world.processes["n1"].directory.database_replica("shop"), hold_next_prefetch(world)
         calls = [leader.delete_document(world.request(), "shop", "c", n, if_match=None) for n in range(10, 20)]
         deletions = [*map(asyncio.ensure_future, calls)]
@@ -153,7 +158,7 @@ async def test_a_read_that_waits_for_an_entry_is_answered_before_the_writes_of_t
 
 async def test_a_read_sees_a_write_that_completes_during_its_prefetch() -> None:
     async with cold_cluster(1) as (world, leader, _):
-        await asyncio.gather(*[maybe_await(leader.get_document(world.request(), "shop", "c", n)) for n in range(5)])
+        await detect_slow_disk(world, leader)
         held = hold_next_prefetch(world)
         read = asyncio.ensure_future(leader.get_document(world.request(), "shop", "c", 7))
         await leader.delete_document(world.request(), "shop", "c", 7, if_match=None)
@@ -173,7 +178,7 @@ async def test_a_query_keeps_its_snapshot_while_writes_continue_during_its_prefe
 
 async def test_entries_are_applied_in_order_if_a_later_prefetch_ends_first() -> None:
     async with cold_cluster(1) as (world, leader, _):
-        await asyncio.gather(*[maybe_await(leader.get_document(world.request(), "shop", "c", n)) for n in range(5)])
+        await detect_slow_disk(world, leader)
         replica, held = world.processes["n1"].directory.database_replica("shop"), hold_next_prefetch(world)
         applied_index, deletions = replica.machine.applied_index, []
         for n in 7, 8:
