@@ -45,7 +45,7 @@ from typing import Final, NamedTuple
 CLUSTER_VERSION_MIN: Final = 1
 """The lowest cluster version that this release supports."""
 
-CLUSTER_VERSION_MAX: Final = 4
+CLUSTER_VERSION_MAX: Final = 5
 """The highest cluster version that this release supports."""
 
 
@@ -66,6 +66,7 @@ CLUSTER_VERSIONS: Final[Mapping[int, ClusterVersionSpec]] = MappingProxyType(
         2: ClusterVersionSpec(release="0.2.0", disk_format=2, wire_version=2),
         3: ClusterVersionSpec(release="0.3.0", disk_format=3, wire_version=3),
         4: ClusterVersionSpec(release="0.4.0", disk_format=4, wire_version=4),
+        5: ClusterVersionSpec(release="0.5.0", disk_format=5, wire_version=5),
     }
 )
 
@@ -288,3 +289,5 @@ class Feature:
     """A group can have permanent non-voting replicas, which the catalog records."""
     QUIESCENT_INDEXES: Final = 4
     """Nodes in several regions report where their quiescent logs end, which bounds the age of a stale read."""
+
+    # Cluster version 5 (release 0.5.0)
