@@ -70,6 +70,12 @@ async def test_reads_and_single_writes_follow_the_insertion_order(shop: Any) -> 
         await shop.renamed.find(cursor_type=CursorType.TAILABLE).next()
 
 
+async def test_statements_of_a_bulk_with_a_condition_on_the_id_take_the_lowest_id(shop: Any) -> None:
+    await fill(shop.jobs)
+    await shop.jobs.bulk_write([DeleteOne({"_id": {"$gt": ""}}), DeleteOne({}), DeleteOne({"_id": {"$gt": ""}})])
+    assert await collect_ids(shop.jobs.find()) == ["z1", "k2", "y4"]
+
+
 async def test_large_writes_keep_the_order_of_the_remaining_documents(shop: Any) -> None:
     ids = Random(1).sample(range(10**6), 5000)
     await shop.c.insert_many([{"_id": id, "odd": id % 2} for id in ids], ordered=False)

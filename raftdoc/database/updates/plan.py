@@ -214,7 +214,7 @@ class UpdatePlan:
         # Parse the caller's own filter first, so that an error's pointer refers to the request.
         collation = None if spec.collation is None else parse_collation(spec.collation, "/collation")
         own = None if spec.own_filter is None else _parse_spec_filter(spec.own_filter, collation)
-        if own is None or collation is None:
+        if own is None:
             self.filter = _parse_spec_filter(spec.filter, collation)
         else:
             self.filter = own.restrict_to(_parse_spec_filter(spec.grant_conditions, None))

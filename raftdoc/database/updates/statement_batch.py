@@ -29,10 +29,13 @@ from raftdoc.limits import KIB, MIB
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.allowance import MatchBudget
 from raftdoc.query.filters.ast import And, Compare, FilterNode, In, Or, required_equalities
+from raftdoc.query.filters.fields import iter_conjuncts
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.matcher import equality_keys_at
 from raftdoc.query.plans.counters import QueryCounters
-from raftdoc.query.reader import DocumentReader
+from raftdoc.query.plans.insertion_order import follows_insertion_order
+from raftdoc.query.plans.requirements import PlanRequirements
+from raftdoc.query.reader import DocumentReader, InsertionOrder
 from raftdoc.query.reads.selection import Selection, select_unordered_rows
 from raftdoc.query.values.order import flood_resistant_key
 from raftdoc.statemachine.documents.update_steps import WriteStep
@@ -70,24 +73,26 @@ class StatementEffect(NamedTuple):
 class _CandidateDocuments:
     """The candidate documents of the statements, including the changes of the statements so far."""
 
-    def __init__(self, stored: dict[bytes, bytes], *, is_ordered: bool) -> None:
+    def __init__(self, stored: dict[bytes, bytes], order: InsertionOrder | None) -> None:
         self.stored = stored
         """The JSON of the documents that no statement has written yet, by id key."""
         self._current: dict[bytes, dict[str, JsonValue]] = {key: orjson.loads(body) for key, body in stored.items()}
         self._tables: dict[Path, defaultdict[Hashable, set[bytes]]] = {}
         """For each path, the id keys by the values that their documents have, or have had, at that path."""
-        self._next_position = count()
-        self._positions = {key: next(self._next_position) for key in stored} if is_ordered else None
-        """The position of each document in the insertion order, if the collection keeps one."""
+        self._order = order
+        self._numbers = {} if order is None else {key: order.sequence_number_of(key) for key in stored}
+        """The sequence number of each document in the insertion order."""
+        self._next_number = count(max(self._numbers.values(), default=0) + 1)
 
     def find_first(self, filter: Filter) -> MatchedDocument | None:
-        """Return the matching document with the lowest id, or the oldest one if there is an insertion order."""
+        """Return the matching document that the statement would find if it ran alone."""
         candidates: Iterable[bytes] = self._current
         for path, values in required_equalities(filter.root).items():
             if (table := self._get_lookup_table(path)) is not None:
                 having = set[bytes]().union(*[table.get(value, ()) for value in values])
                 candidates = having if candidates is self._current else having.intersection(candidates)
-        for key in sorted(candidates, key=None if self._positions is None else self._positions.__getitem__):
+        is_oldest_first = follows_insertion_order(PlanRequirements(filter), self._order)
+        for key in sorted(candidates, key=self._numbers.__getitem__ if is_oldest_first else None):
             if key in self._current and filter.matches(self._current[key]):
                 return MatchedDocument(key, 0, self._current[key])
         return None
@@ -98,8 +103,8 @@ class _CandidateDocuments:
         if (document := orjson.loads(after)) is None:
             del self._current[key]
         else:
-            if self._positions is not None and key not in self._current:
-                self._positions[key] = next(self._next_position)
+            if key not in self._current:
+                self._numbers[key] = next(self._next_number)
             self._current[key] = document
             for path in self._tables:
                 self._add_to_lookup_table(path, key)
@@ -137,25 +142,21 @@ def evaluate_batch(
     with suppress(InvalidRequest):
         stored = (yield from _find_candidates(plans, reader, context)) if len(plans) > 1 else None
         if stored is not None:
-            if (order := reader.insertion_order) is not None:
-                stored = {key: stored[key] for key in sorted(stored, key=order.sequence_number_of)}
-            for one in evaluate_statements(plans, stored, is_ordered=order is not None):
+            for one in evaluate_statements(plans, stored, reader.insertion_order):
                 decided.append(one)
                 yield None
     yield decided
 
 
 def evaluate_statements(
-    plans: Sequence[UpdatePlan], stored: dict[bytes, bytes], *, is_ordered: bool = False
+    plans: Sequence[UpdatePlan], stored: dict[bytes, bytes], order: InsertionOrder | None = None
 ) -> Iterator[StatementEffect]:
     """Yield the effects of the first statements. `stored` has the JSON of all documents that they match, by id key.
-
-    If `is_ordered` is set, `stored` is in the collection's insertion order.
 
     Raises:
         InvalidRequest: the next statement is rejected.
     """
-    documents, byte_count, id_bytes = _CandidateDocuments(stored, is_ordered=is_ordered), 0, 0
+    documents, byte_count, id_bytes = _CandidateDocuments(stored, order), 0, 0
     for plan in plans:
         one = _evaluate_statement(plan, documents)
         # Safety: the state machine cannot verify that nothing matches. That is known only for the time before the
@@ -191,7 +192,7 @@ def _find_candidates(
 
 def _build_disjunction(roots: Sequence[FilterNode]) -> FilterNode:
     """Return the disjunction of filters. If they differ in only one value, use `$in`, which is planned only once."""
-    rows = [root.children if isinstance(root, And) else (root,) for root in roots]
+    rows = [[*iter_conjuncts(root)] or [root] for root in roots]
     if len(set(map(len, rows))) > 1:
         return Or(tuple(roots))
     lists = []

@@ -1,4 +1,4 @@
-"""Reads a collection in insertion order.
+"""Decides whether a request gets its documents in insertion order, and reads them in that order.
 
 A row's position has the form of a sort position, with the insert's sequence number as the sort key. There are two ways
 to find the rows: sort the matches of an index by sequence number, or scan in insertion order and test each document.
@@ -16,13 +16,16 @@ from raftdoc.errors import InvalidCursor
 from raftdoc.limits import SCAN_SLICE_BYTES
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.filters.filter import BoundFilter
+from raftdoc.query.plans.bounds import conjunction_of
 from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.plans.entries import CHUNK_SIZE_MAX
 from raftdoc.query.plans.execute import ROWS_PER_PAUSE, MatchedRow, Rows, run_plan
 from raftdoc.query.plans.fetch import fetch_each
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
+from raftdoc.query.plans.orders import ID_PATH
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import CursorPosition
+from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader, InsertionOrder
 
 TURN_DOCUMENTS: Final = 2000
@@ -31,6 +34,22 @@ SORTED_DOCUMENTS_MAX: Final = 50_000
 """The maximum number of matches that are taken from an index. They are held in memory, and sorted without a pause."""
 SEQUENCE_NUMBER_BYTES: Final = 8
 NO_ID: Final = b"\0"
+
+
+def follows_insertion_order(wanted: PlanRequirements, order: InsertionOrder | None) -> bool:
+    """Return whether a request takes the oldest document first. Otherwise its sort decides, and then the id.
+
+    This is the only rule for "the first document", in reads and writes alike. As in MongoDB, a condition on `_id` gives
+    id order: programs page with `{"_id": {"$gt": last}}` and no sort, and would otherwise skip documents. Only the
+    request's own conditions count, so a row filter hides documents without reordering the others.
+    """
+    if order is None or not wanted.is_ordered:
+        return False
+    if wanted.sort is not None:
+        return wanted.sort.is_natural
+    if order.is_capped or wanted.hint is not None:
+        return True
+    return all(each.path != ID_PATH for each in conjunction_of(wanted.filter.unrestricted_root).conditions)
 
 
 def position_after_insert(number: int, id_key: bytes = NO_ID) -> CursorPosition:

@@ -12,12 +12,10 @@ from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.ast import find_vector_search_node
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.ranked import RankedSearch
-from raftdoc.query.plans.bounds import conjunction_of
 from raftdoc.query.plans.costs import LARGE_RANGE_KEYS
 from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.plans.execute import Rows, RowSkipper, run_plan
-from raftdoc.query.plans.insertion_order import scan_in_insertion_order
-from raftdoc.query.plans.orders import ID_PATH
+from raftdoc.query.plans.insertion_order import follows_insertion_order, scan_in_insertion_order
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.planner import NO_PLAN, find_best_plans, rank_all_plans
 from raftdoc.query.plans.position_token import INDEX_POSITION_KINDS, CursorPosition
@@ -88,8 +86,7 @@ def choose_plans(
         return PlanChoice(plan, (), search)
     if (wanted.filter.spatial is not None or wanted.hint is not None) and (geo := plan_geo_read(wanted, reader)):
         return PlanChoice(geo[0], (), geo[1])
-    is_natural = wanted.is_ordered and (wanted.sort is None or wanted.sort.is_natural)
-    if is_natural and (order := reader.insertion_order) is not None and (order.is_capped or not _reads_by_id(wanted)):
+    if follows_insertion_order(wanted, reader.insertion_order):
         plan = choose_plans(query, reader, wanted._replace(sort=None, row_count=None, is_ordered=False)).chosen
         is_backward = wanted.sort is not None and wanted.sort.fields[0].is_descending
         return PlanChoice(replace(plan, insertions="backward" if is_backward else "forward"), ())
@@ -108,16 +105,6 @@ def choose_plans(
             mongo_code=NO_PLAN,
         )
     return PlanChoice(chosen, tuple(rejected))
-
-
-def _reads_by_id(wanted: PlanRequirements) -> bool:
-    """Return whether MongoDB would answer a read from its `_id` index, and so in id order.
-
-    Programs page with `{"_id": {"$gt": last}}` and no sort. In insertion order, they would skip documents.
-    """
-    if wanted.sort is not None or wanted.hint is not None:
-        return False
-    return any(each.path == ID_PATH for each in conjunction_of(wanted.filter.root).conditions)
 
 
 def columnar_scan_for(
