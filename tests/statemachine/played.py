@@ -1,6 +1,6 @@
 """Applies log entries and prints the result of each. Runs under both the current and earlier releases.
 
-Each input line has the log time and the payload of an entry. An empty line starts a new database.
+Each input line has the log time and the payload of an entry. An empty line starts a new database, or a new catalog.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Iterable, Sequence
 from pathlib import Path
+from typing import Any
 
 import msgpack
 
@@ -20,13 +21,15 @@ from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.memory import MemoryEngine
 
 
-def replay_with_release(package: Path, histories: Iterable[Sequence[tuple[int, bytes]]], *, answers: bool) -> list[str]:
+def replay_with_release(
+    package: Path, histories: Iterable[Sequence[tuple[int, bytes]]], *, answers: bool, is_catalog: bool = False
+) -> list[str]:
     """Apply the histories with the release in `package`, and return one line of state digests per entry.
 
     With `answers`, each line also has the outcomes, and a hash of every byte in the engine.
     """
     given = "\n".join("".join(f"{time_ms} {payload.hex()}\n" for time_ms, payload in each) for each in histories)
-    command = [sys.executable, __file__, *(["--answers"] if answers else [])]
+    command = [sys.executable, __file__, *(["--answers"] if answers else []), *(["--catalog"] if is_catalog else [])]
     run = subprocess.run(
         command, input=given, env={"PYTHONPATH": str(package)}, capture_output=True, text=True, check=False
     )
@@ -34,9 +37,16 @@ def replay_with_release(package: Path, histories: Iterable[Sequence[tuple[int, b
     return run.stdout.splitlines()
 
 
-def _apply_and_print(lines: Iterable[str], *, answers: bool) -> None:
+def _load_catalog(engine: MemoryEngine) -> Any:
+    # The oldest releases have the catalog in another module.
+    from raftdoc.statemachine.catalog.machine import CatalogMachine
+
+    return CatalogMachine(engine, GroupKeys(GroupId(0), Incarnation(1)))
+
+
+def _apply_and_print(lines: Iterable[str], *, answers: bool, is_catalog: bool) -> None:
     engine = MemoryEngine()
-    machine = DatabaseMachine(engine, GroupKeys(GroupId(7), Incarnation(1)))
+    machine = _load_catalog(engine) if is_catalog else DatabaseMachine(engine, GroupKeys(GroupId(7), Incarnation(1)))
     for number, line in enumerate(lines, start=1):
         time_ms, payload = line.split()
         entry = Entry(Index(number), Term(1), EntryKind.COMMANDS, int(time_ms), bytes.fromhex(payload))
@@ -51,4 +61,4 @@ def _apply_and_print(lines: Iterable[str], *, answers: bool) -> None:
 
 if __name__ == "__main__":
     for history in sys.stdin.read().split("\n\n"):
-        _apply_and_print(history.splitlines(), answers="--answers" in sys.argv)
+        _apply_and_print(history.splitlines(), answers="--answers" in sys.argv, is_catalog="--catalog" in sys.argv)

@@ -221,12 +221,14 @@ def history(seed: int) -> list[tuple[int, bytes]]:
     return [asker.entry(1 if seed % 3 == 0 and number < ENTRY_COUNT / 2 else LEVEL) for number in range(ENTRY_COUNT)]
 
 
-def compare_with_release(version: str, place: Path, histories: list[list[tuple[int, bytes]]]) -> None:
+def compare_with_release(
+    version: str, place: Path, histories: list[list[tuple[int, bytes]]], *, is_catalog: bool = False
+) -> None:
     release = release_or_skip(version, place)
     payloads = [payload for each in histories for _, payload in each]
     before, after = (
-        replay_with_release(release, histories, answers=True),
-        replay_with_release(ROOT, histories, answers=True),
+        replay_with_release(release, histories, answers=True, is_catalog=is_catalog),
+        replay_with_release(ROOT, histories, answers=True, is_catalog=is_catalog),
     )
     for payload, then, now in zip(payloads, before, after, strict=True):
         assert then == now, msgpack.unpackb(payload)

@@ -53,8 +53,14 @@ def effort(group: MachineRunner, command: bytes) -> int:
 class SplitGroups:
     """An unsharded database in `old`, and the shards that it is being copied to."""
 
-    def __init__(self, *history: bytes, shard_count: int = 1, is_scoped: bool = True) -> None:
-        self.old, self.new, self.is_scoped = MachineRunner(), [MachineRunner() for _ in range(shard_count)], is_scoped
+    def __init__(
+        self,
+        *history: bytes,
+        shard_count: int = 1,
+        is_scoped: bool = True,
+        make_runner: type[MachineRunner] = MachineRunner,
+    ) -> None:
+        self.old, self.new, self.is_scoped = make_runner(), [make_runner() for _ in range(shard_count)], is_scoped
         self.shard = self.new[0]
         self.write(*history, commands.set_changes(ChangesAction.BORROW))
         self.cursor = CopyCursor(entry_end_position(self.old.machine.applied_index))
