@@ -278,13 +278,13 @@ def _serve(first: socket.socket, data: Path, sockets: Path, source: Path | None,
     programs = Programs(first, data, sockets, source, locks)
     # Disable the collector during the imports, which create no garbage.
     gc.disable()
-    from raftdoc.server.server import run
-    from raftdoc.telemetry.log import configure
-
-    gc.freeze()
-    gc.enable()
-    configure(sys.stderr, log_format="text", level="warning")
     try:
+        from raftdoc.server.server import run
+        from raftdoc.telemetry.log import configure
+
+        gc.freeze()
+        gc.enable()
+        configure(sys.stderr, log_format="text", level="warning")
         programs.end(run(_build_settings(data, sockets), programs))
     except (InvalidSettings, Fatal) as error:
         programs.end(_report_error(first, error))

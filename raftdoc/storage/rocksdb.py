@@ -8,7 +8,8 @@ These behaviors of rocksdict 0.3.29 shape this module (measured with CPython 3.1
 - `write`, `put` and `get` hold the GIL, so a write stall would stop the whole node. With `no_slowdown`, RocksDB rejects
   the write instead (EngineBusy). `flush`, `compact_range` and a `get` of a list release the GIL. Iterators hold it
   while they wait for the disk, so long scans read ahead.
-- `key_may_exist(key, True)` does no I/O, and returns `(True, None)` if it cannot tell from the caches.
+- `key_may_exist(key, True)` does no I/O, and returns `(True, None)` if the key's data block is not cached. If its
+  index block is not cached either, it returns `(True, b"")`, as it does for a cached empty value.
 - Native iteration (`items`) takes 0.5 us per step, and RdictIter with its four calls 1.2 us. But `items` ends
   *silently* at a block that fails its checksum: it returned 177,707 of 200,000 keys without an error. So every scan
   that runs to its end checks with an RdictIter created at the same moment, the *witness*, that this really was the end.
@@ -43,28 +44,34 @@ from time import perf_counter_ns
 from types import TracebackType
 from typing import Any, Final, Self
 
-from rocksdict import (
-    AccessType,
-    BlockBasedIndexType,
-    BlockBasedOptions,
-    Cache,
-    ChecksumType,
-    DBCompressionType,
-    Options,
-    Rdict,
-    RdictIter,
-    ReadOptions,
-    Snapshot,
-    WriteBatch,
-    WriteOptions,
-)
-
 from raftdoc.errors import DiskFailed, DiskFull, Fatal, StateCorrupt
 from raftdoc.limits import BLOCK_CACHE_BYTES, KIB, MIB, STATE_OPEN_FILES_MAX
 from raftdoc.platform.current import system
 from raftdoc.storage.engine import EngineBusy, KeyChanges, KeyValueBatch, group_into_batches, is_large_value
 from raftdoc.storage.estimate import COUNT_EXACT_MAX, SAMPLE_KEY_COUNT, estimate_key_count
 from raftdoc.storage.misses import MissDetector
+
+try:
+    from rocksdict import (
+        AccessType,
+        BlockBasedIndexType,
+        BlockBasedOptions,
+        Cache,
+        ChecksumType,
+        DBCompressionType,
+        Options,
+        Rdict,
+        RdictIter,
+        ReadOptions,
+        Snapshot,
+        WriteBatch,
+        WriteOptions,
+    )
+except ImportError as error:
+    # The wheels for Windows need MSVCP140.dll, and do not include it. Python's message does not name the missing file.
+    if "DLL load failed" in str(error):
+        raise Fatal(f"install the Microsoft Visual C++ Redistributable (x64), which RocksDB needs: {error}") from None
+    raise
 
 WRITE_BUFFER_BYTES: Final = 48 * MIB
 """Larger than what is applied between two of the node's flushes, so that RocksDB starts no flush of its own."""
@@ -514,7 +521,8 @@ class RocksEngine:
 
     def _needs_disk(self, key: bytes) -> bool:
         probed: object = self._db.key_may_exist(key, True)
-        return probed == (True, None)
+        # No document is empty. A cached key that is empty is prefetched needlessly, which does no harm.
+        return probed in ((True, None), (True, b""))
 
     def set_fatal_handler(self, on_fatal: Callable[[Fatal], None]) -> None:
         """Call `on_fatal` for each corruption or disk failure before it is raised, in the thread that hits it."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import closing
 from itertools import chain, cycle, repeat
 from pathlib import Path
 
@@ -93,6 +94,19 @@ def test_rocksdb_needs_the_disk_only_for_a_stored_key_that_has_not_been_read(tmp
         assert [engine._needs_disk(key) for key in (b"001000", b"000002")] == [False, is_flushed]
     finally:
         engine.close()
+
+
+def test_rocksdb_needs_the_disk_for_a_key_whose_index_block_is_not_cached(tmp_path: Path) -> None:
+    keys = [b"%06d" % number for number in range(20_000)]
+    with closing(RocksEngine(tmp_path)) as engine:
+        engine.write(dict.fromkeys(keys, b"x" * 100))
+        engine.flush()
+        engine._db.compact_range(None, None)
+    with closing(RocksEngine(tmp_path)) as engine:
+        for key in keys[::997]:
+            assert engine._needs_disk(key), key
+            engine.get(key)
+            assert not engine._needs_disk(key), key
 
 
 def test_rocksdb_closes_while_a_thread_reads_many_keys_from_a_snapshot(tmp_path: Path) -> None:

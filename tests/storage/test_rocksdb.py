@@ -473,3 +473,13 @@ def test_compaction_frees_the_space_of_overwritten_values(tmp_path: Path) -> Non
     assert engine.compact([(b"k", b"l")]) > 90 * KIB
     assert dict(engine.scan(*ALL)) == latest
     engine.close()
+
+
+def test_missing_windows_runtime_is_named_without_a_traceback(tmp_path: Path) -> None:
+    (tmp_path / "rocksdict.py").write_text("raise ImportError('DLL load failed while importing rocksdict')")
+    program = f"import sys; sys.path.insert(0, {str(tmp_path)!r}); from raftdoc.cli.main import main; sys.exit(main())"
+    command = [sys.executable, "-c", program, "serve", "--node", "n1", "--cluster-id", "c", "--data", str(tmp_path)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode != 0
+    assert "Visual C++ Redistributable" in result.stderr
+    assert "Traceback" not in result.stderr
