@@ -208,6 +208,10 @@ def test_all_selectors_match_the_pod_labels() -> None:
     assert OBJECTS["PodDisruptionBudget", "raftdoc"]["spec"]["maxUnavailable"] <= (SET["replicas"] - 1) // 2
 
 
+def test_pods_that_are_not_ready_can_be_evicted() -> None:
+    assert OBJECTS["PodDisruptionBudget", "raftdoc"]["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow"
+
+
 def test_a_pod_mounts_all_its_files_and_has_enough_time_to_drain() -> None:
     assert POD["terminationGracePeriodSeconds"] * 1000 > 2 * DRAIN_TIMEOUT_MS
     node = settings_of({**pod_environment("raftdoc-0"), "RAFTDOC_NODE": "raftdoc-0"})

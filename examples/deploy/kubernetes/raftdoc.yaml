@@ -234,6 +234,8 @@ metadata:
   labels: {app: raftdoc}
 spec:
   maxUnavailable: 1
+  # A pod that is not ready can always be evicted. Otherwise two such pods would block each other's replacement.
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {app: raftdoc}
 ---
