@@ -18,6 +18,7 @@ from raftdoc.cli.connection import (
     resolve_urls,
 )
 from raftdoc.errors import MalformedJson, format_for_message
+from raftdoc.platform.current import system
 from raftdoc.tools.batches import BATCH_TIMEOUT_S
 from raftdoc.tools.console import EXIT_FAILURE, EXIT_READER_GONE, EXIT_USAGE, format_count, print_error
 from raftdoc.tools.progress import Progress
@@ -90,12 +91,12 @@ def run(arguments: argparse.Namespace) -> int:
     try:
         with warn_if_reads_filtered(arguments, arguments.collection, "documents", "the export has no others"):
             count = _export_to_folder(arguments, fields) if is_folder else _export_to_file(arguments, kind, fields)
-    except BrokenPipeError:
-        return EXIT_READER_GONE
     except BadFile as error:
         print_error(str(error))
         return EXIT_USAGE
     except OSError as error:
+        if system.is_broken_pipe(error):
+            return EXIT_READER_GONE
         print_error(f"{arguments.file} cannot be written: {error}")
         return EXIT_USAGE
     except RaftdocError as error:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from raftdoc.cli.commands import Subparsers, add_command
 from raftdoc.cli.connection import add_connection_options, create_client, get_admin_client
+from raftdoc.platform.current import system
 from raftdoc.tools.console import EXIT_READER_GONE, CannotRun, discard_output, require_input
 
 if TYPE_CHECKING:
@@ -58,7 +59,9 @@ def run(arguments: argparse.Namespace) -> int:
             return run_all(session, commands_in(*arguments.lines) if arguments.lines else _read_stdin_lines())
         except UnicodeDecodeError as error:
             raise CannotRun(f"the commands are not valid UTF-8: {error.reason}") from None
-        except BrokenPipeError:
+        except OSError as error:
+            if not system.is_broken_pipe(error):
+                raise
             # The remaining commands are not run.
             discard_output()
             return EXIT_READER_GONE

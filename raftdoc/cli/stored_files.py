@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from raftdoc.cli.access.grants import warn_if_reads_filtered
 from raftdoc.cli.commands import Subparsers, add_command, add_group, parse_non_empty
 from raftdoc.cli.connection import add_connection_options, create_client
+from raftdoc.platform.current import system
 from raftdoc.tools.batches import BATCH_TIMEOUT_S
 from raftdoc.tools.console import (
     EXIT_READER_GONE,
@@ -96,9 +97,9 @@ def _add_subcommand(
             try:
                 with warning if name in ("get", "rm") and arguments.recursive else nullcontext():
                     return run(client.database(arguments.database), arguments)
-            except BrokenPipeError:
-                return EXIT_READER_GONE
             except OSError as error:
+                if system.is_broken_pipe(error):
+                    return EXIT_READER_GONE
                 print_error(f"{error.filename or 'the standard input or output'}: {error.strerror or error}")
                 return EXIT_USAGE
 

@@ -60,7 +60,9 @@ def print_error(*lines: str) -> None:
     try:
         if lines:
             print(*(f"raftdoc: {line}" for line in lines), sep="\n", file=sys.stderr, flush=True)
-    except BrokenPipeError:
+    except OSError as error:
+        if not system.is_broken_pipe(error):
+            raise
         # Let the command continue, because its exit code is now the only way to signal a failure.
         discard_output(sys.stderr)
 
@@ -69,11 +71,11 @@ def print_best_effort(line: str) -> None:
     """Print a line, without failing the command if the output's disk is full or its reader is gone."""
     try:
         print(line, flush=True)
-    except BrokenPipeError:
-        # Ctrl-C also kills a `tee` that the command is piped into, while the command still has work to finish.
-        discard_output()
     except OSError as error:
-        if error.errno not in DISK_FULL_ERRNOS:
+        if system.is_broken_pipe(error):
+            # Ctrl-C also kills a `tee` that the command is piped into, while the command still has work to finish.
+            discard_output()
+        elif error.errno not in DISK_FULL_ERRNOS:
             raise
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 from pathlib import Path
@@ -9,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from raftdoc.cli.main import main
+from raftdoc.platform.current import system
+from raftdoc.tools.console import EXIT_READER_GONE
 from raftdoc.tools.transfer.stored_files import _read_stdin_chunks
 
 
@@ -42,3 +45,23 @@ def test_file_read_from_terminal_ends_at_first_ctrl_d(monkeypatch: pytest.Monkey
         monkeypatch.setattr(sys, "stdin", typed)
         keys.write(b"file\n\4next command\n\4\4")
         assert b"".join(_read_stdin_chunks()) == b"file\n"
+
+
+@pytest.mark.parametrize(
+    ("writer", "command"),
+    [
+        ("raftdoc.cli.export_documents._export_to_file", "export shop orders - --format ndjson"),
+        ("raftdoc.cli.stored_files._get", "files get shop a -"),
+        ("raftdoc.tools.shell.runner.run_all", "shell -c help"),
+    ],
+)
+def test_closed_pipe_is_recognized_by_the_error_of_the_operating_system(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], writer: str, command: str
+) -> None:
+    def fail_as_on_windows(*_: object) -> None:
+        raise OSError(errno.EINVAL, "Invalid argument")
+
+    monkeypatch.setattr(system, "is_broken_pipe", lambda error: error.errno == errno.EINVAL)
+    monkeypatch.setattr(writer, fail_as_on_windows)
+    assert main(command.split()) == EXIT_READER_GONE
+    assert capfd.readouterr().err == ""

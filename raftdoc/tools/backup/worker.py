@@ -11,7 +11,6 @@ import asyncio
 import os
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, NoReturn, Self
@@ -157,8 +156,11 @@ def _write_status(status: BackupStatus) -> None:
         status = status._replace(fault=_shorten(status.fault))
     # A broken pipe means that the node has exited, so stdin is closed too. Write unbuffered, because buffered output
     # would fail again at exit.
-    with suppress(BrokenPipeError):
+    try:
         os.write(sys.stdout.fileno(), orjson.dumps(status._asdict()) + b"\n")
+    except OSError as error:
+        if not system.is_broken_pipe(error):
+            raise
 
 
 def _shorten(fault: str) -> str:
