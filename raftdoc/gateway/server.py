@@ -39,8 +39,8 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.levels import Feature
 from raftdoc.limits import MIB, MONGO_MESSAGE_BYTES_MAX, NS_PER_S, PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import InputParser
-from raftdoc.node.shared_budget import SharedBudget
 from raftdoc.node.tenants import CURRENT_TENANT, TenantLocks
+from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.client_listener import ClientListener, ClientTls
 from raftdoc.transport.pause_detector import (

@@ -11,7 +11,7 @@ The other modules, by subject:
 - idle groups: `quiescent_groups`, `liveness`, `patrol`
 - snapshots: `snapshots`, `snapshot_stream`, `snapshot_sender`, `snapshot_receiver`, `incarnations`
 - time and disk: `clock`, `ticker`, `health`, `disk_reserve`, `maintenance`
-- sharing between databases: `tenants`, `fairness`, `heavy_turns`, `shared_budget`, `usage`
+- sharing between databases: `tenants`, `fairness`, `heavy_turns`, `usage`
 - work off the turn: `executors`, `prefetching`, `parser`, `background_tasks`
 - metrics: `metrics`, `gauges`, `snapshot_metrics`
 

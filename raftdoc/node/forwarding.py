@@ -27,8 +27,8 @@ from raftdoc.limits import ENTRY_BYTES_MAX, KIB, NS_PER_MS, PROPOSALS_WAITING_MA
 from raftdoc.node.admission import check_admission
 from raftdoc.node.proposals import Proposal, split_into_batches
 from raftdoc.node.replica import Replica
-from raftdoc.node.shared_budget import SharedBudget
 from raftdoc.node.waiters import ProposalWaiter, TracedWaiter
+from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.statemachine.commands import Op, bulk_size, is_supported, unwrap_guard
 from raftdoc.statemachine.commands.ops import BULK_OPS, OP_OFFSET, decode
 from raftdoc.statemachine.outcome import Outcome

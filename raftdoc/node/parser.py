@@ -15,7 +15,6 @@ from typing import Final, NamedTuple, TypeVar
 
 from raftdoc.errors import DeadlineExceeded, OverBudget
 from raftdoc.limits import KIB, MIB, NS_PER_S, PARSE_QUEUE_BYTES_MAX, PARSED_AT_ONCE_BYTES_MAX
-from raftdoc.node.shared_budget import SharedBudget
 from raftdoc.node.tenants import (
     CURRENT_TENANT,
     PARSE_COST_NS_PER_BYTE,
@@ -23,6 +22,7 @@ from raftdoc.node.tenants import (
     charge_current_tenant,
     run_in_thread,
 )
+from raftdoc.primitives.shared_budget import SharedBudget
 
 T = TypeVar("T")
 

@@ -11,8 +11,8 @@ import pytest
 
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.fairness import EXCLUSIVE_TICKS, ROUND_DELAY_NS_MAX, ROUND_NS, FairScheduler
-from raftdoc.node.shared_budget import SharedBudget
 from raftdoc.node.tenants import DECAY_TICKS, IDLE_DECAYS, run_in_thread
+from raftdoc.primitives.shared_budget import SharedBudget
 from tests.node.test_tenants import make_ledger
 
 

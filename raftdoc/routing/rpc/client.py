@@ -11,7 +11,7 @@ from raftdoc.errors import Cancelled, DeadlineExceeded, Draining, NoLeader, Outc
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import ANSWERS_BYTES_MAX, CALLS_BYTES_MAX, CALLS_MAX, MIB, NS_PER_MS, NS_PER_S, PATIENT_CALLS_MAX
 from raftdoc.node.node import Node
-from raftdoc.node.shared_budget import SharedBudget
+from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.routing.cancellation import CANCELLED_MESSAGE, Cancellation
 from raftdoc.routing.rpc.pieces import ResponseAssembler, ResponseChunk
 from raftdoc.wire.messages import CallCancelled, DatabaseCall, ResponsePiece, ResponsePieceAck

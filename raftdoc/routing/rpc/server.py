@@ -13,7 +13,7 @@ from raftdoc.errors import Draining, Fatal, OutcomeKind, OverBudget, RaftdocErro
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import ANSWER_PIECE_BYTES, ANSWERS_BYTES_MAX, CALLS_MAX, MIB, NS_PER_MS, NS_PER_S, PATIENT_CALLS_MAX
 from raftdoc.node.node import Node
-from raftdoc.node.shared_budget import SharedBudget
+from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.encoding import RpcCall, RpcKind, decode_call, encode_failure, encode_response
 from raftdoc.routing.rpc.pieces import ResponseChunk, ResponseSendQueue
