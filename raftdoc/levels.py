@@ -291,3 +291,6 @@ class Feature:
     """Nodes in several regions report where their quiescent logs end, which bounds the age of a stale read."""
 
     # Cluster version 5 (release 0.5.0)
+
+    TOKEN_RESERVE: Final = 5
+    """Above the cluster's limit of tokens, there is a reserve for the users that have few."""

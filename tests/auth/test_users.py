@@ -87,6 +87,29 @@ async def test_at_the_token_limit_a_new_token_evicts_the_earliest_expired_one(
         assert [token["name"] for token in tokens] == list(left)
 
 
+async def test_users_who_take_all_the_tokens_they_can_leave_some_for_the_next_user(
+    locked: SendHttpRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.statemachine.catalog.access_handlers.TOKENS_MAX", 16)
+    for user, count in (("bob", 16), ("eve", 2), ("joe", 1)):
+        await add_user(locked, user, "read@shop")
+        statuses = [(await locked("PUT", f"/v1/tokens/{user}{n}", {}, by=user)).status for n in range(count + 1)]
+        assert statuses == [201] * count + [409]
+
+
+async def test_a_user_above_its_share_replaces_only_its_own_expired_token(
+    world: InProcessCluster, locked: SendHttpRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.statemachine.catalog.access_handlers.TOKENS_MAX", 8)
+    await add_user(locked, "bob", "read@shop")
+    database = world.database("n1")
+    for name, user, expires_ms in (*[(f"b{n}", "bob", None) for n in range(8)], ("a", "ada", 2)):
+        request = database.build_internal_request(world.request())
+        await database.accounts.add_token(request, name, user, roles=None, expires_ms=expires_ms)
+    assert (await locked("PUT", "/v1/tokens/more", {}, by="bob")).status == 409
+    assert (await locked("PUT", "/v1/tokens/more", {}, by="ada")).status == 201
+
+
 @pytest.mark.parametrize(("kind", "name"), [("user", "bob"), ("role", "clerk")])
 async def test_a_create_only_put_does_not_overwrite_an_existing_user_or_role(
     locked: SendHttpRequest, kind: str, name: str

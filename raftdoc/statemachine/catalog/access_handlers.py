@@ -16,7 +16,9 @@ from typing import Any, Final, TypeVar
 from raftdoc.access.quotas import NO_QUOTA, Quota
 from raftdoc.access.roles import ROLES_MAX as USER_ROLES_MAX
 from raftdoc.access.roles import effective_grants, grants_of_role, has_admin_grant
+from raftdoc.levels import Feature
 from raftdoc.limits import INHERITANCE_LINKS_MAX, INHERITED_ROLES_MAX, ROLES_MAX, TOKENS_MAX, USERS_MAX
+from raftdoc.primitives.shared_budget import is_within_share
 from raftdoc.statemachine.catalog.access_records import (
     AccessState,
     RoleRecord,
@@ -125,7 +127,7 @@ def add_token(target: CatalogSlice, command: Command) -> Outcome:
         return Outcome(OK if known.hash == command.token_hash else "conflict", data=access.number, time_ms=time_ms)
     is_full = len(access.tokens) >= TOKENS_MAX
     replaced = _find_oldest_expired_token(access, time_ms) if is_full else []
-    if is_full and not replaced:
+    if is_full and not _has_token_slot(access, command.user, replaced, command.level):
         return Outcome("limit_reached", time_ms=time_ms)
     missing = _find_missing_role(access, command.roles or ())
     if missing is not None:
@@ -170,6 +172,15 @@ def drop_access(target: CatalogSlice, command: Command) -> Outcome:
         changed = AccessState(number, access.users, access.roles, _copy_without(access.tokens, name))
     target.set_access(changed, kind, name, None)
     return Outcome(OK, data=number, time_ms=time_ms)
+
+
+def _has_token_slot(access: AccessState, user: str, replaced: list[str], level: int) -> bool:
+    """Return whether a user may add a token at the cluster's limit, if the `replaced` tokens are deleted for it."""
+    if level < Feature.TOKEN_RESERVE:
+        return bool(replaced)
+    held = 1 + [token.user for token in access.tokens.values()].count(user)
+    is_own_slot = any(access.tokens[name].user == user for name in replaced)
+    return is_own_slot or is_within_share(held=held, used=len(access.tokens) + 1 - len(replaced), limit=TOKENS_MAX)
 
 
 def _find_oldest_expired_token(access: AccessState, time_ms: int) -> list[str]:
