@@ -11,6 +11,7 @@ from raftdoc.raft import NEVER_DUE_NS, Role
 from raftdoc.raft.messages import AppendEntries, Quiesce, QuiesceAck, ReadIndexRequest, VoteRequest, VoteResponse
 
 from .lone import HEARTBEAT_MS, MS, N1, N2, N3, N4, W_MS, SingleCore, entries
+from .test_snapshots import streaming_leader
 
 BOTH = frozenset((N2, N3))
 LONG_MS = 100 * W_MS
@@ -91,6 +92,14 @@ def test_a_group_with_something_left_to_do_stays_awake(hinder: Callable[[SingleC
     lone = idle_leader()
     hinder(lone)
     assert not offer_quiesce(lone)
+
+
+def test_a_group_stays_awake_until_a_snapshot_stream_ends_even_if_its_receiver_is_not_live() -> None:
+    lone = streaming_leader()
+    lone.core.on_liveness(frozenset([N2]), lone.now_ns)
+    assert not offer_quiesce(lone)
+    lone.report_snapshot_status(N3, ok=False)
+    assert offer_quiesce(lone)
 
 
 def test_a_group_with_a_learner_stays_awake() -> None:

@@ -19,6 +19,7 @@ from raftdoc.ids import CATALOG_GROUP
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.loads import LOAD_REPORT_INTERVAL_NS
 from raftdoc.placement import PlacementView
+from raftdoc.placement.policy import PlacementPolicy
 from raftdoc.placement.splitting import ShardGrowth
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
@@ -247,6 +248,18 @@ async def test_a_split_needs_live_nodes_for_a_majority_of_the_replicas(
     cluster.database_record = lambda _: record
     with nullcontext() if is_begun else pytest.raises(Unavailable, match="too few nodes"):
         await cluster.set_parts(2)
+
+
+@pytest.mark.parametrize("regions", [(), ("eu",)])
+async def test_new_shards_may_start_with_fewer_replicas_unless_a_policy_names_their_regions(
+    cluster: SplitRequestHarness, monkeypatch: pytest.MonkeyPatch, regions: tuple[str, ...]
+) -> None:
+    monkeypatch.setattr(splits, "place_new_groups", lambda _, __, count, *___: [(("n1", "n2"), N1)] * count)
+    monkeypatch.setattr(splits, "predict_hosts", lambda _, __, hosts: hosts)
+    record = cluster.shop.record._replace(replicas=("n1", "n2", "n3"), policy=PlacementPolicy(regions=regions))
+    cluster.database_record = lambda _: record
+    with pytest.raises(Unavailable, match="too few nodes in eu") if regions else nullcontext():
+        assert (await cluster.set_parts(2)).created
 
 
 async def test_progress_and_cancellation_work_for_a_second_split(
