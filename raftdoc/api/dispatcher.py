@@ -394,14 +394,19 @@ class Dispatcher:
     def _authenticate(self, call: Call, known: CachedHeader) -> HandlerResult:
         """Authenticate the caller, check its privileges, and continue with the call."""
         channel = call.channel
-        admitted = channel.admitted
+        admitted, proven = channel.admitted, None
         if admitted is not None and admitted[0] == call.fields.get(b"authorization"):
             caller = admitted[1]
             if self._authenticator.is_still_valid(caller, call.started_ns):
                 call.request.caller = caller  # set first, so that the audit log names a denied caller
                 check_rights(caller, call.route, call.parameters)
                 return self._accept_request(call)
-        credential = parse_credential(call.fields, channel.certificate_name)
+            proven = caller.identity
+        else:
+            # Safety: a proxy sends the requests of many clients on one connection. After a wrong guess, the right one
+            # must not bypass the backoff.
+            channel.admitted = None
+        credential = parse_credential(call.fields, channel.certificate_name)._replace(proven=proven)
         if self._authenticator.is_open and not credential.secret.startswith(CLUSTER_TOKEN_PREFIX):
             self._origin_checks.check(call)
             known.is_origin_checked = True

@@ -27,13 +27,14 @@ from raftdoc.access.tokens import (
     token_hash,
     verify_signed_token,
 )
-from raftdoc.auth.login_backoff import LoginBackoff
+from raftdoc.auth.login_backoff import LoginBackoff, LoginSource
 from raftdoc.errors import LoginRequired, NoLeader, OverBudget
 from raftdoc.ids import CATALOG_GROUP
 from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.node import Node
 from raftdoc.platform.threads import wait_despite_cancellation
+from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.routing.callers import INVALID_TOKEN_MESSAGE, CallerResolver
 from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.requests import Request
@@ -45,7 +46,7 @@ PASSWORD_CACHE_TTL_MS: Final = 5 * 60 * 1000
 CALLER_RECHECK_INTERVAL_NS: Final = 100 * NS_PER_MS
 CALLER_CACHE_SIZE: Final = 10_000
 PENDING_HASHES_MAX: Final = 200
-"""Maximum number of distinct passwords waiting to be hashed. Each takes about 12 ms."""
+"""Maximum number of distinct passwords waiting to be hashed, plus a reserve for other addresses. Each takes 12 ms."""
 SESSION_TTL_MS: Final = 12 * 3600 * 1000
 FIRST_VERSION_WITH_USERS: Final = 2
 """The first cluster version that has users."""
@@ -59,6 +60,8 @@ class Credential(NamedTuple):
     secret: str = ""
     certificate: str = ""
     """The name in the certificate."""
+    proven: Identity | None = None
+    """Whom this credential identified in the previous request of its connection. If set, the password is no guess."""
 
 
 NO_CREDENTIAL: Final = Credential()
@@ -90,9 +93,11 @@ class Authenticator:
         """Passwords are cached only as HMACs under this key."""
         self._nobody = PasswordKeys(random.randbytes(SALT_BYTES), ITERATIONS, random.randbytes(32), b"")
         """Used in place of the keys of a nonexistent user, so that rejecting it takes as long as for a real user."""
-        self._slowdown = LoginBackoff()
+        self._user_backoff, self._unknown_name_backoff = LoginBackoff(), LoginBackoff()
+        """They are separate, so that a flood of invented names cannot evict the failures of a real user."""
         self._hashing: Counter[bytes] = Counter()
         """How many requests wait for each password to be hashed."""
+        self._hashes_by_address = SharedBudget()
         self._turn = asyncio.Lock()
         """Ensures that only one password is hashed at a time."""
         self._known: dict[bytes | str, tuple[Caller, int]] = {}
@@ -209,6 +214,9 @@ class Authenticator:
         if credential.secret:
             return self._authenticate_bearer(access, credential.secret)
         if credential.password is not None:
+            user = access.users.get(credential.user)
+            if credential.proven is not None and user is not None and user.epoch == credential.proven.epoch:
+                return self._callers.resolve(credential.proven)
             return self._authenticate_password(credential.user, credential.password, address)
         if credential.certificate:
             return self._callers.resolve(Identity(credential.certificate, "certificate"))
@@ -330,13 +338,15 @@ class Authenticator:
 
     def _authenticate_password(self, name: str, password: str, address: str) -> Caller | Awaitable[Caller]:
         mark = hmac.digest(self._key, f"{name}\0{password}".encode("utf-8", "surrogatepass"), "sha256")
-        caller = self._get_cached_password_caller(mark)
-        if caller is not None:
-            return caller
-        self._slowdown.check(address, name, self._now_ns())
-        if mark not in self._hashing and len(self._hashing) >= PENDING_HASHES_MAX:
-            raise OverBudget("too many logins at once")
-        return self._queue_password_check(name, password, address, mark)
+        source, caller = LoginSource(address, name, mark), self._get_cached_password_caller(mark)
+        self._backoff_of(name).admit_password(source, self._now_ns(), is_cached=caller is not None)
+        if caller is None:
+            return self._queue_password_check(source, password)
+        self._backoff_of(name).record_success(source)
+        return caller
+
+    def _backoff_of(self, name: str) -> LoginBackoff:
+        return self._user_backoff if name in self._directory.catalog.access.users else self._unknown_name_backoff
 
     def _get_cached_password_caller(self, mark: bytes) -> Caller | None:
         known = self._known.get(mark)
@@ -351,7 +361,7 @@ class Authenticator:
         Raises:
             LoginSlowed: too many attempts failed.
         """
-        self._slowdown.check(address, name, self._now_ns())
+        self._backoff_of(name).check(LoginSource(address, name), self._now_ns())
         user = self._current_access_state().users.get(name)
         if user is not None and user.password_keys is not None:
             return user.password_keys
@@ -377,23 +387,31 @@ class Authenticator:
         narrowed = access.tokens[identity.token].roles if identity.credential == "token" else None
         return expand_roles(access.users[identity.user].roles if narrowed is None else narrowed, access.roles)
 
-    def finish_login(self, name: str, keys: PasswordKeys, address: str, *, is_right: bool) -> Caller:
+    def finish_login(self, name: str, keys: PasswordKeys, address: str, *, is_right: bool, mark: bytes = b"") -> Caller:
         """Complete a password login: return the caller if it succeeded, otherwise count the failure and raise.
+
+        `mark` identifies the password, which a SCRAM login does not reveal.
 
         Raises:
             LoginRequired: the password is wrong, or has been changed during the login.
             LoginSlowed: too many attempts have failed since this one began.
         """
-        self._slowdown.check(address, name, self._now_ns())
+        backoff, source = self._backoff_of(name), LoginSource(address, name, mark)
+        backoff.check(source, self._now_ns())
         # Access may have changed in the meantime.
         user = self._current_access_state().users.get(name)
         if not is_right or user is None or user.password_keys != keys:
-            self._slowdown.record_failure(address, name, self._now_ns())
+            backoff.record_failure(source, self._now_ns())
             raise LoginRequired("the user or the password is wrong")
-        self._slowdown.record_success(address, name)
+        backoff.record_success(source)
         return self._callers.resolve(Identity(name, "password", user.epoch))
 
-    async def _queue_password_check(self, name: str, password: str, address: str, mark: bytes) -> Caller:
+    async def _queue_password_check(self, source: LoginSource, password: str) -> Caller:
+        address, name, mark = source
+        is_new = mark not in self._hashing
+        if is_new and not self._hashes_by_address.admits_user(address, 1, PENDING_HASHES_MAX):
+            raise OverBudget("too many logins at once")
+        self._hashes_by_address.take(address, is_new)
         self._hashing[mark] += 1
         try:
             async with self._turn:
@@ -401,10 +419,12 @@ class Authenticator:
                 # A client with many connections sends the same password on each. Only the first needs to be hashed.
                 caller = self._get_cached_password_caller(mark)
                 if caller is not None:
+                    self._backoff_of(name).record_success(source)
                     return caller
-                self._slowdown.check(address, name, self._now_ns())
+                self._backoff_of(name).check(source, self._now_ns())
                 return await self._verify_password(access, name, password, address, mark)
         finally:
+            self._hashes_by_address.release(address, is_new)
             self._hashing[mark] -= 1
             if not self._hashing[mark]:
                 del self._hashing[mark]
@@ -417,7 +437,7 @@ class Authenticator:
         is_right = await wait_despite_cancellation(
             self._node.executors.run_password_hash(verify_password, password, keys)
         )
-        caller = self.finish_login(name, keys, address, is_right=is_right)
+        caller = self.finish_login(name, keys, address, is_right=is_right, mark=mark)
         self._cache_caller(mark, caller, self._now_ns() + PASSWORD_CACHE_TTL_MS * NS_PER_MS)
         return caller
 
