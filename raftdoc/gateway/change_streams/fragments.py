@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-import bson
-
+from raftdoc.gateway.codec.pieces import encode_in_pieces
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.limits import KIB, MIB
 
@@ -33,7 +32,7 @@ def remove_split_stage(stages: list[Any]) -> tuple[list[Any], bool]:
 
 def split_event(event: dict[str, Any]) -> list[dict[str, Any]]:
     """Distribute the fields of an event, except its `_id`, over as few fragments as possible, smallest field first."""
-    sizes = {name: len(bson.encode({name: value})) for name, value in event.items() if name != "_id"}
+    sizes = {name: len(encode_in_pieces({name: value})) for name, value in event.items() if name != "_id"}
     fragments: list[dict[str, Any]] = [{}]
     byte_count = 0
     for name in sorted(sizes, key=sizes.__getitem__):

@@ -6,7 +6,7 @@
     documents     converts whole documents, and their `_id`
     losses        finds BSON that the decoder would silently change
     repeats       rewrites filters and updates that have a name twice
-    pieces        decodes large BSON without holding the GIL for long
+    pieces        encodes and decodes large BSON without holding the GIL for long
     encoding      encodes many JSON documents as BSON in one call
     buckets       packs the measurements of a time series into MongoDB's buckets, and unpacks them
     cache         caches the BSON of frequently read documents

@@ -25,7 +25,9 @@ from bson.datetime_ms import DatetimeMS
 from bson.int64 import Int64
 from bson.objectid import ObjectId
 
+from raftdoc.document.pieces import SINGLE_DECODE_BYTES_MAX
 from raftdoc.errors import InvalidDocument
+from raftdoc.gateway.codec.pieces import ChunkedBsonDecoder, encode_in_pieces
 from raftdoc.gateway.codec.references import decode_documents
 from raftdoc.limits import KIB, MONGO_DOCUMENT_BYTES_MAX
 
@@ -61,11 +63,15 @@ def pack_buckets(layout: BucketLayout, measurements: bytes) -> list[bytes]:
         InvalidDocument: MongoDB cannot store one of the measurements.
     """
     groups: dict[object, list[Document]] = defaultdict(list)
-    for measurement in decode_documents(measurements, _DATES_AS_MS):
+    if len(measurements) > SINGLE_DECODE_BYTES_MAX:
+        decoded = ChunkedBsonDecoder(measurements, _DATES_AS_MS).decode_all()
+    else:
+        decoded = decode_documents(measurements, _DATES_AS_MS)
+    for measurement in decoded:
         time = measurement.get(layout.time_field)
         if not isinstance(time, DatetimeMS):
             raise InvalidDocument(f"a measurement has no date in {layout.time_field}, so no bucket can hold it")
-        meta = bson.encode({name: value for name, value in measurement.items() if name == layout.meta_field})
+        meta = encode_in_pieces({name: value for name, value in measurement.items() if name == layout.meta_field})
         groups[int(time) // 1000 // layout.span_s, meta, _grouping_key(measurement, layout)].append(measurement)
     return [_encode_bucket(layout, run) for group in groups.values() for run in _split_by_bucket_limits(group)]
 
@@ -79,14 +85,14 @@ def _grouping_key(value: Any, layout: BucketLayout) -> object:
     is_ordered = (kind in _COMPARABLE_TYPES and not (kind is float and isnan(value))) or (
         kind is str and not layout.has_collation
     )
-    return kind if is_ordered else bson.encode({"": value})
+    return kind if is_ordered else encode_in_pieces({"": value})
 
 
 def _split_by_bucket_limits(group: Iterable[Document]) -> Iterator[list[Document]]:
     run: list[Document] = []
     byte_count = 0
     for measurement in group:
-        size = len(bson.encode(measurement))
+        size = len(encode_in_pieces(measurement))
         if run and (len(run) == BUCKET_MEASUREMENTS_MAX or byte_count + size > BUCKET_BYTES_MAX):
             yield run
             run, byte_count = [], 0
@@ -111,8 +117,8 @@ def _encode_bucket(layout: BucketLayout, run: list[Document]) -> bytes:
     start_s = int(lowest[layout.time_field]) // 1000 // layout.rounding_s * layout.rounding_s
     lowest[layout.time_field] = DatetimeMS(start_s * 1000)
     # The ids of measurements are unique, so the hash of the first one makes the id of the bucket unique too.
-    digest = blake2b(bson.encode({"": run[0]["_id"]}), digest_size=8).digest()
-    bucket = bson.encode(
+    digest = blake2b(encode_in_pieces({"": run[0]["_id"]}), digest_size=8).digest()
+    bucket = encode_in_pieces(
         {
             "_id": ObjectId((start_s % OBJECT_ID_TIME_MODULUS_S).to_bytes(4, "big") + digest),
             "control": {"version": UNCOMPRESSED_BUCKET_VERSION, "min": lowest, "max": highest},

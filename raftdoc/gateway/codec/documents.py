@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from math import isfinite
 from typing import Any, Final
 
-import bson
 import orjson
 from bson.decimal128 import Decimal128
 from bson.errors import BSONError
@@ -18,10 +16,11 @@ from raftdoc.document.document import ParsedDocument, json_bytes_max
 from raftdoc.document.strict_json import is_too_deep
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.types import check_tagged
-from raftdoc.errors import InvalidDocument
-from raftdoc.gateway.codec.encoding import encode_documents
+from raftdoc.errors import InvalidDocument, TooLarge
+from raftdoc.gateway.codec.encoding import DocumentArray, encode_documents
+from raftdoc.gateway.codec.pieces import encode_in_pieces
 from raftdoc.gateway.codec.values import JSON_CONVERTERS_BY_TYPE, bson_to_json, json_to_bson
-from raftdoc.limits import DOCUMENT_DEPTH_MAX, KIB
+from raftdoc.limits import DOCUMENT_DEPTH_MAX, KIB, MONGO_MESSAGE_BYTES_MAX
 
 INLINE_CONVERSION_BYTES_MAX: Final = 64 * KIB
 """The largest response that is converted to BSON on the event loop, which takes about 2 ms."""
@@ -29,8 +28,6 @@ _TAG_LEVELS_MAX: Final = 2
 """The maximum nesting depth of a tagged scalar, which counts towards the depth of the JSON document."""
 _SURELY_SHALLOW_BYTES_MAX: Final = 2 * DOCUMENT_DEPTH_MAX
 """JSON of at most this size cannot exceed the depth limit, because each level takes two brackets."""
-_WRAPPED_VALUE_SLICE: Final = slice(6, -1)
-"""The position of the value in the BSON of `{"": value}`."""
 
 
 def to_stored_document(
@@ -55,11 +52,11 @@ def to_stored_document(
 def _fits_by_bson_size(document: dict[str, Any], normal: bytes, bytes_max: int, sent_bytes: int | None) -> bool:
     """Return whether the document's BSON size is certainly within `bytes_max`.
 
-    The BSON codec measures this ten times as fast as `document_from_value`.
+    The BSON codec measures this several times as fast as `document_from_value`.
     """
     if len(normal) > json_bytes_max(bytes_max):
         return False
-    return (sent_bytes is not None and sent_bytes <= bytes_max) or len(bson.encode(document)) <= bytes_max
+    return (sent_bytes is not None and sent_bytes <= bytes_max) or len(encode_in_pieces(document)) <= bytes_max
 
 
 def convert_and_validate(document: dict[str, Any], bytes_max: int) -> ParsedDocument:
@@ -122,21 +119,27 @@ def _has_only_finite_doubles(document: dict[str, Any]) -> bool:
     return True
 
 
-def encode_values(values: list[Any]) -> list[Any]:
-    """Convert JSON values to BSON in place, and return the list.
+def encode_values(values: list[Any]) -> DocumentArray:
+    """Encode JSON values as a BSON array, and empty the list.
 
-    Objects are encoded here, so that the event loop only has to copy their bytes.
+    Values are converted and freed one at a time, because freeing holds the GIL.
 
-    Values are encoded and freed one at a time, because both steps hold the GIL.
+    Raises:
+        InvalidDocument: BSON cannot represent a value that was written over HTTP, such as a field name with a NUL.
+        TooLarge: the array does not fit into a message.
     """
     for position, value in enumerate(values):
-        values[position] = converted = json_to_bson(value)
-        if type(converted) is dict:
-            # A value that cannot be encoded is rejected later, when the server writes the response.
-            with suppress(BSONError, OverflowError):
-                # Wrap the object, because `bson.encode` moves a top-level `_id` to the front.
-                values[position] = RawBSONDocument(bson.encode({"": converted})[_WRAPPED_VALUE_SLICE])
-    return values
+        values[position] = json_to_bson(value)
+    try:
+        array = DocumentArray(encode_in_pieces(values), len(values))
+    except (BSONError, OverflowError) as error:
+        raise InvalidDocument(f"the answer cannot be written as BSON: {str(error)[:200]}") from None
+    finally:
+        while values:
+            values.pop()
+    if len(array.data) > MONGO_MESSAGE_BYTES_MAX:
+        raise TooLarge("the answer, as BSON,", limit=MONGO_MESSAGE_BYTES_MAX, came=len(array.data))
+    return array
 
 
 def encode_changed_document(text: bytes, *, is_held: bool) -> Any:

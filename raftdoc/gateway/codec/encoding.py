@@ -22,12 +22,15 @@ from bson.objectid import ObjectId
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import UTC_TIME_PATTERN, object_id_of, try_parse_object_ids, try_parse_utc_datetimes
 from raftdoc.errors import InvalidDocument
+from raftdoc.gateway.codec.pieces import encode_in_pieces
 from raftdoc.gateway.codec.values import BSON_CONVERTERS_BY_TAG, ESCAPED_NUL, decode_to_bson_values
 from raftdoc.limits import KIB
 from raftdoc.primitives.type_tags import DATE_TAG, OBJECT_ID_TAG
 
 CHUNK_BYTES: Final = 32 * KIB
 """The bytes of documents per library call. Such a call holds the GIL for about 0.3 ms."""
+SINGLE_ENCODE_BYTES_MAX: Final = 256 * KIB
+"""A longer document is encoded in pieces. That takes twice as long, but lets other threads run in between."""
 BATCHED_DOCUMENTS_MIN: Final = 4
 """From this many documents on, converting a field of all of them together is faster."""
 
@@ -41,7 +44,7 @@ _ELEMENT_HEADERS: Final = tuple([b"\x03%d\0" % position for position in range(10
 
 @dataclass(slots=True)
 class DocumentArray:
-    """The documents of a cursor batch, encoded as a BSON array. `framing` copies it into the response."""
+    """A cursor batch or the result of a `distinct`, as a BSON array. `framing` copies it into the response."""
 
     data: bytes
     count: int
@@ -109,6 +112,8 @@ def _encode_chunk(texts: Sequence[bytes]) -> list[bytes]:
             if count := text.count(_TAG_PREFIX, 1) - replaced_count:
                 _replace_tagged(document, count)
     try:
+        if len(joined) > SINGLE_ENCODE_BYTES_MAX:
+            return [*map(encode_in_pieces, documents)]
         # Wrap the documents, because `bson.encode` moves a top-level `_id` to the front.
         return _split_array_elements(bson.encode({"": documents}), len(texts))
     except (BSONError, OverflowError) as error:

@@ -1,9 +1,12 @@
-"""Decodes large BSON in pieces, so that other threads get the GIL in between. See `document.pieces`."""
+"""Encodes and decodes large BSON in pieces, so that other threads get the GIL in between. See `document.pieces`."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import count, islice
 from typing import Any, Final
 
+import bson
 from bson.codec_options import CodecOptions
 
 from raftdoc.document.pieces import CHUNK_BYTES
@@ -16,10 +19,53 @@ from raftdoc.gateway.codec.losses import (
 )
 from raftdoc.gateway.codec.references import decode_documents
 
+PIECE_VALUES: Final = 16_384
+"""A piece is encoded once it has this many values, at any depth. That holds the GIL for about 2 ms."""
+
 _TYPE_OBJECT: Final = 0x03
 _TYPE_ARRAY: Final = 0x04
 _LENGTH_BYTES: Final = 4
 _EMPTY_DOCUMENT_BYTES: Final = 5
+_WRAPPED_FIELDS: Final = slice(10, -2)
+"""The position of an object's fields in the BSON of `{"": object}`."""
+
+
+def encode_in_pieces(container: dict[str, Any] | list[Any]) -> bytes:
+    """Return the BSON of an object or an array. Unlike `bson.encode`, this does not move `_id` to the front.
+
+    Raises:
+        BSONError, OverflowError: BSON cannot represent a name or a value.
+    """
+    parts = _encode_if_large(container, is_forced=True)
+    assert isinstance(parts, list)
+    return b"".join(parts)
+
+
+def _encode_if_large(container: dict[str, Any] | list[Any], *, is_forced: bool = False) -> list[bytes] | int:
+    """Return the parts of a container's BSON, or its number of values if it can be encoded within a piece."""
+    fields = iter(container.items()) if isinstance(container, dict) else zip(map(str, count()), container, strict=False)
+    parts: list[bytes] = []
+    field_count = value_count = 0
+    for member in container.values() if isinstance(container, dict) else container:
+        inner = _encode_if_large(member) if type(member) is dict or type(member) is list else 1
+        if isinstance(inner, int):
+            field_count += 1
+            value_count += inner
+            if value_count < PIECE_VALUES:
+                continue
+        parts.append(_encode_fields(islice(fields, field_count)))
+        field_count = value_count = 0
+        if isinstance(inner, list):
+            # Let the library encode the type and the name, because it rejects invalid names.
+            parts += _encode_fields([(next(fields)[0], type(member)())])[:-_EMPTY_DOCUMENT_BYTES], *inner
+    if not parts and not is_forced:
+        return value_count + 1
+    parts.append(_encode_fields(fields))
+    return [(sum(map(len, parts)) + _EMPTY_DOCUMENT_BYTES).to_bytes(_LENGTH_BYTES, "little"), *parts, b"\0"]
+
+
+def _encode_fields(fields: Iterable[tuple[str, Any]]) -> bytes:
+    return bson.encode({"": dict(fields)})[_WRAPPED_FIELDS]
 
 
 class ChunkedBsonDecoder:

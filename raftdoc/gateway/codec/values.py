@@ -14,7 +14,6 @@ from datetime import datetime, timedelta
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-import orjson
 from bson.binary import Binary
 from bson.code import Code
 from bson.datetime_ms import DatetimeMS
@@ -27,6 +26,7 @@ from bson.regex import Regex
 from bson.timestamp import Timestamp
 
 from raftdoc.document import JsonValue, encode_json
+from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import (
     binary_of,
     binary_value,
@@ -220,7 +220,7 @@ def decode_to_bson_values(text: bytes) -> Any:
     Raises:
         InvalidDocument: a field name contains NUL. Only HTTP clients can write such a name.
     """
-    value = orjson.loads(text)
+    value = decode_json(text)
     if ESCAPED_NUL in text and (name := next(_iter_names_with_nul(value), None)) is not None:
         which = f"the document with the _id {encode_json(value['_id']).decode()}" if "_id" in value else "a document"
         raise InvalidDocument(

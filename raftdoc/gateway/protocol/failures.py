@@ -203,6 +203,8 @@ _CODES_BY_ERROR_CLASS: Final[tuple[tuple[type[RaftdocError], int], ...]] = (
 )
 """Maps error classes to MongoDB error codes. The first matching class wins."""
 
+DUPLICATE_KEY_CHARS_MAX: Final = 65_536
+"""A longer key is not reported as `keyValue`, because errors are encoded on the event loop."""
 _DUPLICATE_KEY_PATTERN: Final = re.compile(r"the key (\{.*\}) of the unique index ", re.DOTALL)
 _NOT_FOUND_CODES: Final[Mapping[str, int]] = MappingProxyType(
     {"index": INDEX_NOT_FOUND, "user": 11, "role": ROLE_NOT_FOUND}
@@ -400,7 +402,7 @@ def _build_error_details(error: RaftdocError) -> Body:
 
 
 def _extract_duplicate_key(error: DuplicateKey) -> dict[str, Any]:
-    """Return the duplicate key's values by path, or {} if they are not known.
+    """Return the duplicate key's values by path, or {} if they are not known or too long.
 
     The stored outcome of a write in a batch has the key only in its message, which may be truncated or have a prefix
     that names the write.
@@ -408,7 +410,7 @@ def _extract_duplicate_key(error: DuplicateKey) -> dict[str, Any]:
     found = _DUPLICATE_KEY_PATTERN.search(error.detail) if error.key is None else None
     text = error.key if found is None else found[1]
     try:
-        return {} if text is None else orjson.loads(text)
+        return {} if text is None or len(text) > DUPLICATE_KEY_CHARS_MAX else orjson.loads(text)
     except orjson.JSONDecodeError:
         return {}
 

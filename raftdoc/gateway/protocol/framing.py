@@ -262,7 +262,10 @@ def encode_response(request: WireMessage, body: Body, last: bytes = b"") -> byte
     `last` holds extra fields to append after those of `body`, as encoded by `encode_fields`.
     """
     members = _encode_cursor_response(body) if "cursor" in body else None
-    if members is None:
+    if members is None and type(values := body.get("values")) is DocumentArray:
+        others = encode_fields({name: value for name, value in body.items() if name != "values"})
+        members = b"".join((b"\x04values\0", values.data, others))
+    elif members is None:
         members = encode_fields(body)
     content = b"".join((_INT32.pack(DOCUMENT_BYTES_MIN + len(members) + len(last)), members, last, b"\0"))
     if request.is_old:
