@@ -62,6 +62,47 @@ async def test_waiting_stream_wakes_for_concurrent_first_writes_and_outlives_a_d
             assert (event["operationType"], event["ns"]) == ("dropDatabase", {"db": "shop"})
 
 
+@pytest.mark.parametrize(
+    ("steps", "reported"),
+    [
+        ("a>c", "a>c"),
+        ("a>c c>d", "a>d"),
+        ("b>c a>b", "b>c a>b"),
+        ("a>c b>a c>b", "b>renaming-0 a>b renaming-0>a"),
+    ],
+    ids=["once", "twice", "chain", "swap"],
+)
+async def test_stream_reports_each_rename_in_a_repeatable_order_and_continues_after_its_invalidate(
+    world: InProcessCluster, client: Any, steps: str, reported: str
+) -> None:
+    names = {name: name for name in "ab"}
+    for name in names:
+        await client[name].log.insert_one({})
+    async with await client.watch() as stream:
+        token = stream.resume_token
+    for name in names:
+        await client[name].log.insert_one({"_id": name})
+    for old, new in (step.split(">") for step in steps.split()):
+        await world.database("n1").rename_database(world.request(), old, new)
+        names[new] = names.pop(old)
+    for old, new in (step.split(">") for step in reported.split()):
+        async with await client.watch(start_after=token) as stream:
+            rename, invalidate = [event async for event in stream]
+        assert (rename["operationType"], rename["ns"], rename["to"]) == ("renameDatabase", {"db": old}, {"db": new})
+        assert invalidate["operationType"] == "invalidate"
+        token = invalidate["_id"]
+    async with await client.watch(start_after=token) as stream:
+        assert summarize(await read_events(stream, 2)) == {name: [("insert", id)] for name, id in names.items()}
+
+
+async def test_waiting_stream_wakes_for_a_rename(world: InProcessCluster, client: Any) -> None:
+    await client.shop.log.insert_one({})
+    async with await client.watch(max_await_time_ms=300_000) as stream:
+        rename = world.database("n1").rename_database(world.request(), "shop", "store")
+        events, _ = await asyncio.gather(read_events(stream, 2), rename)
+    assert [event["operationType"] for event in events] == ["renameDatabase", "invalidate"]
+
+
 async def test_stream_fails_instead_of_skipping_changes_that_were_not_logged(
     world: InProcessCluster, client: Any
 ) -> None:

@@ -5,7 +5,7 @@
 A position has the feed token of each database. The key is the primary shard, because another database can take over a
 name. A database that the position lacks was created later, and is read from its first change. That change is in the
 log because the stream registers with the catalog (`DatabaseCatalog.follow_cluster`). If it is not, the stream fails
-instead of skipping it. A database that only the position has was dropped.
+instead of skipping it. A database that only the position has was dropped, and one with another name was renamed.
 
 A feed has one filter for all collections, but grants differ by collection. So the node reads the feeds with its own
 rights, and `_restrict_events` applies the reader's.
@@ -17,6 +17,7 @@ import asyncio
 import heapq
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
+from itertools import count
 from typing import Any, Final, TypeAlias, TypeVar
 
 import msgpack
@@ -48,6 +49,8 @@ T = TypeVar("T")
 Position: TypeAlias = Mapping[GroupId, tuple[str, bytes]]
 
 CLUSTER_OPTION: Final = "allChangesForCluster"
+DATABASE_RENAME: Final = "renameDatabase"
+"""MongoDB has no such event, and consumers skip events that they do not know. So an `invalidate` follows it."""
 DATABASES_MAX: Final = 256
 """The token of every event has some 70 bytes for each database or shard, and every batch polls all of them."""
 MERGED_BYTES_MAX: Final = 4 * MIB
@@ -171,7 +174,13 @@ class ClusterSource:
         """Return the changes that the databases have now, without waiting."""
         if dropped := position.keys() - {record.group for record in records}:
             # Report a drop first, because a new database may have the same name.
-            return self._build_drop_batch(position, min(dropped))
+            after = dict(position)
+            name, _ = after.pop(min(dropped))
+            return self._build_catalog_batch("dropDatabase", name, after)
+        if renamed := _find_next_rename(position, records):
+            group, name = renamed
+            after = {**position, group: (name, position[group][1])}
+            return self._build_catalog_batch(DATABASE_RENAME, position[group][0], after, to=name)
         new = [record for record in records if record.group not in position]
         starts = await self._run_in_each(command, new, partial(self._find_token_at, BEFORE_ALL_CHANGES))
         position = {**position, **{record.group: (record.name, token) for record, (token, _) in starts}}
@@ -189,11 +198,10 @@ class ClusterSource:
                 )
         return _merge_feeds(position, taken, has_more=len(taken) < len(known))
 
-    def _build_drop_batch(self, position: Position, group: GroupId) -> SourceBatch:
-        reached = _encode_position({other: token for other, token in position.items() if other != group})
-        now_ms = self._database.wall_ms()
-        change = ChangeFeedEvent("dropDatabase", FeedPosition(0), time_ms=now_ms)
-        event = StreamEvent(position[group][0], change, first_operation_time_at(now_ms), lambda: reached)
+    def _build_catalog_batch(self, operation: str, database: str, after: Position, to: str = "") -> SourceBatch:
+        reached, now_ms = _encode_position(after), self._database.wall_ms()
+        change = ChangeFeedEvent(operation, FeedPosition(0), time_ms=now_ms, to=to)
+        event = StreamEvent(database, change, first_operation_time_at(now_ms), lambda: reached)
         return SourceBatch([event], reached, has_backlog=True)
 
     async def _wait_for_change(
@@ -236,6 +244,23 @@ class ClusterSource:
             return events
         work = partial(_restrict_events, events, scopes)
         return await self._parser.run_without_rejecting(work, sum(event.change.byte_count for event in events))
+
+
+def _find_next_rename(position: Position, records: Sequence[DatabaseRecord]) -> tuple[GroupId, str] | None:
+    """Return a renamed database and the name to report, or None if the position has the current names.
+
+    A consumer can repeat the renames in the order reported, because no other database of the position has that name.
+    If databases have swapped names, one of them gets a temporary name first.
+    """
+    taken = {name for name, _ in position.values()}
+    renamed = [each for each in records if each.group in position and position[each.group][0] != each.name]
+    for record in renamed:
+        if record.name not in taken:
+            return record.group, record.name
+    if not renamed:
+        return None
+    taken |= {record.name for record in records}
+    return renamed[0].group, next(name for number in count() if (name := f"renaming-{number}") not in taken)
 
 
 def _restrict_events(events: list[StreamEvent], scopes: Mapping[str, FeedScope]) -> list[StreamEvent]:

@@ -15,7 +15,6 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-import bson
 from bson.errors import BSONError
 from bson.raw_bson import RawBSONDocument
 from bson.timestamp import Timestamp
@@ -26,7 +25,7 @@ from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import timestamp_value
 from raftdoc.errors import AccessDenied, Compacted, DatabaseReplaced, InvalidCursor
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
-from raftdoc.gateway.change_streams.cluster import CLUSTER_OPTION, ClusterSource, is_cluster_stream
+from raftdoc.gateway.change_streams.cluster import CLUSTER_OPTION, DATABASE_RENAME, ClusterSource, is_cluster_stream
 from raftdoc.gateway.change_streams.differences import diff_documents
 from raftdoc.gateway.change_streams.fragments import FRAGMENT_BYTES_MAX, remove_split_stage, split_event
 from raftdoc.gateway.change_streams.sources import (
@@ -37,6 +36,7 @@ from raftdoc.gateway.change_streams.sources import (
     StreamEvent,
     StreamStart,
 )
+from raftdoc.gateway.codec.pieces import encode_in_pieces
 from raftdoc.gateway.codec.values import ESCAPED_NUL, json_to_bson
 from raftdoc.gateway.protocol.failures import (
     CHANGE_STREAM_FATAL_ERROR,
@@ -92,7 +92,8 @@ ALLOWED_STAGES: Final = frozenset(
     {"$match", "$project", "$addFields", "$set", "$unset", "$replaceRoot", "$replaceWith", "$redact"}
 )
 """The stages that may follow $changeStream. Each turns an event into one event or none."""
-REPORTED_OPERATIONS: Final = frozenset({"insert", "update", "replace", "delete", "drop", "rename", "dropDatabase"})
+DATABASE_OPERATIONS: Final = frozenset({"dropDatabase", DATABASE_RENAME})
+REPORTED_OPERATIONS: Final = DATABASE_OPERATIONS | {"insert", "update", "replace", "delete", "drop", "rename"}
 INVALIDATING_OPERATIONS: Final = frozenset({"drop", "rename"})
 """After these events, the collection's name refers to another collection or to none, so its stream ends."""
 POST_IMAGE_MODES: Final = frozenset({"updateLookup", "whenAvailable", "required"})
@@ -345,7 +346,8 @@ class ChangeStream:
         )
 
     def _is_invalidating(self, event: StreamEvent) -> bool:
-        return event.change.operation in INVALIDATING_OPERATIONS and self._collection is not None
+        operation = event.change.operation
+        return operation == DATABASE_RENAME or (operation in INVALIDATING_OPERATIONS and self._collection is not None)
 
     async def _convert_events(self, events: list[StreamEvent]) -> list[_QueuedEvent]:
         """Convert events to the form that the client receives.
@@ -403,7 +405,9 @@ class ChangeStream:
         for number, fields in enumerate(fragments, 1):
             suffix = f"{revision}.{number}"
             token = last if number == len(fragments) else {TOKEN_DATA_FIELD: f"{previous[TOKEN_DATA_FIELD]}.{suffix}"}
-            encoded = bson.encode({"_id": token, "splitEvent": {"fragment": number, "of": len(fragments)}, **fields})
+            encoded = encode_in_pieces(
+                {"_id": token, "splitEvent": {"fragment": number, "of": len(fragments)}, **fields}
+            )
             shown.append(_QueuedEvent(RawBSONDocument(encoded), token, len(encoded)))
             if suffix == self._delivered_fragments:
                 shown.clear()
@@ -424,13 +428,15 @@ class ChangeStream:
         change = event.change
         shown = self._build_common_fields(event, token, change.operation)
         shown["ns"] = {"db": event.database}
-        if change.operation != "dropDatabase":
+        if change.operation not in DATABASE_OPERATIONS:
             shown["ns"]["coll"] = change.collection
         document = None if change.document is None else _decode_stored_value(change.document)
         old = None if change.old is None else _decode_stored_value(change.old)
         if change.session:
             shown |= format_session(change.session)
-        if change.to:
+        if change.operation == DATABASE_RENAME:
+            shown["to"] = {"db": change.to}
+        elif change.to:
             shown["to"] = {"db": event.database, "coll": change.to}
         if change.id:
             shown["documentKey"] = {"_id": _decode_stored_value(change.id)}
@@ -529,7 +535,7 @@ def _pre_encode_event(shown: Any) -> Any:
     if shown is not None:
         # If a pipeline produces a value that BSON cannot hold, the server rejects that response.
         with suppress(BSONError, OverflowError):
-            return RawBSONDocument(bson.encode(shown))
+            return RawBSONDocument(encode_in_pieces(shown))
     return shown
 
 
