@@ -294,3 +294,5 @@ class Feature:
 
     TOKEN_RESERVE: Final = 5
     """Above the cluster's limit of tokens, there is a reserve for the users that have few."""
+    DRIVER_ADDRESSES: Final = 5
+    """The catalog stores the address at which MongoDB's drivers reach each node."""

@@ -33,7 +33,7 @@ class GatewaySettings:
     mongo_shards: int = 1
     """The number of shards of a database that a driver's first write creates."""
     port: int = 0
-    """The port of the members that `mongo_advertise` does not list."""
+    """The port of the members that have not registered an address, and that `mongo_advertise` does not list."""
     is_exposed: bool = False
     """Whether other machines can reach the port, so that only raftdoc's own checks keep them out."""
     node_settings: Mapping[str, object] = field(default_factory=dict)

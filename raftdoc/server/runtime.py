@@ -570,6 +570,11 @@ def _build_local_identity(
     )
 
 
+def _default_driver_address(settings: Settings) -> str:
+    host = urlsplit(settings.http_advertise).hostname
+    return "" if settings.mongo is None or host is None else str(Address(host, settings.mongo.port))
+
+
 def _node_settings(settings: Settings, data: DataDirectory, *, flush_phase: float) -> NodeSettings:
     me = NodeRecord(
         settings.node,
@@ -579,6 +584,7 @@ def _node_settings(settings: Settings, data: DataDirectory, *, flush_phase: floa
         settings.host,
         region=settings.region,
         zone=settings.zone,
+        mongo=settings.mongo_advertise.get(settings.node) or _default_driver_address(settings),
     )
     tuning = settings.build_layer_settings(
         RaftTuning,

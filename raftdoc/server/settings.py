@@ -163,8 +163,8 @@ class Settings:
         values.parse_node_addresses,
         MappingProxyType({}),
         "ID=HOST:PORT,...",
-        "addresses at which MongoDB's clients reach the members of the replica set; the same on every node",
-        "the host of each node's `http_advertise`, with the port of `mongo`",
+        "addresses at which MongoDB's clients reach the members of the replica set; a node needs only its own",
+        "the host of each node's `http_advertise`, with the port of its `mongo`",
     )
     peer: Address = declare_setting(
         values.parse_address,

@@ -151,6 +151,7 @@ class PersistentNodeState:
     memory_samples: Iterator[int] = field(default_factory=lambda: repeat(MIB))
     region: str = ""
     zone: str = ""
+    mongo: str = ""
 
     def set_locality(self, locality: str) -> None:
         """Set the labels for the next start, from a string such as `eu` or `eu/a`."""
@@ -404,6 +405,7 @@ class NodeRun:
                 member.id,
                 region=member.region,
                 zone=member.zone,
+                mongo=member.mongo,
             ),
             peers={id: f"{id}:1" for id in ids},
             tuning=RaftTuning(

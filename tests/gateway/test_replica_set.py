@@ -21,7 +21,9 @@ from raftdoc.gateway.topology import monitors
 from raftdoc.gateway.topology.replica_set import EmulatedReplicaSet
 from raftdoc.gateway.transactions import write_conflicts
 from raftdoc.ids import CATALOG_GROUP, NodeId
+from raftdoc.levels import Feature
 from raftdoc.telemetry.metrics import Registry
+from tests.cluster.test_upgrade import restart as restart_with_release
 from tests.database.world import InProcessCluster
 
 from .test_monitors import HOUR_MS, build_awaitable_hello
@@ -97,6 +99,27 @@ async def test_every_node_lists_all_members_and_exactly_one_is_primary(members: 
         assert (shown["isWritablePrimary"], shown["secondary"]) == (id == leader, id != leader)
         assert ("electionId" in shown) == (id == leader)
         assert "msg" not in shown
+
+
+async def test_members_report_the_address_that_each_node_registers_from_cluster_version_5_on() -> None:
+    async with InProcessCluster(old=["n3"], old_level=Feature.DRIVER_ADDRESSES - 1) as world:
+        settings = GatewaySettings(mongo_advertise={NodeId("n2"): "listed:2"}, port=1)
+        addresses = EmulatedReplicaSet(world.database("n1"), settings).member_addresses
+
+        async def restart(node: str, address: str) -> None:
+            world.members[NodeId(node)].mongo = address
+            await restart_with_release(world, node, is_old=False)
+
+        await world.create()
+        await restart("n2", "own:2")
+        await restart("n3", "own:3")
+        await world.wait_until("all are ready", lambda: world.database("n1").cluster_status().upgrade[1] == ())
+        assert addresses() == {"n1": "n1:1", "n2": "listed:2", "n3": "n3:1"}
+        await world.database("n1").finish_upgrade(world.request())
+        await world.wait_until("n3 has registered", lambda: addresses()["n3"] == "own:3")
+        await restart("n3", "moved:3")
+        await world.wait_until("n3 has registered again", lambda: addresses()["n3"] == "moved:3")
+        assert addresses() == {"n1": "n1:1", "n2": "listed:2", "n3": "moved:3"}
 
 
 async def test_driver_discovers_all_members_from_one_seed(members: ReplicaSetCluster) -> None:

@@ -148,6 +148,10 @@ EXAMPLES = [
     (commands.begin_rebalancing(7), [73, 1, None, 7]),
     (commands.end_rebalancing(2, note="why"), [74, 1, None, 2, "why"]),
     (commands.change_policy(GroupId(7), {"replicas": 5}), [92, 4, None, 7, [["replicas", 5]]]),
+    (
+        commands.register_node(NodeId("n"), StoreId("s"), http="u", peer="p", host="h", labels=("r", ""), mongo="m"),
+        [65, 5, None, "n", "s", "u", "p", "h", ["r", ""], "m"],
+    ),
     (commands.follow_cluster(7), [94, 4, None, 7]),
     (
         commands.change_quota("shop", {"bytes": 9}, commands.QuotaSubject.NEW, may_raise=True),

@@ -199,11 +199,13 @@ class Janitor:
     def _is_registration_current(self) -> bool:
         """Return whether the catalog's entry for this node is up to date.
 
-        Ignore `state`, which the node does not set, and the labels until the catalog can store them.
+        Ignore `state`, which the node does not set, and the fields that the catalog cannot store yet.
         """
         known = self._directory.catalog.nodes.get(self._me.id)
         if known is not None and self._directory.cluster_version < Feature.REGIONS:
             known = known._replace(region=self._me.region, zone=self._me.zone)
+        if known is not None and self._directory.cluster_version < Feature.DRIVER_ADDRESSES:
+            known = known._replace(mongo=self._me.mongo)
         return known is not None and known._replace(state=self._me.state) == self._me
 
     def _check_not_removed(self) -> None:
@@ -290,7 +292,10 @@ class Janitor:
     def _build_register_command(self) -> bytes:
         me = self._me
         labels = (me.region, me.zone) if self._directory.cluster_version >= Feature.REGIONS else None
-        return commands.register_node(me.id, me.store_id, http=me.http, peer=me.peer, host=me.host, labels=labels)
+        mongo = me.mongo if self._directory.cluster_version >= Feature.DRIVER_ADDRESSES else None
+        return commands.register_node(
+            me.id, me.store_id, http=me.http, peer=me.peer, host=me.host, labels=labels, mongo=mongo
+        )
 
     def _check_registered(self, code: str) -> None:
         if code == WrongStore.code:

@@ -137,10 +137,13 @@ class EmulatedReplicaSet:
         return None if leader is None else node_of_process(leader), term
 
     def member_addresses(self) -> dict[NodeId, str]:
-        """Return the addresses of the members, ordered by node name."""
+        """Return the addresses of the members, ordered by node name.
+
+        This node's `mongo_advertise` overrides what a member has registered. Without either, assume this node's port.
+        """
         nodes = sorted(self._database.known_nodes().items())
         return {
-            node: self._addresses.get(node) or self._to_mongo_address(record.http)
+            node: self._addresses.get(node) or record.mongo or self._to_mongo_address(record.http)
             for node, record in nodes
             if record.state != "joining" and node == node_of_process(node)
         }

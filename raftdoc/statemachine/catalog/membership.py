@@ -47,6 +47,8 @@ HOSTING_STATES: Final = frozenset({"member", "draining", "leaving"})
 
 def register_node(target: CatalogSlice, command: Command) -> Outcome:
     record = _build_node_record(target, command, "member")
+    if command.mongo is not None:
+        record = record._replace(mongo=command.mongo)
     time_ms = target.staged.time_ms
     known = target.nodes.get(record.id)
     if known is None:
@@ -149,7 +151,8 @@ def _build_node_record(target: CatalogSlice, command: Command, state: NodeState)
     # A node that has not yet learned of the upgrade to REGIONS sends no labels. That must not erase them.
     known = target.nodes.get(command.node)
     labels = command.labels or (("", "") if known is None else (known.region, known.zone))
-    return NodeRecord(command.node, command.store_id, command.http, command.peer, command.host, state, *labels)
+    mongo = "" if known is None else known.mongo
+    return NodeRecord(command.node, command.store_id, command.http, command.peer, command.host, state, *labels, mongo)
 
 
 def _update_addresses(target: CatalogSlice, known: NodeRecord, record: NodeRecord) -> None:

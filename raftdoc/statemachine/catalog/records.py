@@ -78,6 +78,8 @@ class NodeRecord(NamedTuple):
     region: str = ""
     zone: str = ""
     """`region` and `zone` are stored only if set, because releases before cluster version 4 cannot read them."""
+    mongo: str = ""
+    """The address at which drivers reach the node, as host:port. Stored only if set, from cluster version 5 on."""
 
 
 NEVER_RENAMED: Final = Index(0)

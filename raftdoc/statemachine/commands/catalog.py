@@ -27,13 +27,23 @@ def initialise(cluster_id: ClusterId, cursor_key: bytes) -> bytes:
 
 
 def register_node(
-    node: NodeId, store: StoreId, *, http: str, peer: str, host: str, labels: tuple[str, str] | None = None
+    node: NodeId,
+    store: StoreId,
+    *,
+    http: str,
+    peer: str,
+    host: str,
+    labels: tuple[str, str] | None = None,
+    mongo: str | None = None,
 ) -> bytes:
     """Register an initial member, or update the addresses of any node. `labels` are its region and zone.
 
     Outcome: ok, created or not; wrong_store; node_id_used (the node was removed); limit_reached.
     """
-    return _encode_with_labels(Op.REGISTER_NODE, (node, store, http, peer, host), labels)
+    fields = node, store, http, peer, host
+    if mongo is not None:
+        return encode(Op.REGISTER_NODE, None, *fields, labels, mongo, needs=Feature.DRIVER_ADDRESSES)
+    return _encode_with_labels(Op.REGISTER_NODE, fields, labels)
 
 
 def add_node(

@@ -362,9 +362,9 @@ class Op(IntEnum):
 
     INITIALISE = OpSpec(64, "cluster_id cursor_key", CLUSTER_VERSION_MIN, OpTrait.CATALOG, secret="cursor_key")
     REGISTER_NODE = OpSpec(
-        65, "node store_id http peer host labels", CLUSTER_VERSION_MIN, OpTrait.CATALOG, defaults=(None,)
+        65, "node store_id http peer host labels mongo", CLUSTER_VERSION_MIN, OpTrait.CATALOG, defaults=(None, None)
     )
-    """`labels` is [region, zone]. If it is nil, they stay unchanged."""
+    """`labels` is [region, zone], and `mongo` is the address for drivers. A nil field stays unchanged."""
     CREATE_DATABASE = OpSpec(
         66,
         "database options replicas preferred_leader replica_count shards node_groups_max policy inherits_quota",
