@@ -296,3 +296,5 @@ class Feature:
     """Above the cluster's limit of tokens, there is a reserve for the users that have few."""
     DRIVER_ADDRESSES: Final = 5
     """The catalog stores the address at which MongoDB's drivers reach each node."""
+    ADMIN_KEYS: Final = 5
+    """Every node accepts an idempotency key with a change of users, roles, tokens, backup schedules or members."""

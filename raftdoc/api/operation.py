@@ -31,7 +31,7 @@ class AccessKind(Enum):
     READ = "read"
     WRITE = "write"
     MEMBERSHIP = "membership"
-    """A change to the cluster itself. It is idempotent without a key, because it describes the desired state."""
+    """An instruction to the nodes that takes no idempotency key, because repeating it does no harm."""
 
 
 class Audience(Enum):

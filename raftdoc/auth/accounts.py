@@ -1,10 +1,15 @@
 """Management of users, roles and tokens.
 
-A change is committed to the catalog, and the response is sent once every reachable node has applied it.
+A change is committed to the catalog, and the response is sent once every reachable node has applied it. Every
+command has an idempotency key, the caller's or a generated one, so that a delayed copy cannot undo a later change.
+
+Safety: the key and its fingerprint are stored in the log. So the fingerprint that a request arrives with must not cover
+a password or the seed of a token.
 """
 
 from __future__ import annotations
 
+import hmac
 import re
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -28,6 +33,7 @@ from raftdoc.errors import (
     LoginRequired,
     NotFound,
     PreconditionFailed,
+    RaftdocError,
     TooLarge,
     Unavailable,
     UpgradeUnfinished,
@@ -43,12 +49,14 @@ from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.portable import is_portable
 from raftdoc.query.spec_size import PORTABLE_QUERY_LIMITS
 from raftdoc.routing.directory import ClusterDirectory
+from raftdoc.routing.fingerprints import Fingerprint
 from raftdoc.routing.outcomes import check_outcome, mark_errors_applied
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.access_records import RoleRecord, TokenRecord, UserRecord, decode_grants
 from raftdoc.statemachine.commands import AccessKind
+from raftdoc.statemachine.outcome import Outcome
 
 DISK_CHECK_INTERVAL_MS: Final = 2_000
 """While a node waits to apply a change locally, it checks at this interval whether its disk has stalled."""
@@ -63,6 +71,8 @@ class AccessChange(NamedTuple):
     created: bool
     pending: tuple[NodeId, ...]
     """The unreachable nodes, which may not have applied the change yet."""
+    expires_ms: int | None = None
+    """When a new token expires."""
 
 
 class UserChange(NamedTuple):
@@ -118,7 +128,12 @@ class Accounts:
         keys = change.keys
         if change.password is not None:
             check_new_password(change.password)
-            keys = await self.derive_password_keys(change.password)
+            salt = self._generate_secret(request, b"salt")[:SALT_BYTES] if request.idempotency else None
+            keys = await self.derive_password_keys(change.password, salt)
+        key = self._router.catalog_key(request)
+        if request.idempotency is not None and keys is not None:
+            # All attempts have the same salt, so the slow hash tells a retry from a request with another password.
+            key = key._replace(fingerprint=Fingerprint([key.fingerprint, keys.stored_key], request.caller).digest())
         command = commands.set_user(
             name,
             keys=keys,
@@ -128,14 +143,14 @@ class Accounts:
             must_be_new=must_be_new,
             epoch=_caller_password_epoch(request, name),
             quota=change.quota,
-            idempotency=None if must_be_new else self._router.new_idempotency_key(CATALOG_GROUP),
+            idempotency=key,
         )
-        return await self._set_record(request, command, "user", name, must_be_new=must_be_new)
+        return await self._set_record(request, command, "user", name)
 
-    async def derive_password_keys(self, password: str) -> PasswordKeys:
-        """Derive the keys to store for a new password, with a fresh salt."""
+    async def derive_password_keys(self, password: str, salt: bytes | None = None) -> PasswordKeys:
+        """Derive the keys to store for a new password, by default with a random salt."""
         return await wait_despite_cancellation(
-            self._node.executors.run_password_hash(derive_keys, password, self._random.randbytes(SALT_BYTES))
+            self._node.executors.run_password_hash(derive_keys, password, salt or self._random.randbytes(SALT_BYTES))
         )
 
     async def change_roles(
@@ -149,7 +164,7 @@ class Accounts:
             NotFound: the user or a role does not exist.
         """
         self._check_cluster_version(Feature.ROLE_CHANGES)
-        key = self._router.new_idempotency_key(CATALOG_GROUP)
+        key = self._router.catalog_key(request)
         command = commands.change_roles(name, granted=granted, revoked=revoked, idempotency=key)
         try:
             return await self._commit_change(request, command, {"user": name})
@@ -195,11 +210,11 @@ class Accounts:
             await self._catalog_read_barrier(request)
             known = self._directory.catalog.access.roles.get(name)
             roles = () if known is not None and known.roles else None
-        key = None if must_be_new else self._router.new_idempotency_key(CATALOG_GROUP)
+        key = self._router.catalog_key(request)
         encoded = _encode_grants(grants) or b"[]"
         command = commands.set_role(name, encoded, roles=roles, must_be_new=must_be_new, idempotency=key)
         with _explain_inheritance_errors(name, roles):
-            return await self._set_record(request, command, "role", name, must_be_new=must_be_new)
+            return await self._set_record(request, command, "role", name)
 
     async def change_grants(
         self, request: Request, name: str, change: Callable[[tuple[Grant, ...]], tuple[Grant, ...]]
@@ -268,26 +283,54 @@ class Accounts:
         roles: Sequence[str] | None,
         expires_ms: int | None,
         hash: bytes | None = None,
+        seed: bytes | None = None,
     ) -> tuple[str | None, AccessChange]:
         """Create a token and return its secret, which is not stored.
 
-        If the `hash` of an existing token is given, no new secret is generated.
+        If the `hash` of an existing token is given, no new secret is generated. With a `seed`, all attempts of a
+        request with an idempotency key generate the same secret.
 
         Raises:
-            Conflict: a token with this name exists.
+            Conflict: a token with this name exists, or an earlier attempt has created it with another secret.
+            NotFound: an earlier attempt has created the token, and it was deleted since.
             LimitReached: the cluster has the maximum number of tokens.
         """
         self._check_cluster_version(_required_cluster_version(roles, ()))
-        token = None if hash is not None else format_token(self._random.randbytes(SECRET_BYTES))
+        secret = (
+            self._random.randbytes(SECRET_BYTES) if seed is None else self._generate_secret(request, b"token" + seed)
+        )
+        token = None if hash is not None else format_token(secret)
         hash = token_hash(token) if token is not None else hash
         assert hash is not None
-        key = self._router.new_idempotency_key(CATALOG_GROUP)
+        key = self._router.catalog_key(request)
         command = commands.add_token(name, user, hash, roles=roles, expires_ms=expires_ms, idempotency=key)
         try:
-            return token, await self._commit_change(request, command, {"user": user, "token": name})
+            change = await self._commit_change(request, command, {"user": user, "token": name})
         except Conflict as error:
             error.detail = f"there is a token {name}: delete it, or choose another name"
             raise
+        outcome = request.catalog_outcome
+        if request.idempotency is not None and outcome is not None and outcome.replayed:
+            expires_ms = self._get_replayed_token(name, hash, outcome, change).expires_ms
+        return token, change._replace(expires_ms=expires_ms)
+
+    def _get_replayed_token(self, name: str, hash: bytes, outcome: Outcome, change: AccessChange) -> TokenRecord:
+        """Return the token that an earlier attempt has created, but only if this attempt's secret works for it."""
+        record = self._directory.catalog.access.tokens.get(name)
+        if record is not None and record.hash == hash:
+            return record
+        error: RaftdocError = NotFound("token", name)
+        if self._node.node in change.pending:
+            error = Unavailable(
+                f"the token {name} was created, but this node cannot check its secret: try another node"
+            )
+        elif record is not None and record.created_ms == outcome.time_ms:
+            error = Conflict(
+                f"an earlier attempt has created the token {name}, and its secret is not stored: delete the token, and "
+                "create it again with a new idempotency key"
+            )
+        error.outcome, error.replayed = "applied", True
+        raise error
 
     async def drop_token(self, request: Request, name: str, hash: bytes | None = None) -> AccessChange:
         """Delete a token. If `hash` is given it must match too, because the name may have been reused."""
@@ -301,16 +344,16 @@ class Accounts:
     async def _catalog_read_barrier(self, request: Request) -> None:
         await self._router.read_barrier(CATALOG_GROUP, request.deadline_ns)
 
-    async def _set_record(
-        self, request: Request, command: bytes, what: str, name: str, *, must_be_new: bool
-    ) -> AccessChange:
-        """Create or change a user or a role.
+    def _generate_secret(self, request: Request, seed: bytes) -> bytes:
+        """Return 32 bytes that are the same for all attempts of a request, and that a client cannot predict."""
+        assert request.idempotency is not None
+        message = b"raftdoc retry %b %b%b" % (request.idempotency.key.encode(), request.idempotency.fingerprint, seed)
+        return hmac.digest(self._directory.catalog.cursor_key or b"", message, "sha256")
 
-        With `must_be_new`, the command is not retried after an unknown outcome, because the retry could conflict with
-        the record that the first attempt created.
-        """
+    async def _set_record(self, request: Request, command: bytes, what: str, name: str) -> AccessChange:
+        """Create or change a user or a role."""
         try:
-            return await self._commit_change(request, command, {what: name}, is_repeatable=not must_be_new)
+            return await self._commit_change(request, command, {what: name})
         except PreconditionFailed as error:
             error.detail = f"there is a {what} {name} already"
             raise
@@ -318,24 +361,14 @@ class Accounts:
     async def _drop_record(
         self, request: Request, kind: AccessKind, names: dict[str, str], hash: bytes | None = None
     ) -> AccessChange:
-        """Delete a user, role or token.
-
-        The command is not retried after an unknown outcome, because the retry could wrongly report "not found".
-        """
+        """Delete a user, role or token."""
         (name,) = names.values()
-        return await self._commit_change(request, commands.drop_access(kind, name, hash), names, is_repeatable=False)
+        command = commands.drop_access(kind, name, hash, idempotency=self._router.catalog_key(request))
+        return await self._commit_change(request, command, names)
 
-    async def _commit_change(
-        self, request: Request, command: bytes, names: dict[str, str], *, is_repeatable: bool = True
-    ) -> AccessChange:
-        """Commit an access change, and wait until the nodes have applied it.
-
-        `is_repeatable` means that the command has an idempotency key, and is retried if its outcome is unknown. Without
-        the key, a retry could restore access that was revoked in the meantime.
-        """
-        outcome = await self._router.write(
-            CATALOG_GROUP, command, request.deadline_ns, has_key=is_repeatable, request=request
-        )
+    async def _commit_change(self, request: Request, command: bytes, names: dict[str, str]) -> AccessChange:
+        """Commit an access change that has an idempotency key, and wait until the nodes have applied it."""
+        outcome = await self._router.change_catalog(request, command)
         if outcome.code == LoginRequired.code:
             raise LoginRequired("the password was changed, or its user deleted: log in again")
         if outcome.code == "role_not_found" and isinstance(outcome.data, str):

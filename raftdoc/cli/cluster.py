@@ -244,7 +244,7 @@ def _drain(arguments: argparse.Namespace) -> int:
 def _rebalance(arguments: argparse.Namespace) -> int:
     is_dry = arguments.dry_run
     response = get_admin_client(arguments).call_any_node(
-        "POST", "/v1/cluster/rebalance", {"dry_run": is_dry}, is_dry=is_dry
+        "POST", "/v1/cluster/rebalance", {"dry_run": is_dry}, is_dry=is_dry, has_key=not is_dry
     )
     if response.status >= HTTPStatus.BAD_REQUEST:
         return report_rejection(response)

@@ -123,7 +123,7 @@ class AsyncClusterMethods(PymongoHintsMixin):
         """Return the outcome of the write with this idempotency key, or None if no such write has been decided yet.
 
         `state` is `done`, or `unfinished` if only part of a large write was applied. Omit `database` for a key that
-        created or deleted a database. For a transaction's key, the result describes its last decided run.
+        changed databases, access or members. For a transaction's key, the result describes its last decided run.
         """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + self._options.timeout_s
@@ -168,14 +168,12 @@ class AsyncClusterMethods(PymongoHintsMixin):
         """
         periods = {"every": every, "base": base, "keep": keep, "verify": verify, "drill": drill}
         settings = {"to": to, **{name: period for name, period in periods.items() if period is not None}}
-        return (
-            await self._send_admin_request_once("PUT", build_path("dbs", database, "backup"), settings)
-        ).json_object()
+        return (await self._send_admin_request("PUT", build_path("dbs", database, "backup"), settings)).json_object()
 
     async def end_backup(self, database: str) -> bool:
         """Remove the backup schedule of a database; return False if it had none. Existing backups are kept."""
         with missing_is_answer("backup_not_found"):
-            await self._send_admin_request_once("DELETE", build_path("dbs", database, "backup"))
+            await self._send_admin_request("DELETE", build_path("dbs", database, "backup"))
             return True
         return False
 
@@ -184,7 +182,11 @@ class AsyncClusterMethods(PymongoHintsMixin):
     async def transfer_leader(self, group: int, to: str | None = None) -> None:
         """Start transferring the leadership of a group. Use `cluster` to see the result."""
         await self._send_admin_request(
-            "POST", "/v1/cluster/transfer-leader", {"group": group} | ({} if to is None else {"to": to})
+            "POST",
+            "/v1/cluster/transfer-leader",
+            {"group": group} | ({} if to is None else {"to": to}),
+            key=None,
+            is_repeatable=True,
         )
 
     async def members(self) -> list[dict[str, Any]]:
@@ -197,15 +199,15 @@ class AsyncClusterMethods(PymongoHintsMixin):
 
     async def add_member(self, member: Mapping[str, str]) -> dict[str, Any]:
         """Add a node to the cluster. `raftdoc serve --join` calls this automatically."""
-        return (await self._send_admin_request("POST", "/v1/cluster/members", member)).json_object()
+        return await self._change_members("POST", "/v1/cluster/members", member)
 
     async def remove_member(self, node: str) -> dict[str, Any]:
         """Start removing a node. Its replicas first move to other nodes; use `operation` to follow the progress."""
-        return (await self._send_admin_request("DELETE", build_path("cluster", "members", node))).json_object()
+        return await self._change_members("DELETE", build_path("cluster", "members", node))
 
     async def drain(self, node: str, *, undo: bool = False) -> dict[str, Any]:
         """Start moving all replicas off a node. With `undo`, allow the node to hold replicas again."""
-        return (await self._send_admin_request("POST", "/v1/cluster/drain", {"node": node, "undo": undo})).json_object()
+        return await self._change_members("POST", "/v1/cluster/drain", {"node": node, "undo": undo})
 
     async def rebalance(self, *, dry_run: bool = False) -> dict[str, Any]:
         """Start to rebalance replicas and leaders; with `dry_run`, only return the steps.
@@ -213,7 +215,7 @@ class AsyncClusterMethods(PymongoHintsMixin):
         Pass the result's `operation` field to the `operation` method to follow the progress. The field is None if
         nothing was started.
         """
-        return (await self._send_admin_request("POST", "/v1/cluster/rebalance", {"dry_run": dry_run})).json_object()
+        return await self._change_members("POST", "/v1/cluster/rebalance", {"dry_run": dry_run})
 
     async def default_placement(self) -> dict[str, Any]:
         """Return the cluster's default for the fields that the placement of a database does not set."""
@@ -238,7 +240,8 @@ class AsyncClusterMethods(PymongoHintsMixin):
         Raises:
             Conflict: a member runs an older release, or cannot be reached.
         """
-        return (await self._send_admin_request("POST", "/v1/cluster/finish-upgrade")).json_object()
+        response = await self._send_admin_request("POST", "/v1/cluster/finish-upgrade", key=None, is_repeatable=True)
+        return response.json_object()
 
     async def operation(self, name: str) -> dict[str, Any]:
         """Return the progress of a long-running operation: a membership change, a rebalance or an index build."""
@@ -284,7 +287,7 @@ class AsyncClusterMethods(PymongoHintsMixin):
         settings = user_settings(password, roles, grants, quota)
         conditions = [] if replace else [("If-None-Match", "*")]
         return parse_access_change(
-            await self._send_admin_request_once("PUT", build_path("users", name), settings, conditions=conditions)
+            await self._send_admin_request("PUT", build_path("users", name), settings, conditions=conditions)
         )
 
     async def change_user(
@@ -304,7 +307,7 @@ class AsyncClusterMethods(PymongoHintsMixin):
             Conflict: the cluster would have no administrator afterwards.
         """
         settings = user_settings(password, roles, grants, quota)
-        return parse_access_change(await self._send_admin_request_once("PATCH", build_path("users", name), settings))
+        return parse_access_change(await self._send_admin_request("PATCH", build_path("users", name), settings))
 
     async def drop_user(self, name: str) -> AccessChange | None:
         """Delete a user and the user's tokens; return None if the user did not exist.
@@ -313,7 +316,7 @@ class AsyncClusterMethods(PymongoHintsMixin):
             Conflict: the user is the last administrator.
         """
         with missing_is_answer("user_not_found"):
-            return parse_access_change(await self._send_admin_request_once("DELETE", build_path("users", name)))
+            return parse_access_change(await self._send_admin_request("DELETE", build_path("users", name)))
         return None
 
     async def roles(self) -> list[dict[str, Any]]:
@@ -327,7 +330,7 @@ class AsyncClusterMethods(PymongoHintsMixin):
     async def create_role(self, name: str, grants: Grants, *, roles: RoleNames | None = None) -> AccessChange:
         """Create a role, or replace the grants of an existing one. If `roles` is given, it inherits exactly those."""
         return parse_access_change(
-            await self._send_admin_request_once("PUT", build_path("roles", name), role_settings(grants, roles))
+            await self._send_admin_request("PUT", build_path("roles", name), role_settings(grants, roles))
         )
 
     async def drop_role(self, name: str) -> AccessChange | None:
@@ -337,7 +340,7 @@ class AsyncClusterMethods(PymongoHintsMixin):
             Conflict: a user, a token or another role still has the role.
         """
         with missing_is_answer("role_not_found"):
-            return parse_access_change(await self._send_admin_request_once("DELETE", build_path("roles", name)))
+            return parse_access_change(await self._send_admin_request("DELETE", build_path("roles", name)))
         return None
 
     async def tokens(self) -> list[dict[str, Any]]:
@@ -353,15 +356,19 @@ class AsyncClusterMethods(PymongoHintsMixin):
         expires.
 
         Raises:
-            Conflict: there is a token with this name.
+            Conflict: there is a token with this name. If the outcome is `applied`, an earlier call with the same
+                `idempotency_key` has created it.
         """
         settings = token_settings(user, roles, ttl_s)
-        return parse_new_token(await self._send_admin_request_once("PUT", build_path("tokens", name), settings))
+        # With a seed, a retry gets the secret of the attempt whose response was lost.
+        seeded = encode(settings | {"seed": os.urandom(32).hex()}, typed=self._options.typed)
+        response = await self._send_admin_request("PUT", build_path("tokens", name), settings, keyed_body=seeded)
+        return parse_new_token(response)
 
     async def drop_token(self, name: str) -> AccessChange | None:
         """Delete a token, so that the cluster no longer accepts it; return None if it did not exist."""
         with missing_is_answer("token_not_found"):
-            return parse_access_change(await self._send_admin_request_once("DELETE", build_path("tokens", name)))
+            return parse_access_change(await self._send_admin_request("DELETE", build_path("tokens", name)))
         return None
 
     # Internals ------------------------------------------------------------------------------------
@@ -371,35 +378,23 @@ class AsyncClusterMethods(PymongoHintsMixin):
         return self._options.changed({"consistency": "linearizable", "max_staleness_ms": None, "session": None})
 
     async def _send_admin_request(
-        self,
-        method: str,
-        path: str,
-        settings: Mapping[str, Any] | None = None,
-        *,
-        is_repeatable: bool = True,
-        conditions: Sequence[tuple[str, str]] = (),
+        self, method: str, path: str, settings: Mapping[str, Any] | None = None, **details: Any
     ) -> Response:
-        """Send an administrative request, which changes the cluster rather than data and has no idempotency key.
+        """Send a request that changes the cluster rather than data. `details` are passed to `AsyncClient.call`.
 
-        `is_repeatable` means that the request sets a desired state, so it can be resent after a lost response.
+        The request has an idempotency key if the cluster version allows it. Without one, it is resent after a lost
+        response only with `is_repeatable`, because a delayed attempt could undo the caller's later changes.
         """
         body = b"" if settings is None else encode(dict(settings), typed=self._options.typed)
-        details: dict[str, Any] = {"body": body, "key": None, "is_repeatable": is_repeatable, "conditions": conditions}
-        return await self._client.call(method, path, self._options, is_write=True, **details)
+        return await self._client.call(
+            method, path, self._options, is_write=True, body=body, key_level=Feature.ADMIN_KEYS, **details
+        )
 
-    async def _send_admin_request_once(
-        self,
-        method: str,
-        path: str,
-        settings: Mapping[str, Any] | None = None,
-        *,
-        conditions: Sequence[tuple[str, str]] = (),
-    ) -> Response:
-        """Send a change to access control or to a backup schedule. It is not resent if the response is lost.
-
-        Safety: a delayed first attempt could arrive after a retry has succeeded, and undo the caller's later changes.
-        """
-        return await self._send_admin_request(method, path, settings, is_repeatable=False, conditions=conditions)
+    async def _change_members(
+        self, method: str, path: str, settings: Mapping[str, Any] | None = None
+    ) -> dict[str, Any]:
+        """Send a membership change. It is retried even without a key: the node to drain is often the one that hangs."""
+        return (await self._send_admin_request(method, path, settings, is_repeatable=True)).json_object()
 
 
 class AsyncClient(AsyncClusterMethods):
@@ -600,16 +595,26 @@ class AsyncClient(AsyncClusterMethods):
         *,
         is_write: bool,
         is_check_only: bool = False,
+        key_level: int = 0,
+        keyed_body: bytes | None = None,
         **details: Any,
     ) -> Call:
-        """`is_check_only` marks the commit of a transaction without writes, which a read-only client may send."""
+        """`is_check_only` marks the commit of a transaction without writes, which a read-only client may send.
+
+        Below the cluster version `key_level`, the write gets no idempotency key. If it gets one, `keyed_body` replaces
+        its body.
+        """
+        assert self._topology is not None
         if is_write and self._client_options.read_only and not is_check_only:
             detail = "this client cannot write: it has read_only=True, or its folder is not writable"
             raise AccessDenied(detail, code="access_denied")
-        if is_write and options.idempotency_key is None and not self._client_options.idempotency:
+        wants_key = options.idempotency_key is not None or self._client_options.idempotency
+        if is_write and (not wants_key or self._topology.level < key_level):
             details["key"] = None
         elif is_write and "key" not in details:
             details["key"] = options.idempotency_key or self.keys.next_key()
+            if keyed_body is not None:
+                details["body"] = keyed_body
         call = make_call(method, path, options, is_read=not is_write, **details)
         return call if span is None else call.with_trace(span.parent.format(), (span,))
 

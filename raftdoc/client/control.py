@@ -14,8 +14,10 @@ import urllib.error
 import urllib.request
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import IO, Any, NamedTuple
 
+from raftdoc.client.call import new_key
 from raftdoc.client.cluster_view import parse_cluster_view
 from raftdoc.client.errors import InvalidUse, RaftdocError, error_of_problem
 from raftdoc.client.nodes import is_same_machine, parse_node, parse_nodes
@@ -152,6 +154,12 @@ def _is_not_applied(response: AdminResponse) -> bool:
     return response.headers.get("content-type") == PROBLEM_JSON and response.json().get("outcome") == "not_applied"
 
 
+def _rejects_key_header(response: AdminResponse) -> bool:
+    """Return whether the node runs an earlier release, in which this request takes no idempotency key."""
+    is_unknown = response.status == http.HTTPStatus.BAD_REQUEST and b'"unknown_option"' in response.body
+    return is_unknown and b"Idempotency-Key" in response.body
+
+
 def _mark_outcome_unknown(response: AdminResponse, failure: NodeUnreachable | None) -> AdminResponse:
     """Change a `not_applied` response to `unknown` if an earlier attempt on another node may have been applied."""
     if failure is None or not failure.is_in_doubt or not _is_not_applied(response):
@@ -201,19 +209,23 @@ class AdminClient:
         return self._trust.context() if url.startswith("https:") else None
 
     def call_any_node(
-        self, method: str, path: str, body: dict[str, Any] | None = None, *, is_dry: bool = False
+        self, method: str, path: str, body: dict[str, Any] | None = None, *, is_dry: bool = False, has_key: bool = False
     ) -> AdminResponse:
         """Try each node in turn, and return the first response, whatever its status. Raises the same errors as `call`.
 
         A node that rejects the request as unavailable is skipped too. `is_dry` means that the request changes nothing,
-        regardless of its method.
+        regardless of its method. With `has_key`, all attempts share a new idempotency key.
         """
         failure: NodeUnreachable | None = None
         refusal: AdminResponse | None = None
         data = None if body is None else json.dumps(body).encode()
+        key = {"idempotency_key": new_key()} if has_key else {}
         for url in self._urls_in_try_order():
             try:
-                response = self.call(method, url + path, data, content_type="application/json")
+                send = partial(self.call, method, url + path, data, content_type="application/json")
+                response = send(**key)
+                if key and _rejects_key_header(response):
+                    response = send()
             except NodeUnreachable as error:
                 if is_dry:
                     error.is_in_doubt = False

@@ -157,6 +157,8 @@ class Request:
     """The collection and pipeline of the latest query, with views expanded. Diagnostics check rights on them."""
     violations: tuple[int, str] | None = None
     """How many documents were written despite violating the schema, and a description of the first violation."""
+    catalog_outcome: Outcome | None = None
+    """The outcome of a change of access, backup schedules or members: see `Router.change_catalog`."""
 
     @property
     def is_cancelled(self) -> bool:

@@ -437,6 +437,28 @@ class Router:
         time_ms = max(self._node.time_lower_bound_ms(), 0 if replica is None else replica.machine.log_time_ms + 1)
         return generate_idempotency_key(time_ms, self._random)
 
+    def catalog_key(self, request: Request) -> Idempotency:
+        """Return the idempotency key for the catalog command of a request: its caller's, or else a new one."""
+        return request.idempotency or self.new_idempotency_key(CATALOG_GROUP)
+
+    async def change_catalog(self, request: Request, command: bytes) -> Outcome:
+        """Write a catalog command that has an idempotency key, and note its outcome in the request."""
+        outcome = await self.write(CATALOG_GROUP, command, request.deadline_ns, has_key=True, request=request)
+        request.catalog_outcome = outcome
+        return outcome
+
+    async def replay_catalog_change(self, request: Request) -> Outcome | None:
+        """Wait for the latest catalog, and return the outcome of an earlier attempt of the request, if there is one.
+
+        Call this before any check of the current state, which a retry could fail although its change was applied.
+        """
+        await self.catalog_barrier(request)
+        if (key := request.idempotency) is None:
+            return None
+        time_ms = self._node.time_lower_bound_ms()
+        request.catalog_outcome = self._directory.catalog.look_up_outcome(key.key, key.fingerprint, time_ms)
+        return request.catalog_outcome
+
     async def read_barrier(self, group: GroupId, deadline_ns: int) -> Replica:
         """Return this node's replica once its state can serve a linearizable read that arrived before this call."""
         attempt = 0

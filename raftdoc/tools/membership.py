@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 POLL_S = 0.2
 MEMBERS = "/v1/cluster/members"
+KEYLESS_PATHS = ("/v1/cluster/transfer-leader", "/v1/cluster/finish-upgrade")
 UNKNOWN = "not known yet"
 NO_ANSWER = "no answer"
 DOWN = "a member, but does not answer"
@@ -180,4 +181,4 @@ def follow(control: AdminClient, operation: str, wait_s: int) -> int:
 def send_request(control: AdminClient, method: str, path: str, body: dict[str, Any] | None = None) -> AdminResponse:
     """Send a request, omitting None fields of the body, and return the response of the first node that responds."""
     sent = None if body is None else {name: value for name, value in body.items() if value is not None}
-    return control.call_any_node(method, path, sent)
+    return control.call_any_node(method, path, sent, has_key=method != "GET" and path not in KEYLESS_PATHS)

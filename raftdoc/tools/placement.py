@@ -30,7 +30,9 @@ def show_or_change(control: AdminClient, database: str | None, change: dict[str,
     """
     path = DEFAULT_PATH if database is None else f"/v1/dbs/{quote(database, safe='')}"
     if change:
-        response = control.call_any_node("PATCH", path, change if database is None else {"placement": change})
+        response = control.call_any_node(
+            "PATCH", path, change if database is None else {"placement": change}, has_key=True
+        )
     else:
         response = send_request(control, "GET", path)
     if response.status >= HTTPStatus.BAD_REQUEST:

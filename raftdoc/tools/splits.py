@@ -22,7 +22,7 @@ def split(control: AdminClient, database: str, parts: int | str | None, wait_s: 
     """Start a split, or cancel it if `parts` is None, and wait until it finishes. Return the exit code."""
     path = f"/v1/dbs/{quote(database, safe='')}"
     if parts is None:
-        response = control.call_any_node("DELETE", f"{path}/split")
+        response = control.call_any_node("DELETE", f"{path}/split", has_key=True)
     else:
         response = send_request(control, "PATCH", path, {"parts": parts})
     if response.status >= HTTPStatus.BAD_REQUEST:

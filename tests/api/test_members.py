@@ -100,8 +100,8 @@ async def test_rejected_join_returns_409_with_its_error_code(
     assert (answer.status, answer.code, answer.json()["outcome"]) == (409, refusal.code, "not_applied")
 
 
-async def test_member_removal_rejects_an_idempotency_key(api: Api) -> None:
-    assert (await api("DELETE", f"{MEMBERS}/n1", Idempotency_Key="k")).code == "unknown_option"
+async def test_retried_join_gets_the_first_status(api: Api) -> None:
+    assert [(await api("POST", MEMBERS, JOINING, Idempotency_Key="k")).status for _ in range(2)] == [202, 202]
 
 
 async def test_rebalance_returns_its_steps_and_operation(api: Api, database: ObservedDatabase) -> None:

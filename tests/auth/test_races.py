@@ -57,5 +57,8 @@ async def test_the_old_password_cannot_undo_a_new_one_that_is_not_committed_yet(
         return await second
 
     monkeypatch.setattr(Accounts, "set_user", set_user_concurrently)
-    assert (await locked("PATCH", "/v1/users/bob", {"password": "set by bob"}, by=by)).status == 401
+    assert (
+        await locked("PATCH", "/v1/users/bob", {"password": "set by bob"}, by=by, Idempotency_Key="k")
+    ).status == 401
+    assert (await locked("GET", "/v1/requests/k", by="ada")).code == "request_not_found"
     assert (await locked("GET", "/v1/me", Authorization=encode_basic_auth("bob", "set by ada"))).status == 200

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from raftdoc.api.protocol.exchange import Call
 from raftdoc.api.protocol.request_fields import idempotency_key, is_key_fresh
+from raftdoc.document import encode_json
 from raftdoc.routing.fingerprints import Fingerprint
 from raftdoc.statemachine.outcome import Idempotency
 
@@ -32,3 +33,15 @@ def attach_idempotency_key(call: Call, retention_ms: int) -> None:
         fingerprint.update(call.body)
         call.request.idempotency = Idempotency(key, fingerprint.digest(), retention_ms)
         call.request.is_key_fresh = is_key_fresh(call.fields)
+
+
+def exclude_from_fingerprint(call: Call, body: dict[str, Any], secret: str) -> None:
+    """Recompute a call's fingerprint without the field `secret` of its parsed body.
+
+    Safety: the fingerprint is a fast hash and is stored in the log, so it would let a reader guess the secret.
+    """
+    key = call.request.idempotency
+    if key is not None and secret in body:
+        fingerprint = begin_fingerprint(call)
+        fingerprint.update(encode_json({name: value for name, value in body.items() if name != secret}))
+        call.request.idempotency = key._replace(fingerprint=fingerprint.digest())

@@ -77,6 +77,12 @@ def format_replay_headers(call: Call, outcome: Outcome, retention_ms: int) -> st
     return fields + "Idempotency-Replayed: true\r\n" if outcome.replayed else fields
 
 
+def format_catalog_replay_headers(call: Call) -> str:
+    """Return the idempotency header lines for a change of access, backup schedules or members."""
+    key, outcome = call.request.idempotency, call.request.catalog_outcome
+    return "" if key is None or outcome is None else format_replay_headers(call, outcome, key.retention_ms)
+
+
 def format_location_header(path: str, id: DocumentId, *, parameter: str = "id_type") -> str:
     """Return the Location header line for a document or an index under the parent path `path`."""
     if isinstance(id, str) and id not in EMPTY_OR_DOT_SEGMENTS:

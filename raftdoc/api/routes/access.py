@@ -12,11 +12,12 @@ from raftdoc.access.grants import Grant, Verb, check_variables, grants_to_json, 
 from raftdoc.access.passwords import parse_keys
 from raftdoc.access.quotas import USER_LIMITS, Quota, parse_quota_change
 from raftdoc.access.roles import BUILT_IN_ROLES, check_new_role, parse_roles
-from raftdoc.api.operation import ADMIN, AccessKind, Audience, BodyKind, Operation, ResponseSpec
+from raftdoc.api.operation import ADMIN, REPLAY_HEADERS, AccessKind, Audience, BodyKind, Operation, ResponseSpec
 from raftdoc.api.protocol.bodies import parse_body_fields
 from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.protocol.idempotency import exclude_from_fingerprint
 from raftdoc.api.protocol.preconditions import is_create_only
-from raftdoc.api.protocol.responses import json_response
+from raftdoc.api.protocol.responses import format_catalog_replay_headers, json_response
 from raftdoc.api.protocol.sessions import format_logout_cookie, format_session_cookie, is_from_admin_page
 from raftdoc.api.routes.dependencies import RouteDependencies
 from raftdoc.api.routes.openapi_schemas import STRING_SCHEMA, TIME_MS, Schema, array_of, object_of, quota_schema, ref
@@ -30,7 +31,9 @@ from raftdoc.statemachine.catalog.access_records import RoleRecord, TokenRecord,
 TOKEN_TTL_MS_DEFAULT: Final = 90 * 24 * 3600 * 1000
 """How long a token is valid by default."""
 TOKEN_TTL_MS_MAX: Final = 100 * 365 * 24 * 3600 * 1000
-_HASH_PATTERN: Final = re.compile(r"[0-9a-f]{64}")
+_HEX_FIELD_PATTERN: Final = re.compile(r"[0-9a-f]{64}")
+_NO_TOKEN_HASH: Final = b"none"
+"""Matches no token, because it is too short for a hash."""
 
 
 USERS_PATH: Final = "/v1/users"
@@ -149,8 +152,10 @@ SCHEMAS: Final[dict[str, Schema]] = {
             | {"description": "The roles of the token, among those of its user; by default all rights of the user."},
             "ttl_ms": {"type": ["integer", "null"], "minimum": 1000, "description": "The default is 90 days."},
             "hash": STRING_SCHEMA | {"description": "What a backup has of a token. It becomes valid again."},
+            "seed": STRING_SCHEMA
+            | {"description": "64 random hexadecimal digits. A retry with this seed and key gets the same secret."},
         },
-        optional=("user", "roles", "ttl_ms", "hash"),
+        optional=("user", "roles", "ttl_ms", "hash", "seed"),
     ),
     "Token": object_of(
         {
@@ -284,14 +289,14 @@ class AccessRoutes:
         method="PUT",
         path=USER_PATH,
         summary="Create a user, or set other roles and grants. The first user locks the cluster.",
-        access=AccessKind.MEMBERSHIP,
+        access=AccessKind.WRITE,
         needs=ADMIN,
         preconditions=(b"if-none-match",),
         body=BodyKind.ACCOUNT,
         request="UserSettings",
         responses=(
-            ResponseSpec(201, "The user was created.", "AccessChange"),
-            ResponseSpec(200, "The user existed, and was changed.", "AccessChange"),
+            ResponseSpec(201, "The user was created.", "AccessChange", headers=REPLAY_HEADERS),
+            ResponseSpec(200, "The user existed, and was changed.", "AccessChange", headers=REPLAY_HEADERS),
         ),
         errors=(412,),
         level=Feature.ACCESS_CONTROL,
@@ -304,7 +309,7 @@ class AccessRoutes:
         change = change._replace(roles=change.roles or (), grants=change.grants or ())
         is_new = is_create_only(call.fields)
         return _build_change_response(
-            await self._accounts.set_user(call.request, name, change, must_exist=False, must_be_new=is_new)
+            call, await self._accounts.set_user(call.request, name, change, must_exist=False, must_be_new=is_new)
         )
 
     @Operation(
@@ -312,31 +317,33 @@ class AccessRoutes:
         method="PATCH",
         path=USER_PATH,
         summary="Change a part of a user. Users may change their own password if they send the old one.",
-        access=AccessKind.MEMBERSHIP,
+        access=AccessKind.WRITE,
         needs=Audience.USERS,
         body=BodyKind.ACCOUNT,
         request="UserSettings",
         is_body_required=False,
-        responses=(ResponseSpec(200, "The user was changed.", "AccessChange"),),
+        responses=(ResponseSpec(200, "The user was changed.", "AccessChange", headers=REPLAY_HEADERS),),
         level=Feature.ACCESS_CONTROL,
     )
     async def patch_user(self, call: Call) -> Response:
         name, change = parse_user_name(call.parameters[0]), _parse_user_change(call)
         check_may_change(call.request.caller, name, change)
-        return _build_change_response(await self._accounts.set_user(call.request, name, change, must_exist=True))
+        return _build_change_response(call, await self._accounts.set_user(call.request, name, change, must_exist=True))
 
     @Operation(
         id="delete_user",
         method="DELETE",
         path=USER_PATH,
         summary="Delete a user with all tokens.",
-        access=AccessKind.MEMBERSHIP,
+        access=AccessKind.WRITE,
         needs=ADMIN,
-        responses=(ResponseSpec(200, "The user was deleted.", "AccessChange"),),
+        responses=(ResponseSpec(200, "The user was deleted.", "AccessChange", headers=REPLAY_HEADERS),),
         level=Feature.ACCESS_CONTROL,
     )
     async def delete_user(self, call: Call) -> Response:
-        return _build_change_response(await self._accounts.drop_user(call.request, parse_user_name(call.parameters[0])))
+        return _build_change_response(
+            call, await self._accounts.drop_user(call.request, parse_user_name(call.parameters[0]))
+        )
 
     # Roles ------------------------------------------------------------------------------------------
 
@@ -375,14 +382,14 @@ class AccessRoutes:
         method="PUT",
         path=ROLE_PATH,
         summary="Create or change a role.",
-        access=AccessKind.MEMBERSHIP,
+        access=AccessKind.WRITE,
         needs=ADMIN,
         preconditions=(b"if-none-match",),
         body=BodyKind.ACCOUNT,
         request="RoleSettings",
         responses=(
-            ResponseSpec(201, "It was created.", "AccessChange"),
-            ResponseSpec(200, "It existed, and was changed.", "AccessChange"),
+            ResponseSpec(201, "It was created.", "AccessChange", headers=REPLAY_HEADERS),
+            ResponseSpec(200, "It existed, and was changed.", "AccessChange", headers=REPLAY_HEADERS),
         ),
         errors=(412,),
         level=Feature.ACCESS_CONTROL,
@@ -394,7 +401,7 @@ class AccessRoutes:
         grants, is_new = _parse_and_check_grants(body.get("grants")), is_create_only(call.fields)
         roles = parse_roles(body["roles"]) if "roles" in body else None
         return _build_change_response(
-            await self._accounts.set_role(call.request, name, grants, roles=roles, must_be_new=is_new)
+            call, await self._accounts.set_role(call.request, name, grants, roles=roles, must_be_new=is_new)
         )
 
     @Operation(
@@ -402,15 +409,15 @@ class AccessRoutes:
         method="DELETE",
         path=ROLE_PATH,
         summary="Delete a role that no user has.",
-        access=AccessKind.MEMBERSHIP,
+        access=AccessKind.WRITE,
         needs=ADMIN,
-        responses=(ResponseSpec(200, "It was deleted.", "AccessChange"),),
+        responses=(ResponseSpec(200, "It was deleted.", "AccessChange", headers=REPLAY_HEADERS),),
         level=Feature.ACCESS_CONTROL,
     )
     async def delete_role(self, call: Call) -> Response:
         name = parse_name(call.parameters[0])
         check_new_role(name)
-        return _build_change_response(await self._accounts.drop_role(call.request, name))
+        return _build_change_response(call, await self._accounts.drop_role(call.request, name))
 
     # Tokens -----------------------------------------------------------------------------------------
 
@@ -435,17 +442,18 @@ class AccessRoutes:
         method="PUT",
         path=TOKEN_PATH,
         summary="Create a token for a program. Only this response contains the secret.",
-        access=AccessKind.MEMBERSHIP,
+        access=AccessKind.WRITE,
         needs=Audience.USERS,
         body=BodyKind.OPTIONS,
         request="TokenSettings",
         is_body_required=False,
-        responses=(ResponseSpec(201, "It was created.", "NewToken"),),
+        responses=(ResponseSpec(201, "It was created.", "NewToken", headers=REPLAY_HEADERS),),
         level=Feature.ACCESS_CONTROL,
     )
     async def create_token(self, call: Call) -> Response:
         name, caller = parse_name(call.parameters[0]), call.request.caller
-        body = parse_body_fields(call, ("user", "roles", "ttl_ms", "hash"))
+        body = parse_body_fields(call, ("user", "roles", "ttl_ms", "hash", "seed"))
+        exclude_from_fingerprint(call, body, "seed")
         user = body.get("user", None if caller is None else caller.name)
         if caller is None and user is None:
             detail = "a token belongs to a user, and this cluster has none: create a user first"
@@ -458,14 +466,19 @@ class AccessRoutes:
             raise AccessDenied(f"the token {caller.identity.token} may do less than its user: it creates no others")
         roles = parse_roles(body["roles"]) if "roles" in body else None
         expires_ms = self._token_expiry_ms(caller, body)
-        hash = _parse_token_hash(body)
+        hash, seed = (
+            _parse_hex_field(body, "hash", "as in a backup"),
+            _parse_hex_field(body, "seed", "chosen at random"),
+        )
+        if seed is not None and (hash is not None or call.request.idempotency is None):
+            raise InvalidRequest("seed needs an Idempotency-Key, and cannot be used with hash", pointer="/seed")
         if hash is not None and caller is not None:
             caller.rights.require(Verb.ADMIN)
         token, change = await self._accounts.add_token(
-            call.request, name, parse_user_name(user), roles=roles, expires_ms=expires_ms, hash=hash
+            call.request, name, parse_user_name(user), roles=roles, expires_ms=expires_ms, hash=hash, seed=seed
         )
-        shown_token = {"name": name, "user": user, "token": token, "expires_ms": expires_ms}
-        return json_response(shown_token | {"pending": change.pending}, 201)
+        shown_token = {"name": name, "user": user, "token": token, "expires_ms": change.expires_ms}
+        return json_response(shown_token | {"pending": change.pending}, 201, format_catalog_replay_headers(call))
 
     def _token_expiry_ms(self, caller: Caller | None, body: dict[str, object]) -> int | None:
         """Return when a new token expires, or None if it never does.
@@ -494,9 +507,9 @@ class AccessRoutes:
         method="DELETE",
         path=TOKEN_PATH,
         summary="Delete a token. It stops working at once.",
-        access=AccessKind.MEMBERSHIP,
+        access=AccessKind.WRITE,
         needs=Audience.USERS,
-        responses=(ResponseSpec(200, "It was deleted.", "AccessChange"),),
+        responses=(ResponseSpec(200, "It was deleted.", "AccessChange", headers=REPLAY_HEADERS),),
         level=Feature.ACCESS_CONTROL,
     )
     async def delete_token(self, call: Call) -> Response:
@@ -505,15 +518,18 @@ class AccessRoutes:
         if caller is not None and not caller.rights.is_allowed(Verb.ADMIN):
             tokens = await self._accounts.list_tokens(call.request)
             hash = next((token.hash for token in tokens if (token.name, token.user) == (name, caller.name)), None)
-            if hash is None:
+            if hash is None and call.request.idempotency is None:
                 raise NotFound("token", name)
-            if caller.is_narrowed and name != caller.identity.token:
+            if hash is not None and caller.is_narrowed and name != caller.identity.token:
                 raise AccessDenied(f"the token {caller.identity.token} may do less than its user: it deletes no others")
-        return _build_change_response(await self._accounts.drop_token(call.request, name, hash))
+            # An earlier attempt may have deleted the token. The catalog replays that, or else records the 404.
+            hash = hash or _NO_TOKEN_HASH
+        return _build_change_response(call, await self._accounts.drop_token(call.request, name, hash))
 
 
 def _parse_user_change(call: Call, *more: str) -> UserChange:
     body = parse_body_fields(call, ("password", "roles", "grants", "quota", *more))
+    exclude_from_fingerprint(call, body, "password")
     password, keys = (_read_string_field(body, name) for name in ("password", "keys"))
     if password is not None and keys is not None:
         raise InvalidRequest("a user has a password or its keys, not both", pointer="/keys")
@@ -533,11 +549,11 @@ def _read_string_field(body: dict[str, object], name: str) -> str | None:
     return value
 
 
-def _parse_token_hash(body: dict[str, object]) -> bytes | None:
-    """Return the `hash` of an existing token that is being restored, or None to generate a new token."""
-    text = _read_string_field(body, "hash")
-    if text is not None and _HASH_PATTERN.fullmatch(text) is None:
-        raise InvalidRequest("hash must have 64 hexadecimal digits, as in a backup", pointer="/hash")
+def _parse_hex_field(body: dict[str, object], name: str, hint: str) -> bytes | None:
+    """Return the 32 bytes of an optional field."""
+    text = _read_string_field(body, name)
+    if text is not None and _HEX_FIELD_PATTERN.fullmatch(text) is None:
+        raise InvalidRequest(f"{name} must have 64 hexadecimal digits, {hint}", pointer=f"/{name}")
     return None if text is None else bytes.fromhex(text)
 
 
@@ -562,8 +578,9 @@ def _can_manage_user(caller: Caller | None, user: str) -> bool:
     return caller is None or caller.name == user or caller.rights.is_allowed(Verb.ADMIN)
 
 
-def _build_change_response(change: AccessChange) -> Response:
-    return json_response({"created": change.created, "pending": change.pending}, 201 if change.created else 200)
+def _build_change_response(call: Call, change: AccessChange) -> Response:
+    shown = {"created": change.created, "pending": change.pending}
+    return json_response(shown, 201 if change.created else 200, format_catalog_replay_headers(call))
 
 
 def _describe_user(user: UserRecord) -> dict[str, Any]:

@@ -6,11 +6,20 @@ from typing import Any, Final
 
 import orjson
 
-from raftdoc.api.operation import ADMIN, DATABASE_PATH, MONITOR, AccessKind, BodyKind, Operation, ResponseSpec
+from raftdoc.api.operation import (
+    ADMIN,
+    DATABASE_PATH,
+    MONITOR,
+    REPLAY_HEADERS,
+    AccessKind,
+    BodyKind,
+    Operation,
+    ResponseSpec,
+)
 from raftdoc.api.protocol.bodies import parse_body_fields
 from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.protocol.names import validate_database_name
-from raftdoc.api.protocol.responses import json_response
+from raftdoc.api.protocol.responses import format_catalog_replay_headers, json_response
 from raftdoc.api.routes.dependencies import RouteDependencies
 from raftdoc.api.routes.openapi_schemas import STRING_SCHEMA, Schema, array_of, object_of, optional_object_of, ref
 from raftdoc.database.backups.options import DAY_MS, SECOND_MS, ScheduleSettings, check_destination
@@ -106,13 +115,13 @@ class BackupRoutes:
         method="PUT",
         path=BACKUP_PATH,
         summary="Have the cluster back a database up by itself.",
-        access=AccessKind.MEMBERSHIP,
+        access=AccessKind.WRITE,
         needs=ADMIN,
         body=BodyKind.OPTIONS,
         request="BackupSettings",
         responses=(
-            ResponseSpec(201, "The backups begin.", "Backup"),
-            ResponseSpec(200, "There was a schedule, and it was changed.", "Backup"),
+            ResponseSpec(201, "The backups begin.", "Backup", headers=REPLAY_HEADERS),
+            ResponseSpec(200, "There was a schedule, and it was changed.", "Backup", headers=REPLAY_HEADERS),
         ),
         level=Feature.BACKUP_SCHEDULES,
         errors=(409,),
@@ -136,21 +145,21 @@ class BackupRoutes:
         }
         settings = ScheduleSettings(spares_earlier="keep_ms" not in given)._asdict() | given
         created, schedule = await self._schedules.set(call.request, name, destination, settings)
-        return json_response(_describe_schedule(schedule), 201 if created else 200)
+        return json_response(_describe_schedule(schedule), 201 if created else 200, format_catalog_replay_headers(call))
 
     @Operation(
         id="delete_backup",
         method="DELETE",
         path=BACKUP_PATH,
         summary="End the scheduled backups of a database. Their files stay.",
-        access=AccessKind.MEMBERSHIP,
+        access=AccessKind.WRITE,
         needs=ADMIN,
-        responses=(ResponseSpec(204, "No more backups are written."),),
+        responses=(ResponseSpec(204, "No more backups are written.", headers=REPLAY_HEADERS),),
         level=Feature.BACKUP_SCHEDULES,
     )
     async def delete(self, call: Call) -> Response:
         await self._schedules.drop(call.request, validate_database_name(call.parameters[0]))
-        return Response(204, "", b"")
+        return Response(204, format_catalog_replay_headers(call), b"")
 
 
 def _describe_schedule(schedule: BackupSchedule) -> dict[str, Any]:

@@ -4,10 +4,19 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftdoc.api.operation import ADMIN, MONITOR, AccessKind, Audience, BodyKind, Operation, ResponseSpec
+from raftdoc.api.operation import (
+    ADMIN,
+    MONITOR,
+    REPLAY_HEADERS,
+    AccessKind,
+    Audience,
+    BodyKind,
+    Operation,
+    ResponseSpec,
+)
 from raftdoc.api.protocol.bodies import parse_body_fields
 from raftdoc.api.protocol.exchange import Call, Response
-from raftdoc.api.protocol.responses import json_response
+from raftdoc.api.protocol.responses import format_catalog_replay_headers, json_response
 from raftdoc.api.routes.dependencies import RouteDependencies
 from raftdoc.api.routes.openapi_schemas import (
     ADDRESSES,
@@ -34,6 +43,7 @@ MEMBERS_PATH: Final = "/v1/cluster/members"
 OPERATIONS_PATH: Final = "/v1/operations"
 JOIN_FIELDS: Final = ("id", "store_id", "cluster_id", "http", "peer", "host")
 TEXT_CHARS_MAX: Final = 1024
+CHANGE_HEADERS: Final = ("Location", *REPLAY_HEADERS)
 
 
 SCHEMAS: Final[dict[str, Schema]] = {
@@ -144,37 +154,37 @@ class MemberRoutes:
         method="POST",
         path=MEMBERS_PATH,
         summary="Let a node join. `raftdoc serve --join` sends this request.",
-        access=AccessKind.MEMBERSHIP,
+        access=AccessKind.WRITE,
         needs=ADMIN,
         body=BodyKind.OPTIONS,
         request="JoinRequest",
         responses=(
             ResponseSpec(
-                202, "The node joins. The operation shows when it is a member.", "MemberChange", headers=("Location",)
+                202, "The node joins. The operation shows when it is a member.", "MemberChange", headers=CHANGE_HEADERS
             ),
-            ResponseSpec(200, "The node was known already.", "MemberChange", headers=("Location",)),
+            ResponseSpec(200, "The node was known already.", "MemberChange", headers=CHANGE_HEADERS),
         ),
     )
     async def add(self, call: Call) -> Response:
         outcome, member = await self._database.add_member(call.request, _parse_joining_node(call))
-        return _build_change_response("join", member, 202 if outcome.created else 200)
+        return _build_change_response(call, "join", member, 202 if outcome.created else 200)
 
     @Operation(
         id="remove_member",
         method="DELETE",
         path=MEMBERS_PATH + "/{node}",
         summary="Remove a node, dead or alive. Its replicas move to other nodes first.",
-        access=AccessKind.MEMBERSHIP,
+        access=AccessKind.WRITE,
         needs=ADMIN,
         responses=(
             ResponseSpec(
-                202, "The node leaves. The operation shows when it is removed.", "MemberChange", headers=("Location",)
+                202, "The node leaves. The operation shows when it is removed.", "MemberChange", headers=CHANGE_HEADERS
             ),
         ),
     )
     async def remove(self, call: Call) -> Response:
         return _build_change_response(
-            "remove", await self._database.remove_member(call.request, _parse_member_id(call.parameters[0]))
+            call, "remove", await self._database.remove_member(call.request, _parse_member_id(call.parameters[0]))
         )
 
     @Operation(
@@ -182,13 +192,13 @@ class MemberRoutes:
         method="POST",
         path="/v1/cluster/drain",
         summary="Move the replicas of a node to other nodes. It stays a member.",
-        access=AccessKind.MEMBERSHIP,
+        access=AccessKind.WRITE,
         needs=ADMIN,
         body=BodyKind.OPTIONS,
         request="DrainRequest",
         responses=(
             ResponseSpec(
-                202, "The replicas move. The operation shows the progress.", "MemberChange", headers=("Location",)
+                202, "The replicas move. The operation shows the progress.", "MemberChange", headers=CHANGE_HEADERS
             ),
         ),
     )
@@ -197,21 +207,21 @@ class MemberRoutes:
         body = parse_body_fields(call, ("node", "undo"))
         undo = _read_bool_field(body, "undo")
         node = _parse_member_id(_read_string_field(body, "node"), pointer="/node")
-        return _build_change_response("drain", await self._database.drain_member(call.request, node, undo=undo))
+        return _build_change_response(call, "drain", await self._database.drain_member(call.request, node, undo=undo))
 
     @Operation(
         id="rebalance",
         method="POST",
         path="/v1/cluster/rebalance",
         summary="Distribute replicas and leaders evenly now, or only show the necessary steps.",
-        access=AccessKind.MEMBERSHIP,
+        access=AccessKind.WRITE,
         needs=ADMIN,
         body=BodyKind.OPTIONS,
         request="RebalanceRequest",
         is_body_required=False,
         responses=(
             ResponseSpec(
-                202, "Rebalancing has begun. The operation shows the progress.", "Rebalancing", headers=("Location",)
+                202, "Rebalancing has begun. The operation shows the progress.", "Rebalancing", headers=CHANGE_HEADERS
             ),
             ResponseSpec(200, "Nothing was started: there is nothing to do, or it was a dry run.", "Rebalancing"),
         ),
@@ -224,7 +234,9 @@ class MemberRoutes:
         shown = {"moves": len(steps), "steps": steps, "operation": info.operation}
         if info.operation is None:
             return json_response(shown)
-        return json_response(shown, 202, f"Location: {OPERATIONS_PATH}/{info.operation}\r\n")
+        return json_response(
+            shown, 202, f"Location: {OPERATIONS_PATH}/{info.operation}\r\n{format_catalog_replay_headers(call)}"
+        )
 
     @Operation(
         id="get_operation",
@@ -307,9 +319,9 @@ def _parse_node_name(text: str, pointer: str | None) -> NodeId:
         ) from None
 
 
-def _build_change_response(kind: str, member: MembershipInfo, status: int = 202) -> Response:
+def _build_change_response(call: Call, kind: str, member: MembershipInfo, status: int = 202) -> Response:
     operation = f"{kind}-{member.id}"
-    fields = f"Location: {OPERATIONS_PATH}/{operation}\r\n"
+    fields = f"Location: {OPERATIONS_PATH}/{operation}\r\n{format_catalog_replay_headers(call)}"
     return json_response({"member": _describe_member(member), "operation": operation}, status, fields)
 
 

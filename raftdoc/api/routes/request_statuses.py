@@ -77,7 +77,7 @@ class RequestStatusRoutes:
         id="get_catalog_request",
         method="GET",
         path="/v1/requests/{key}",
-        summary="Show the result of the creation or deletion of a database with this idempotency key.",
+        summary="Show the result of the change of a database, of access or of the cluster with this idempotency key.",
         access=AccessKind.READ,
         needs=Audience.USERS,
         responses=(ResponseSpec(200, "The stored result.", "RequestRecord"),),

@@ -104,7 +104,8 @@ class Membership:
             )
         # Safety: this node may have missed the upgrade, and the catalog does not check the cluster version of a new
         # node.
-        await self._router.catalog_barrier(request)
+        if (earlier := await self._router.replay_catalog_change(request)) is not None:
+            return earlier, await self._describe_change(request, joining.id, earlier)
         level = self._directory.cluster_version
         if joining.level_max < level:
             raise NodeTooOld(
@@ -126,10 +127,10 @@ class Membership:
             peer=joining.peer,
             host=joining.host,
             labels=(joining.region, joining.zone) if level >= Feature.REGIONS else None,
+            idempotency=self._router.catalog_key(request),
         )
-        outcome = await self._write_to_catalog(request, command, joining.id)
-        with mark_errors_applied():
-            return outcome, await self.get_member(request, joining.id)
+        outcome = await self._router.change_catalog(request, command)
+        return outcome, await self._describe_change(request, joining.id, outcome)
 
     async def remove(self, request: Request, node: NodeId) -> MembershipInfo:
         """Start removing a node. Its replicas move to other nodes first.
@@ -141,7 +142,8 @@ class Membership:
             ChangePending: another node is joining or leaving.
             NoLeader: an affected group currently has no leader.
         """
-        await self._router.catalog_barrier(request)
+        if (earlier := await self._router.replay_catalog_change(request)) is not None:
+            return await self._describe_change(request, node, earlier)
         if later := sorted(each for each in self._directory.nodes() if node_of_process(each) == node != each):
             raise InvalidRequest(
                 f"node {node} also runs {', '.join(later)}: remove these first. `raftdoc cluster remove {node}` "
@@ -153,7 +155,8 @@ class Membership:
 
     async def drain(self, request: Request, node: NodeId, *, undo: bool) -> MembershipInfo:
         """Start moving a node's replicas elsewhere. With `undo`, allow the node to host replicas again."""
-        await self._router.catalog_barrier(request)
+        if (earlier := await self._router.replay_catalog_change(request)) is not None:
+            return await self._describe_change(request, node, earlier)
         record = self._get_node_record(node)
         if record.state not in ("member", "draining"):
             raise InvalidRequest(f"node {node} is {record.state}: only a member can be drained")
@@ -291,14 +294,14 @@ class Membership:
             await asyncio.sleep(ELECTION_POLL_S)
 
     async def _set_state(self, request: Request, node: NodeId, state: NodeState) -> MembershipInfo:
-        await self._write_to_catalog(request, commands.set_node_state(node, state), node)
+        command = commands.set_node_state(node, state, idempotency=self._router.catalog_key(request))
+        return await self._describe_change(request, node, await self._router.change_catalog(request, command))
+
+    async def _describe_change(self, request: Request, node: NodeId, outcome: Outcome) -> MembershipInfo:
+        """Raise the error of a rejected change, or return the node's current state."""
+        check_outcome(outcome, {"node": node})
         with mark_errors_applied():
             return await self.get_member(request, node)
-
-    async def _write_to_catalog(self, request: Request, command: bytes, node: NodeId) -> Outcome:
-        # Every command here is idempotent, so it can be repeated if its outcome is unknown.
-        outcome = await self._router.write(CATALOG_GROUP, command, request.deadline_ns, has_key=True, request=request)
-        return check_outcome(outcome, {"node": node})
 
     def _get_node_record(self, node: NodeId) -> NodeRecord:
         record = self._directory.catalog.nodes.get(node)

@@ -17,11 +17,12 @@ from raftdoc.cluster.group_calls import CATCH_UP_WAIT_NS, NOT_CAUGHT_UP, OK, Gro
 from raftdoc.cluster.members.planner import Planner
 from raftdoc.cluster.view import PlacementViewBuilder
 from raftdoc.errors import NoLeader, NotFound
-from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
+from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.executors import Executors
 from raftdoc.placement import PlacementView, Relocation, iter_relocations, plan_leader_transfers
 from raftdoc.routing.directory import ClusterDirectory
+from raftdoc.routing.outcomes import check_outcome
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
@@ -62,14 +63,14 @@ class Rebalancing:
 
     async def begin(self, request: Request, *, dry_run: bool) -> RebalancingInfo:
         """Start a pass if there is work to do, or with `dry_run` only return the steps. An open pass just continues."""
-        await self._router.catalog_barrier(request)
+        outcome = await self._router.replay_catalog_change(request)
         steps = tuple(map(self._describe_step, await self._remaining_steps()))
-        if dry_run or not steps:
-            return RebalancingInfo(steps, None)
-        # The command is idempotent: it has no effect while a pass is open.
-        command = commands.begin_rebalancing(len(steps))
-        outcome = await self._router.write(CATALOG_GROUP, command, request.deadline_ns, has_key=True, request=request)
-        return RebalancingInfo(steps, f"{OPERATION_KIND}-{outcome.data}")
+        if outcome is None:
+            if dry_run or not steps:
+                return RebalancingInfo(steps, None)
+            command = commands.begin_rebalancing(len(steps), idempotency=self._router.catalog_key(request))
+            outcome = await self._router.change_catalog(request, command)
+        return RebalancingInfo(steps, f"{OPERATION_KIND}-{check_outcome(outcome, {}).data}")
 
     async def get_operation(self, request: Request, id: str) -> OperationInfo:
         """Return the progress of a pass such as `rebalance-3`. Earlier passes are only known to have ended.

@@ -44,19 +44,15 @@ class BackupSchedules:
         self, request: Request, database: str, destination: str, settings: dict[str, Any]
     ) -> tuple[bool, BackupSchedule]:
         """Set the backup schedule of a database. Return whether the schedule is new, and the schedule."""
-        # The command is retried if its outcome is unknown. Without an idempotency key, the retry could undo a
-        # concurrent change.
-        command = commands.set_backup(
-            database, destination, settings, idempotency=self._router.new_idempotency_key(CATALOG_GROUP)
-        )
-        created = await self._write_to_catalog(request, database, command, is_repeatable=True)
+        command = commands.set_backup(database, destination, settings, idempotency=self._router.catalog_key(request))
+        created = await self._write_to_catalog(request, database, command)
         with mark_errors_applied():
             return created, await self.get(request, database)
 
     async def drop(self, request: Request, database: str) -> None:
         """Remove the backup schedule of a database. Existing backup files are kept."""
-        # Not safe to retry: the second attempt would report that there is no schedule.
-        await self._write_to_catalog(request, database, commands.set_backup(database, None), is_repeatable=False)
+        command = commands.set_backup(database, None, idempotency=self._router.catalog_key(request))
+        await self._write_to_catalog(request, database, command)
 
     async def record_progress(self, schedule: BackupSchedule, status: dict[str, Any], deadline_ns: int) -> None:
         """Record the progress of a schedule's backups in the catalog.
@@ -68,8 +64,6 @@ class BackupSchedules:
         outcome = await self._router.write(CATALOG_GROUP, command, deadline_ns, has_key=True)
         check_outcome(outcome, {"backup": schedule.database})
 
-    async def _write_to_catalog(self, request: Request, database: str, command: bytes, *, is_repeatable: bool) -> bool:
-        outcome = await self._router.write(
-            CATALOG_GROUP, command, request.deadline_ns, has_key=is_repeatable, request=request
-        )
+    async def _write_to_catalog(self, request: Request, database: str, command: bytes) -> bool:
+        outcome = await self._router.change_catalog(request, command)
         return check_outcome(outcome, {"database": database, "backup": database}).created

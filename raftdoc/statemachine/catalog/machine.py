@@ -37,7 +37,12 @@ from raftdoc.statemachine.digest import machine_digest
 from raftdoc.statemachine.dispatch import apply_commands, has_commands
 from raftdoc.statemachine.effort import UNLIMITED_EFFORT
 from raftdoc.statemachine.handlers import CATALOG_HANDLERS
-from raftdoc.statemachine.idempotency.records import DEFAULT_LIMITS, IdempotencyLimits, IdempotencyRecords
+from raftdoc.statemachine.idempotency.records import (
+    DEFAULT_LIMITS,
+    IdempotencyLimits,
+    IdempotencyRecords,
+    look_up_outcome,
+)
 from raftdoc.statemachine.outcome import IdempotencyRecord, IdempotencyUsage, Outcome
 from raftdoc.statemachine.staging import PrecomputedEntry, StagedWrites, load_number, load_progress, state_format
 from raftdoc.storage.engine import Engine
@@ -307,6 +312,10 @@ class CatalogMachine:
     def request_outcome(self, key: str) -> IdempotencyRecord | None:
         """Return the record of an idempotency key."""
         return self._requests.get(key)
+
+    def look_up_outcome(self, key: str, fingerprint: bytes, time_ms: int) -> Outcome | None:
+        """Return the outcome that a command with this idempotency key would replay, or None if the key is unused."""
+        return look_up_outcome(self._keys, self._engine.get, key, fingerprint, time_ms, self.request_horizon_ms)
 
     def digest(self) -> dict[str, str]:
         """Return the state digest of `$requests` and `$meta`. It is equal on replicas at equal applied index."""

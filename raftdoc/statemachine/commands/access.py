@@ -102,7 +102,9 @@ def add_token(
     return encode(Op.ADD_TOKEN, idempotency, name, user, hash, roles, expires_ms)
 
 
-def drop_access(kind: AccessKind, name: str, token_hash: bytes | None = None) -> bytes:
+def drop_access(
+    kind: AccessKind, name: str, token_hash: bytes | None = None, *, idempotency: Idempotency | None = None
+) -> bytes:
     """Delete a role, a token, or a user and all of that user's tokens.
 
     If `token_hash` is given, a token with the same name but a different hash counts as not found.
@@ -110,4 +112,4 @@ def drop_access(kind: AccessKind, name: str, token_hash: bytes | None = None) ->
     Outcome: ok, data = number of the change; user_not_found, role_not_found, token_not_found; last_administrator;
     role_in_use.
     """
-    return encode(Op.DROP_ACCESS, None, int(kind), name, *((token_hash,) if token_hash else ()))
+    return encode(Op.DROP_ACCESS, idempotency, int(kind), name, *((token_hash,) if token_hash else ()))

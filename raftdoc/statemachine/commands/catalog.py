@@ -43,7 +43,7 @@ def register_node(
     fields = node, store, http, peer, host
     if mongo is not None:
         return encode(Op.REGISTER_NODE, None, *fields, labels, mongo, needs=Feature.DRIVER_ADDRESSES)
-    return _encode_with_labels(Op.REGISTER_NODE, fields, labels)
+    return _encode_with_labels(Op.REGISTER_NODE, None, fields, labels)
 
 
 def add_node(
@@ -55,26 +55,29 @@ def add_node(
     peer: str,
     host: str,
     labels: tuple[str, str] | None = None,
+    idempotency: Idempotency | None = None,
 ) -> bytes:
     """Register a node that asks to join. `labels` are its region and zone.
 
     Outcome: ok, created or not; other_cluster; node_id_used (by another store, or by a removed node); change_pending
     with data = the node that is joining or leaving; limit_reached.
     """
-    return _encode_with_labels(Op.ADD_NODE, (cluster_id, node, store, http, peer, host), labels)
+    return _encode_with_labels(Op.ADD_NODE, idempotency, (cluster_id, node, store, http, peer, host), labels)
 
 
-def _encode_with_labels(op: Op, fields: tuple[str, ...], labels: tuple[str, str] | None) -> bytes:
-    return encode(op, None, *fields) if labels is None else encode(op, None, *fields, labels, needs=Feature.REGIONS)
+def _encode_with_labels(
+    op: Op, key: Idempotency | None, fields: tuple[str, ...], labels: tuple[str, str] | None
+) -> bytes:
+    return encode(op, key, *fields) if labels is None else encode(op, key, *fields, labels, needs=Feature.REGIONS)
 
 
-def set_node_state(node: NodeId, state: NodeState) -> bytes:
+def set_node_state(node: NodeId, state: NodeState, *, idempotency: Idempotency | None = None) -> bytes:
     """Change the state of a node.
 
     Outcome: ok, also if the node has the state already; node_not_found; change_pending with data = the node that is
     joining or leaving; quorum_at_risk (no node would be left); conflict (this state cannot follow the current one).
     """
-    return encode(Op.SET_NODE_STATE, None, node, state)
+    return encode(Op.SET_NODE_STATE, idempotency, node, state)
 
 
 def place_group(
@@ -106,12 +109,12 @@ def settle_group(group: GroupId, generation: int) -> bytes:
     return encode(Op.SETTLE_GROUP, None, group, generation)
 
 
-def begin_rebalancing(total: int) -> bytes:
+def begin_rebalancing(total: int, *, idempotency: Idempotency | None = None) -> bytes:
     """Begin a rebalancing pass with this number of steps, unless one is running.
 
     Outcome: ok with data = its number, and created if it is a new one.
     """
-    return encode(Op.BEGIN_REBALANCING, None, total)
+    return encode(Op.BEGIN_REBALANCING, idempotency, total)
 
 
 def end_rebalancing(number: int, *, note: str = "") -> bytes:

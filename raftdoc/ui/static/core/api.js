@@ -12,6 +12,8 @@ import { parse, plain, write } from "./json.js";
 const RETRY_MS = 60_000;
 const BACKOFF_MS = 300;
 const BACKOFF_MAX_MS = 3_000;
+/** `Feature.ADMIN_KEYS` of the node. */
+const ADMIN_KEYS_LEVEL = 5;
 const STORED_STATUSES = [404, 409, 412, 422];
 /** The page generates its own keys, so this code means that an earlier attempt arrived before a different user logged in. */
 const KEY_REUSED = "key_reused";
@@ -257,6 +259,25 @@ export function change(method, path, body, options = {}) {
 }
 
 /**
+ * Like `change`, for users, roles, tokens, backup schedules and members. In an older cluster the request has no key: behind a
+ * load balancer, it may reach a node that rejects one.
+ *
+ * @param {string} method
+ * @param {string} path
+ * @param {any} [body]
+ * @param {Options} [options]
+ * @returns {Promise<any>}
+ */
+export function administer(method, path, body, options) {
+  return (takesAdminKeys() ? change : call)(method, path, body, options);
+}
+
+/** Return whether `administer` sends an idempotency key. */
+export function takesAdminKeys() {
+  return (store.get().cluster?.level ?? ADMIN_KEYS_LEVEL) >= ADMIN_KEYS_LEVEL;
+}
+
+/**
  * Like `call`, but return Json, which preserves every digit. Use this for user documents.
  *
  * @param {string} method
@@ -297,8 +318,12 @@ export async function* streamLines(path, options = {}) {
 
 /** Generate an idempotency key. (`crypto.randomUUID` is unavailable on pages without TLS.) */
 export function newIdempotencyKey() {
-  const bytes = crypto.getRandomValues(new Uint8Array(16));
-  return `page-${[...bytes].map((byte) => byte.toString(16).padStart(2, "0")).join("")}`;
+  return `page-${randomHex(16)}`;
+}
+
+/** @param {number} byteCount */
+export function randomHex(byteCount) {
+  return [...crypto.getRandomValues(new Uint8Array(byteCount))].map((byte) => byte.toString(16).padStart(2, "0")).join("");
 }
 
 /**
