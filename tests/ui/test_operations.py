@@ -12,6 +12,7 @@ import pytest
 from raftdoc.testing import LocalCluster
 
 from .conftest import BrowserTab, expect, open_tab
+from .test_slips import press_and_hold
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
@@ -86,8 +87,11 @@ def test_the_first_user_locks_the_cluster_and_makes_a_token(browser: Browser) ->
         page = look.open_page("operations/tokens")
         page.get_by_role("button", name="Create a token").click()
         page.get_by_label("Name").fill("web")
-        page.get_by_role("button", name="Create", exact=True).click()
-        expect(page.get_by_role("textbox", name="The token web")).to_have_value(re.compile("^rdt_"))
+        # The browser resends the request, as it does after a broken connection.
+        request = press_and_hold(page, "Create", "PUT", "**/tokens/web")
+        token = request.fetch().json()["token"]
+        request.continue_()
+        expect(page.get_by_role("textbox", name="The token web")).to_have_value(token)
         look.page.context.close()
         assert look.faults == []
 
