@@ -17,6 +17,10 @@ class RequestSender(Protocol):
     """Generates idempotency keys for writes that need to know their key before they are sent."""
     schemas: CheckedSchemas
 
+    def identify_cluster(self) -> frozenset[str]:
+        """Return ids that overlap with another sender's if both talk to one cluster. Empty before the first call."""
+        ...
+
     async def call(
         self, method: str, path: str, options: CallOptions, *, is_write: bool = False, **details: Any
     ) -> Response:

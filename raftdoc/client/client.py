@@ -491,6 +491,10 @@ class AsyncClient(AsyncClusterMethods):
     def _client(self) -> AsyncClient:
         return self
 
+    def identify_cluster(self) -> frozenset[str]:
+        """See `RequestSender.identify_cluster`."""
+        return frozenset() if self._topology is None else self._topology.identify_cluster()
+
     # Calls ----------------------------------------------------------------------------------------
 
     async def call(

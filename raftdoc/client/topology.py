@@ -77,6 +77,10 @@ class Topology:
     def nodes(self) -> Sequence[NodeState]:
         return self._nodes
 
+    def identify_cluster(self) -> frozenset[str]:
+        """Return the ids of the members' data directories, or else the cluster id, which two clusters may share."""
+        return frozenset(() if self.cluster_id is None else self._stores[self.cluster_id] or [self.cluster_id])
+
     def pool(self, node: NodeState) -> ConnectionPool:
         return self._pools[node.address]
 

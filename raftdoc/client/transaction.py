@@ -21,6 +21,7 @@ Under snapshot isolation, all reads use the same snapshot instead, and the commi
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -109,6 +110,9 @@ QUERY_ENDPOINTS: Final = (*READ_SET_ENDPOINTS, "/count", "/distinct")
 SINCE_POINTER: Final = re.compile(r"/checks/\d+/since")
 _OUTER_RUNS: Final[ContextVar[tuple[TransactionRun, ...]]] = ContextVar("outer_runs", default=())
 """The enclosing runs: those whose functions called the current code or started its task."""
+_KEYED_RUNS: Final[set[TransactionRun]] = set()
+"""The runs under a caller's key whose functions are running, in any client and thread of this process."""
+EARLIER_RUN_POLL_S: Final = 0.01
 
 
 class TransactionRun:
@@ -147,18 +151,54 @@ class TransactionRun:
         """Whether an administrator cancelled one of the reads. If so, don't retry: another
         run would resend that read.
         """
+        self.scope = os.getpid(), database, options.idempotency_key
+        self.cluster: frozenset[str] = frozenset()
+        """Set only under a caller's key: see `RequestSender.identify_cluster`."""
+        self.earlier: list[TransactionRun] = []
+        """The runs under the same key whose functions were running when this one started."""
 
     @contextmanager
     def mark_active(self) -> Iterator[None]:
-        """Mark this run as active while its function runs, so that nested transactions can detect it."""
-        token = _OUTER_RUNS.set((*[run for run in _OUTER_RUNS.get() if not run.is_over], self))
+        """Mark this run as active while its function runs, so that nested transactions can detect it.
+
+        Raises:
+            InvalidUse: this run is nested in another one with the same key.
+        """
+        outer = [run for run in _OUTER_RUNS.get() if not run.is_over]
+        if self.options.idempotency_key is not None:
+            self.earlier = [run for run in [*_KEYED_RUNS] if run.scope == self.scope and run.cluster & self.cluster]
+            if any(run in outer for run in self.earlier):
+                raise InvalidUse(
+                    "this transaction began within another one with the same idempotency key, "
+                    f"{self.options.idempotency_key!r}: pass txn to the inner function instead"
+                )
+            _KEYED_RUNS.add(self)
+        token = _OUTER_RUNS.set((*outer, self))
         try:
             yield
         finally:
             self.is_over = True
+            _KEYED_RUNS.discard(self)
             # The reset fails if the garbage collector closes an abandoned coroutine in another context.
             with suppress(ValueError):
                 _OUTER_RUNS.reset(token)
+
+    async def wait_for_earlier_runs(self) -> None:
+        """Wait until the functions of earlier runs under the same key have ended.
+
+        Safety: such a function may have started this run in another thread. It would mistake this run's commit for its
+        own, and drop its writes. If this run is only a concurrent retry, the wait ends.
+
+        Raises:
+            DeadlineExceeded: a function is still running at the deadline.
+        """
+        while not all(run.is_over for run in self.earlier):
+            if asyncio.get_running_loop().time() + EARLIER_RUN_POLL_S >= self._deadline_s:
+                raise DeadlineExceeded(
+                    f"another transaction with the idempotency key {self.options.idempotency_key!r} is still running "
+                    "in this process. If it waits for this one, pass txn to the inner function instead"
+                )
+            await asyncio.sleep(EARLIER_RUN_POLL_S)
 
     def next_call_options(self) -> CallOptions:
         """Return the options for the next call, with the remaining time of the transaction.
@@ -290,6 +330,9 @@ class TransactionRead:
         """The state of the first page, for as long as the recorded checks cover only that page."""
         self.keys = run.keys
         self.schemas = run.caller.schemas
+
+    def identify_cluster(self) -> frozenset[str]:
+        return self._run.caller.identify_cluster()
 
     async def call(
         self, method: str, path: str, options: CallOptions, *, is_write: bool = False, **details: Any
@@ -922,8 +965,6 @@ class TransactionAttempts:
         if isolation not in get_args(Isolation):
             raise InvalidUse(f"isolation must be 'serializable' or 'snapshot', not {isolation!r}")
         self._isolation = isolation
-        if options.idempotency_key is not None:
-            _reject_nested(caller, database, options.idempotency_key)
         self._caller = caller
         self._database = database
         # Safety: never read stale data, because a run that reads once and then returns or raises is not checked by a
@@ -944,8 +985,10 @@ class TransactionAttempts:
         if self._deadline_s is None:
             self._deadline_s = asyncio.get_running_loop().time() + self._options.timeout_s
         run = TransactionRun(self._caller, self._database, self._options, self._deadline_s)
-        if self._options.idempotency_key is not None and await self._has_committed(run):
-            return None
+        if self._options.idempotency_key is not None:
+            if await self._has_committed(run):
+                return None
+            run.cluster = self._caller.identify_cluster()
         if self._reused is not None and self._reused[0] == self._next_run_key():
             # Another user used this key, so the cluster hides its outcome. The next run would be rejected too.
             raise self._reused[1]
@@ -981,6 +1024,7 @@ class TransactionAttempts:
         # With a caller's key, the result of a run without writes is stored too, if the run read anything.
         if not run.writes and (not run.checks if is_named else run.moment_count < 2):
             return True
+        await run.wait_for_earlier_runs()
         options, kept = run.next_call_options(), None
         if is_named:
             options, kept = options.changed({"idempotency_key": self._next_run_key()}), {RETURN_VALUE_FIELD: answer}
@@ -1114,19 +1158,6 @@ class TransactionAttempts:
                 )
                 return True
             self._run_count += 1
-
-
-def _reject_nested(caller: RequestSender, database: str, key: str) -> None:
-    """Reject a transaction that is nested in another one with the same key.
-
-    Safety: the outer transaction would mistake the inner commit for its own, and drop its writes.
-    """
-    for run in _OUTER_RUNS.get():
-        if not run.is_over and (run.caller, run.database, run.options.idempotency_key) == (caller, database, key):
-            raise InvalidUse(
-                f"this transaction began within another one with the same idempotency key, {key!r}: "
-                "pass txn to the inner function instead"
-            )
 
 
 def _reject_lazy_result(answer: object) -> None:

@@ -391,6 +391,32 @@ async def test_a_nested_transaction_with_the_same_key_is_rejected() -> None:
         assert list(await asyncio.gather(outer.transaction(take_stock), same.transaction(take_stock))) == [5, 5]
 
 
+async def test_transaction_nested_through_another_client_or_thread_commits_nothing() -> None:
+    shop = OutcomeRecordingNode({}, DONE)
+
+    def put_ink(urls: list[str]) -> None:
+        with Client(urls) as client:
+            named = client["shop"].with_options(idempotency_key="k", timeout_s=1)
+            named.transaction(lambda txn: txn["stock"].put("ink", {}))
+
+    async with run_servers(shop.server) as urls, AsyncClient(urls) as client, AsyncClient(urls) as second:
+        outer, inner = (each["shop"].with_options(idempotency_key="k") for each in (client, second))
+        with pytest.raises(errors.InvalidUse, match="same idempotency key"):
+            await outer.transaction(lambda _: inner.transaction(take_stock))
+        # Unlike `to_thread`, an executor does not pass the context on.
+        with pytest.raises(errors.DeadlineExceeded, match="still running") as caught:
+            await outer.transaction(lambda _: asyncio.get_running_loop().run_in_executor(None, put_ink, urls))
+    assert (caught.value.outcome, shop.commit_requests) == ("not_applied", [])
+
+
+async def test_nested_transaction_may_use_the_same_key_in_another_cluster() -> None:
+    shop, mirror = OutcomeRecordingNode({}, DONE), OutcomeRecordingNode({}, DONE)
+    mirror.server.cluster_id = "mirror"
+    async with run_servers(shop.server, mirror.server) as urls, AsyncClient(urls[:1]) as a, AsyncClient(urls[1:]) as b:
+        outer, inner = (each["shop"].with_options(idempotency_key="k") for each in (a, b))
+        assert await outer.transaction(lambda _: inner.transaction(take_stock)) == 5
+
+
 async def test_another_users_key_is_rejected_after_one_run() -> None:
     """The cluster does not reveal the outcome of another user's key."""
     shop = OutcomeRecordingNode({}, *[problem_response(422, "key_reused")] * 2)
