@@ -717,13 +717,21 @@ class Node:
 
     def _on_ping(self, peer: NodeId, ping: Ping, now_ns: int) -> None:
         pong = self.staleness.on_ping(peer, ping, self.awake_replicas.values(), now_ns, self.clock.wall_ms())
+        if self.renamed_at:
+            pong = pong._replace(commits=self._omit_missed_renames(peer, pong.commits))
         self._outbox.put(peer, CATALOG_GROUP, pong)
         self.applying.on_ping_received(peer, self.awake_replicas.values(), now_ns)
         self.quiescent.wake_lagging_replicas(peer, ping.applied, now_ns)
         # Within one region, it is cheaper to wake a group for the rare read that needs its age.
         is_wanted = self.level >= Feature.QUIESCENT_INDEXES and bool(self.round_trips.remote)
-        if is_wanted and (last_indexes := self.quiescent.list_last_indexes(ping.applied)):
-            self._outbox.put(peer, CATALOG_GROUP, QuiescentIndexes(ping.sent_ns, last_indexes))
+        if is_wanted and (ends := self._omit_missed_renames(peer, self.quiescent.list_last_indexes(ping.applied))):
+            self._outbox.put(peer, CATALOG_GROUP, QuiescentIndexes(ping.sent_ns, ends))
+
+    def _omit_missed_renames(
+        self, peer: NodeId, indexes: Iterable[tuple[GroupId, Index]]
+    ) -> tuple[tuple[GroupId, Index], ...]:
+        """Omit the groups that a peer may know under an old name, so that it cannot take its replicas for fresh."""
+        return tuple([each for each in indexes if not self._may_have_missed_rename(peer, each[0])])
 
     def _on_quiescent_indexes(self, peer: NodeId, _group: GroupId, report: QuiescentIndexes) -> None:
         self.staleness.on_quiescent_indexes(peer, report, self.replicas, self._now_ns())

@@ -462,7 +462,7 @@ class DocumentReads:
                 replica = await self._router.read_barrier_for(request, replica.group)
             if request.barriers is not None:
                 request.barriers[replica.group] = replica
-            self._directory.check_not_renamed(replica.group, database)
+        self._directory.check_not_renamed(replica.group, database)
         check_layout(request, replica)
         self._record_read(request, replica)
         return replica

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 from typing import Any
 
 import pytest
@@ -109,3 +109,42 @@ async def test_idempotency_key_is_looked_up_in_the_current_holder_of_the_name(wo
     await Client(world, "n1").send(WRITES["put"], Idempotency_Key="k")
     answer = await send_before_n3_sees_rename(world, HttpCall("GET", f"{SHOP}/requests/k"))
     assert (answer.status, answer.json()["outcome"]) == (200, "applied"), answer.body
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"quiesce_after_ms": 200}, {"quiesce_after_ms": 200, "localities": ("eu", "eu", "us")}],
+    ids=["awake", "quiescent", "quiescent in regions"],
+)
+async def test_age_of_a_stale_read_grows_while_its_node_has_missed_a_rename(options: dict[str, Any]) -> None:
+    async with InProcessCluster(**options) as world:
+        database, take = world.database("n1"), world.node("n3")._handle_frame
+        for name in ("shop", "twin", "other"):
+            await database.create_database(world.request(), name, {})
+            await Client(world, "n3").send(HttpCall("PUT", f"/v1/dbs/{name}/collections/orders/docs/a", {"of": name}))
+        for other in world.ids[:2]:
+            world.hub.cut(world.ids[2], other)
+        replicas = world.node("n1").replicas.values()
+        await world.wait_until("the others lead", lambda: all(each.core.leader in ("n1", "n2") for each in replicas))
+        await database.rename_database(world.request(), "shop", "old")
+        await database.rename_database(world.request(), "twin", "shop")
+
+        def drop_catalog_entries(peer: Any, items: list[Any], now_ns: int) -> None:
+            take(
+                peer,
+                [item for item in items if item[0] != CATALOG_GROUP or not getattr(item[1], "entries", ())],
+                now_ns,
+            )
+
+        def read(name: str) -> Awaitable[WireResponse]:
+            call = HttpCall("GET", f"/v1/dbs/{name}/collections/orders/docs/a")
+            return Client(world, "n3").send(call, Raftdoc_Consistency="stale", Raftdoc_Max_Staleness="1s")
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(world.node("n3"), "_handle_frame", drop_catalog_entries)
+            world.hub.heal()
+            await let_pass(2)
+            assert (await read("shop")).json().get("code") == "staleness_not_met"
+            assert (await read("other")).json()["of"] == "other"
+        await let_pass(2)
+        assert (await read("shop")).json()["of"] == "twin"
