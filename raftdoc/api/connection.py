@@ -63,6 +63,8 @@ class ConnectionHost(Protocol):
     def on_connection_opened(self, connection: Connection) -> RaftdocError | None:
         """Register a new connection. Return the reason for refusing it, or None to accept it."""
 
+    def on_login(self, connection: Connection, user: str) -> None: ...
+
     def on_connection_lost(self, connection: Connection) -> None: ...
 
     def on_connection_refused(self, address: str, reason: str) -> None:
@@ -284,6 +286,9 @@ class Connection(asyncio.Protocol):
     @property
     def is_open(self) -> bool:
         return self._transport is not None
+
+    def on_login(self, user: str) -> None:
+        self._host.on_login(self, user)
 
     def has_client_closed(self) -> bool:
         return has_peer_closed(self._transport)

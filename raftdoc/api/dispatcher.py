@@ -77,6 +77,7 @@ from raftdoc.errors import (
     OutcomeKind,
     RaftdocError,
     TooLarge,
+    TooManyConnections,
     Unavailable,
     UnsupportedMediaType,
     UnsupportedVersion,
@@ -423,6 +424,11 @@ class Dispatcher:
         if caller is None:
             self._origin_checks.check(call)
         else:
+            try:
+                call.channel.on_login(caller.name)
+            except TooManyConnections:
+                call.message = call.message._replace(is_last=True)
+                raise
             call.channel.admitted = call.fields.get(b"authorization"), caller
             call.request.caller = caller
             check_rights(caller, call.route, call.parameters)

@@ -45,6 +45,7 @@ class HttpServer:
     ) -> None:
         self._settings = settings
         self._traffic = database.traffic
+        self._authenticator = database.access
         self._metrics = HttpMetrics(metrics)
         written = database.components.node.metrics.documents_written
         self._metrics.register_plots(database.diagnostics.history, lambda: written.value)
@@ -156,9 +157,12 @@ class HttpServer:
     # Callbacks for connections ----------------------------------------------------------------------
 
     def on_connection_opened(self, connection: Connection) -> RaftdocError | None:
-        refusal = self._listener.on_opened(connection)
+        refusal = self._listener.on_opened(connection, has_users=not self._authenticator.is_open)
         self._metrics.refused_connections.value += refusal is not None
         return refusal
+
+    def on_login(self, connection: Connection, user: str) -> None:
+        self._listener.on_login(connection, user)
 
     def on_connection_lost(self, connection: Connection) -> None:
         self._listener.on_lost(connection)

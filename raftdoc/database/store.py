@@ -120,9 +120,9 @@ class DocumentStore:
         self.tracer = components.node.tracer
         self.wall_ms = components.node.time_ms
 
-    def open_spill(self) -> AbstractContextManager[RequestSpillFiles]:
+    def open_spill(self, user: str = "") -> AbstractContextManager[RequestSpillFiles]:
         """Return a context manager for the temporary files of one request, which are closed when the block exits."""
-        return self._queries.open_spill()
+        return self._queries.open_spill(user)
 
     def build_internal_request(self, request: Request) -> Request:
         """Return a subrequest that runs with the node's own rights. It stays bound to the same database."""

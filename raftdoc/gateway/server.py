@@ -166,10 +166,12 @@ class GatewayServer:
     def on_connection_opened(self, connection: GatewayConnection) -> RaftdocError | None:
         self._pause_detector.check_for_pause()
         self._usage.connection_count += 1
-        return self._listener.on_opened(connection)
+        connection.session.on_login = partial(self._listener.on_login, connection)
+        return self._listener.on_opened(connection, has_users=not self._gate.is_open)
 
     def on_connection_lost(self, connection: GatewayConnection) -> None:
         self._listener.on_lost(connection)
+        connection.session.on_login = None  # breaks a reference cycle
         self._database.traffic.remove_connection(connection.session.id)
 
     def message_bytes_max(self, session: ConnectionSession) -> int:

@@ -36,6 +36,9 @@ class SharedBudget:
         self.used = 0
         self._held: dict[Hashable, int] = {}
 
+    def held_by(self, holder: Hashable) -> int:
+        return self._held.get(holder, 0)
+
     def admits(self, holder: Hashable, amount: int, limit: int) -> bool:
         """Return whether a database may queue more work. An unused budget admits any amount.
 
@@ -44,7 +47,7 @@ class SharedBudget:
         after = self.used + amount
         if after <= limit or not self.used:
             return True
-        is_modest = 2 * self._held.get(holder, 0) * len(self._held) < self.used
+        is_modest = 2 * self.held_by(holder) * len(self._held) < self.used
         return is_modest and after <= add_reserve(limit)
 
     def admits_user(self, user: str, amount: int, limit: int) -> bool:
@@ -53,7 +56,7 @@ class SharedBudget:
             return True
         # A cursor can grow after its admission. What one user holds beyond the limit must not use up the reserve.
         excess = max(0, max(self._held.values(), default=0) - limit)
-        return is_within_share(held=self._held.get(user, 0) + amount, used=self.used - excess + amount, limit=limit)
+        return is_within_share(held=self.held_by(user) + amount, used=self.used - excess + amount, limit=limit)
 
     def take(self, holder: Hashable, amount: int) -> None:
         self.used += amount

@@ -47,7 +47,9 @@ class SpillStore(Protocol):
         """The number of bytes that a sort or a group may hold in memory before it spills."""
         ...
 
-    def create(self) -> SpillFile: ...
+    def create(self, user: str = "") -> SpillFile:
+        """Return a new file, whose size counts toward the share of `user`."""
+        ...
 
     def is_low_on_space(self) -> bool:
         """Return whether space is so low that files which can be recomputed should be deleted."""
@@ -57,10 +59,11 @@ class SpillStore(Protocol):
 class RequestSpillFiles:
     """The temporary files of one request."""
 
-    __slots__ = ("_store", "files")
+    __slots__ = ("_store", "_user", "files")
 
-    def __init__(self, store: SpillStore) -> None:
+    def __init__(self, store: SpillStore, user: str = "") -> None:
         self._store = store
+        self._user = user
         self.files: list[SpillFile] = []
 
     @property
@@ -68,7 +71,7 @@ class RequestSpillFiles:
         return self._store.threshold_bytes
 
     def create(self) -> SpillFile:
-        file = self._store.create()
+        file = self._store.create(self._user)
         self.files.append(file)
         return file
 
@@ -88,7 +91,7 @@ class MemorySpillStore:
         self.written_bytes = 0
         """The total number of bytes ever written."""
 
-    def create(self) -> SpillFile:
+    def create(self, user: str = "") -> SpillFile:
         return _MemoryFile(self)
 
     def is_low_on_space(self) -> bool:

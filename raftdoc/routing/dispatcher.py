@@ -405,6 +405,7 @@ class RpcDispatcher:
                 request.deadline_ns,
                 is_write=kind.is_write,
                 is_patient=kind.is_patient,
+                user=request.user,
                 cancellation=request.cancellation,
             )
         try:

@@ -161,6 +161,11 @@ class Request:
     """The outcome of a change of access, backup schedules or members: see `Router.change_catalog`."""
 
     @property
+    def user(self) -> str:
+        """The name of the caller, or empty if there is none."""
+        return "" if self.caller is None else self.caller.name
+
+    @property
     def is_cancelled(self) -> bool:
         """Whether an administrator has cancelled the request. A client that disconnects does not count."""
         return self.cancellation is not None and self.cancellation.is_requested

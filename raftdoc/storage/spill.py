@@ -22,6 +22,7 @@ from raftdoc.errors import QueryOverBudget, Unavailable
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
 from raftdoc.limits import MIB, SPILL_AFTER_BYTES, SPILL_MEMORY_BYTES
 from raftdoc.platform.current import system
+from raftdoc.primitives.shared_budget import SharedBudget
 
 SPILL_FILE_PREFIX: Final = "spill-"
 """If the file system cannot create anonymous files, a file briefly has a name with this prefix."""
@@ -45,13 +46,13 @@ class DiskSpillStore:
         """Create the store, and delete any files that an earlier process has left.
 
         Args:
-            bytes_max: the total disk quota of all files.
+            bytes_max: the total disk quota of all files, without the reserve for other users.
             reserve_bytes: the free disk space that the files must leave.
             is_reserved: returns whether the node needs a descriptor for its own files.
             memory_bytes: the total memory budget of all files.
         """
         self.threshold_bytes = after_bytes
-        self.disk_bytes = 0
+        self._disk = SharedBudget()
         self._directory = directory
         self._bytes_max = bytes_max
         self._reserve_bytes = reserve_bytes
@@ -62,8 +63,12 @@ class DiskSpillStore:
         for left in directory.glob(f"{SPILL_FILE_PREFIX}*"):
             left.unlink()
 
-    def create(self) -> DiskSpillFile:
-        return DiskSpillFile(self)
+    @property
+    def disk_bytes(self) -> int:
+        return self._disk.used
+
+    def create(self, user: str = "") -> DiskSpillFile:
+        return DiskSpillFile(self, user)
 
     def is_low_on_space(self) -> bool:
         if not self.disk_bytes:
@@ -82,7 +87,7 @@ class DiskSpillStore:
             self._memory_bytes += byte_count
             return True
 
-    def reserve_disk(self, byte_count: int) -> None:
+    def reserve_disk(self, user: str, byte_count: int) -> None:
         """Reserve disk space for a block that is about to be written.
 
         Raises:
@@ -94,17 +99,17 @@ class DiskSpillStore:
                 f"{self._reserve_bytes} bytes free, because of its disk_reserve_bytes"
             )
         with self._lock:
-            if self.disk_bytes + byte_count > self._bytes_max:
+            if not self._disk.admits_user(user, byte_count, self._bytes_max):
                 raise _build_no_space_error(
                     f"the temporary files of queries would exceed the node's spill_bytes_max of {self._bytes_max}: "
                     "select fewer documents or fields, sort by an index, or close other cursors"
                 )
-            self.disk_bytes += byte_count
+            self._disk.take(user, byte_count)
 
-    def release(self, *, memory_bytes: int, disk_bytes: int) -> None:
+    def release(self, user: str, *, memory_bytes: int, disk_bytes: int) -> None:
         with self._lock:
             self._memory_bytes -= memory_bytes
-            self.disk_bytes -= disk_bytes
+            self._disk.release(user, disk_bytes)
 
     def open(self) -> IO[bytes]:
         """Create an anonymous file.
@@ -127,8 +132,9 @@ class DiskSpillStore:
 
 
 class DiskSpillFile:
-    def __init__(self, store: DiskSpillStore) -> None:
+    def __init__(self, store: DiskSpillStore, user: str) -> None:
         self._store = store
+        self._user = user
         self._first: list[bytes] = []
         """The first blocks, which are in memory. All later blocks are on disk."""
         self._memory_bytes = 0
@@ -174,11 +180,11 @@ class DiskSpillFile:
             if file is not None:
                 file.close()
         finally:
-            self._store.release(memory_bytes=self._memory_bytes, disk_bytes=self._disk_bytes)
+            self._store.release(self._user, memory_bytes=self._memory_bytes, disk_bytes=self._disk_bytes)
             self._memory_bytes = self._disk_bytes = 0
 
     def _write(self, block: bytes) -> None:
-        self._store.reserve_disk(len(block))
+        self._store.reserve_disk(self._user, len(block))
         self._disk_bytes += len(block)
         start = self._offsets[-1]
         try:

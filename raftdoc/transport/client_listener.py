@@ -16,10 +16,11 @@ from errno import EMFILE
 from ipaddress import ip_address
 from typing import Final, Generic, Protocol, TypeVar
 
-from raftdoc.errors import OverBudget, RaftdocError
+from raftdoc.errors import OverBudget, RaftdocError, TooManyConnections
 from raftdoc.limits import CLIENT_PROBE_IDLE_S, CLIENT_PROBE_INTERVAL_S, CLIENT_PROBES_MAX, HTTP_TLS_HANDSHAKE_S_MAX
 from raftdoc.platform.current import system
 from raftdoc.platform.interface import is_tcp
+from raftdoc.primitives.shared_budget import SharedBudget, add_reserve, is_within_share
 from raftdoc.telemetry.log import RepeatSuppressor
 from raftdoc.telemetry.metrics import Counter
 from raftdoc.tls.failures import explain_handshake_failure
@@ -83,6 +84,8 @@ class ClientListener(Generic[G]):
         self._acceptor = Acceptor(self._adopt, arriving_max=connections_max, at_once_max=ACCEPTS_PER_ITERATION_MAX)
         self.connections: set[G] = set()
         """The open connections. They register themselves by calling `on_opened` and `on_lost`."""
+        self._users: dict[G, str] = {}
+        self._logins = SharedBudget()
         self._emptied = asyncio.Event()
         self._gate = RepeatSuppressor()
 
@@ -116,15 +119,40 @@ class ClientListener(Generic[G]):
         # Linux queues one more than the backlog.
         self._acceptor.drop_pending(BACKLOG + 1)
 
-    def on_opened(self, connection: G) -> RaftdocError | None:
-        """Register a connection. Return an error if it must be rejected, else None."""
+    def on_opened(self, connection: G, *, has_users: bool = False) -> RaftdocError | None:
+        """Register a connection. Return an error if it must be rejected, else None.
+
+        If the cluster has users, the reserve is open too, and `on_login` decides who may stay in it.
+        """
         self.connections.add(connection)
-        if len(self.connections) <= self._connections_max:
+        if len(self.connections) <= (add_reserve(self._connections_max) if has_users else self._connections_max):
             return None
         return OverBudget(f"this node is at its limit of {self._connections_max} connections (http_connections_max)")
 
+    def on_login(self, connection: G, user: str) -> None:
+        """Count a connection toward the share of a user.
+
+        Raises:
+            TooManyConnections: the user has its share already. The connection should be closed.
+        """
+        if connection not in self.connections or self._users.get(connection) == user:
+            return
+        self._release_login(connection)
+        limit = self._connections_max
+        if not is_within_share(held=self._logins.held_by(user) + 1, used=len(self.connections), limit=limit):
+            raise TooManyConnections(
+                f"this node is at its limit of {limit} connections (http_connections_max), and {user} has its share"
+            )
+        self._users[connection] = user
+        self._logins.take(user, 1)
+
+    def _release_login(self, connection: G) -> None:
+        if connection in self._users:
+            self._logins.release(self._users.pop(connection), 1)
+
     def on_lost(self, connection: G) -> None:
         self.connections.discard(connection)
+        self._release_login(connection)
         if not self.connections:
             self._emptied.set()
 

@@ -75,7 +75,7 @@ NOTES = {
     "key_expired": "The idempotency key is too old to tell whether it was used. The outcome is unknown.",
     "quota_exceeded": "The write would grow the database beyond its [quota](../operate/tenants.md#size).",
     "rate_limited": "The database or the user is over its request rate. Wait as long as `Retry-After` says.",
-    "too_many_connections": "The user has as many connections as its quota allows. Use one of those.",
+    "too_many_connections": "The user has all the connections of its quota or its share. Use one of those.",
     "login_slowed": "Too many logins failed. Wait as long as `Retry-After` says.",
     "headers_too_large": "A header is too long.",
     "internal": "A bug. The node's log has the details under the `request_id`.",

@@ -13,6 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftdoc import errors
+from raftdoc.access.caller import Caller, Identity
+from raftdoc.access.rights import Rights
 from raftdoc.database.changes.batches import ChangeFeedEvent, EventBatch, FeedBatch
 from raftdoc.database.changes.rpcs import FOLLOW
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
@@ -248,7 +250,7 @@ class RpcPair:
         request = request or Request(0)
         request.deadline_ns = self.here.clock.now_ns() + int(s * NS_PER_S)
         operation = encode_call(kind, "shop", arguments, request)
-        terms = {"is_write": kind.is_write, "is_patient": kind.is_patient}
+        terms = {"is_write": kind.is_write, "is_patient": kind.is_patient, "user": request.user}
         answer = await self.caller.call(NodeId("there"), GROUP, operation, request.deadline_ns, **terms)
         return decode_response(kind, answer, request)
 
@@ -357,6 +359,31 @@ async def test_waiting_change_feeds_leave_capacity_for_short_calls(side: Any, mo
     await asyncio.wait(waiting[:1])
     waiting.append(asyncio.ensure_future(pair.call_remote(*feed, s=60)))
     await wait_until(lambda: len(begun) == 4)
+    for each in waiting:
+        each.cancel()
+    await asyncio.wait(waiting)
+
+
+@pytest.mark.parametrize("side", [rpc_client, rpc_server], ids=["here", "there"])
+async def test_the_feeds_of_one_user_leave_capacity_for_another(side: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(side, "PATIENT_CALLS_MAX", 8)
+    begun: list[Any] = []
+
+    async def perform(_: GroupId, call: Any) -> Any:
+        begun.append(call)
+        await asyncio.Event().wait()
+
+    def follow(user: str) -> asyncio.Future[Any]:
+        request = Request(0, caller=Caller(Identity(user, "password"), Rights(user, ()), 0))
+        feed = FOLLOW, FeedScope(FeedScopeParameters()), FeedPosition(0), 60_000
+        return asyncio.ensure_future(pair.call_remote(*feed, request=request, s=60))
+
+    pair = RpcPair(perform)
+    waiting = [follow("bob") for _ in range(8)]
+    with pytest.raises(OverBudget):
+        await follow("bob")
+    waiting.append(follow("ada"))
+    await wait_until(lambda: len(begun) == 9)
     for each in waiting:
         each.cancel()
     await asyncio.wait(waiting)

@@ -86,6 +86,9 @@ class Channel(Protocol):
     def is_open(self) -> bool:
         """Whether the connection has not been lost yet."""
 
+    def on_login(self, user: str) -> None:
+        """Count the connection for a user, or raise TooManyConnections."""
+
     def has_client_closed(self) -> bool:
         """Return whether the client has closed its side."""
 

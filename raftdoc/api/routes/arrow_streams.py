@@ -86,7 +86,7 @@ class ArrowStreams:
     async def _generate_chunks(
         self, call: Call, pages: AsyncGenerator[Sequence[bytes], None], about: dict[str, Any]
     ) -> AsyncGenerator[bytes, None]:
-        with self._database.open_spill() as spill:
+        with self._database.open_spill(call.request.user) as spill:
             result = _SpooledResult(spill.create())
             async with aclosing(pages):
                 async for page in pages:

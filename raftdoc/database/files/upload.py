@@ -49,6 +49,7 @@ from raftdoc.limits import (
     KIB,
     NS_PER_S,
 )
+from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
@@ -82,7 +83,7 @@ class FileUploader:
         self._starts: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         """One semaphore per database, so that a database without a leader does not delay the short files of another."""
         self._small_starts: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
-        self._count = 0
+        self._counts = SharedBudget()
 
     async def write(
         self,
@@ -110,9 +111,10 @@ class FileUploader:
         """
         check_name(name)
         check_rights(request, Verb.WRITE, database)
-        if self._count >= FILE_UPLOADS_MAX:
+        user = request.user
+        if not self._counts.admits_user(user, 1, FILE_UPLOADS_MAX):
             raise OverBudget(f"this node takes {FILE_UPLOADS_MAX} uploads at a time")
-        self._count += 1
+        self._counts.take(user, 1)
         starts = self._starts.setdefault(database, asyncio.Semaphore(FILE_STARTS_MAX))
         upload = _Upload(self._store, self._turns, self._slots, starts, request, database)
         is_done = False
@@ -149,7 +151,7 @@ class FileUploader:
             is_done = written.file == file
             return written
         finally:
-            self._count -= 1
+            self._counts.release(user, 1)
             if not is_done:
                 await upload.abort()
 

@@ -146,7 +146,7 @@ class QueryRunner:
         now: JsonValue = date_value(request.now_ms or self._wall_ms())
         # The time is good enough as a seed: the random numbers have to be uniform, not unpredictable.
         context = EvaluationContext(now=now, seed=started_ns, held=[])
-        spill = context.budget.spill = RequestSpillFiles(self.spill)
+        spill = context.budget.spill = RequestSpillFiles(self.spill, request.user)
         try:
             context.reader = reader if caller is None else PermittedDocuments(reader, request, database)
             request.work, context.budget.joined_reads = context.budget, request.joined_reads
@@ -235,9 +235,9 @@ class QueryRunner:
         return await self.apply_pending_writes(draft, pending, command)
 
     @contextmanager
-    def open_spill(self) -> Iterator[RequestSpillFiles]:
+    def open_spill(self, user: str = "") -> Iterator[RequestSpillFiles]:
         """Yield the temporary files of one request, and close them when the block exits."""
-        spill = RequestSpillFiles(self.spill)
+        spill = RequestSpillFiles(self.spill, user)
         try:
             yield spill
         finally:

@@ -24,6 +24,7 @@ from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.errors import AccessDenied, InvalidCursor, OverBudget, RaftdocError
 from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
+from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.reads.answers import FindResult, ReadStats, ReadWork
 from raftdoc.query.reads.paging import NO_LIMIT, PageBookmark, Paging, RemainingRows, read_page
@@ -71,6 +72,7 @@ class QueryResultStore:
         self._queries = queries
         self._random = random
         self._kept: dict[int, _RetainedResult] = {}
+        self._counts = SharedBudget()
         self._sweep: asyncio.TimerHandle | None = None
         self._closing: set[asyncio.Future[None]] = set()
 
@@ -137,7 +139,7 @@ class QueryResultStore:
 
     def pop_unread(self, bookmark: PageBookmark) -> RemainingRows | None:
         """Remove and return an unread result if this node has it. The caller must close its file."""
-        kept = self._kept.pop(bookmark.result, None) if bookmark.node == self._me else None
+        kept = self._pop(bookmark.result) if bookmark.node == self._me else None
         return None if kept is None else kept.rest
 
     # On the node that retains the result ----------------------------------------------------------
@@ -180,7 +182,7 @@ class QueryResultStore:
         """
         if not isinstance(answer.rest, RemainingRows):
             return answer
-        if len(self._kept) >= RESULTS_MAX and answer.after is not None:
+        if answer.after is not None and not self._counts.admits_user(request.user, 1, RESULTS_MAX):
             # A find needs no retained result: it can continue from its last key.
             self._queries.close_files([answer.rest.spool.file])
             return answer._replace(rest=None)
@@ -194,7 +196,7 @@ class QueryResultStore:
         Raises:
             OverBudget: the node retains too many results.
         """
-        if len(self._kept) >= RESULTS_MAX:
+        if not self._counts.admits_user(request.user, 1, RESULTS_MAX):
             self._queries.close_files([rest.spool.file])
             raise OverBudget(f"this node is at its limit of {RESULTS_MAX} results that are read in pages")
         state = Request(0, caller=request.caller, group=request.group, indexes=request.indexes, oldest=request.oldest)
@@ -204,6 +206,7 @@ class QueryResultStore:
         self._kept[result] = _RetainedResult(
             rest, state, index_name, now_ns, now_ns, until_ns or now_ns + IDLE_S_MAX * NS_PER_S
         )
+        self._counts.take(request.user, 1)
         self._schedule_sweep()
         return PageBookmark(self._me, result, 0)
 
@@ -224,9 +227,8 @@ class QueryResultStore:
         for pending in (self._sweep, *self._closing):
             if pending is not None:
                 pending.cancel()
-        while self._kept:
-            _, kept = self._kept.popitem()
-            if not kept.reader_count:
+        for kept in map(self._pop, list(self._kept)):
+            if kept is not None and not kept.reader_count:
                 kept.rest.spool.file.close()
 
     async def read_page_here(
@@ -269,8 +271,14 @@ class QueryResultStore:
     async def close_here(self, _request: Request, result: int) -> None:
         self._evict(result)
 
-    def _evict(self, result: int) -> None:
+    def _pop(self, result: int) -> _RetainedResult | None:
         kept = self._kept.pop(result, None)
+        if kept is not None:
+            self._counts.release(kept.request.user, 1)
+        return kept
+
+    def _evict(self, result: int) -> None:
+        kept = self._pop(result)
         if kept is not None and not kept.reader_count:
             self._queries.close_files([kept.rest.spool.file])
 

@@ -157,7 +157,7 @@ class ShardedQueries:
             if value.kind == "find" and work.query.is_tailing:
                 tail = partial(self._run_tailable, subrequest, database, collection, work, shared)
                 return await self._primary.run_following_redirects(subrequest, database, collection, tail)
-            with self._queries.open_spill() as spill:
+            with self._queries.open_spill(request.user) as spill:
                 run = partial(self._run, subrequest, database, collection, shared, work.paging, spill)
                 if value.pending is not None:
                     answer = await self._run_with_pending(subrequest, database, collection, run, value.pending)
@@ -193,7 +193,7 @@ class ShardedQueries:
             return await self._dispatcher.dispatch_to_group(
                 placement.group, rpcs.QUERY, request, database, collection, work, None
             )
-        with self._queries.open_spill() as spill:
+        with self._queries.open_spill(request.user) as spill:
             return await self._run(request, database, collection, shared, None, spill)
 
     async def _run_with_pending(
@@ -582,7 +582,7 @@ class ShardedQueries:
         async def execute_share(
             group: GroupId, reader: DatabaseReader, shard: int, terms: ShardParams
         ) -> ShardResponse:
-            with self._queries.open_spill() as spill:
+            with self._queries.open_spill(request.user) as spill:
                 context = EvaluationContext(
                     budget=_build_budget(shared, spill, is_on_loop=is_on_loop), gathered=gathered
                 )

@@ -177,12 +177,14 @@ class LoginCommands:
         """Make an authenticated caller the user of the connection.
 
         Raises:
-            CommandRefused: the user has as many connections as its quota allows.
+            CommandRefused: the user has as many connections as its quota or its share allows.
         """
         session = command.session
         session.caller = None
         if caller is not None and not session.is_gone:
             try:
+                if session.on_login is not None:
+                    session.on_login(caller.name)
                 self._traffic.add_connection(session.id, caller)
             except TooManyConnections as error:
                 raise CommandRefused(error.detail, OPERATION_FAILED) from None

@@ -23,6 +23,7 @@ from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.gateway.request.retries import idempotency_key_of
 from raftdoc.gateway.transactions.open_transactions import OpenTransaction, TransactionRegistry
 from raftdoc.limits import LIST_LIMIT_MAX, MIB, NS_PER_S
+from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.query.reads.paging import Paging
 from raftdoc.routing.requests import Consistency
 
@@ -128,8 +129,8 @@ class CursorRegistry:
         self._random = random
         self._transactions = transactions
         self._open: dict[int, Cursor] = {}
-        self._held_bytes = 0
-        """The bytes that all open cursors hold."""
+        self._counts, self._bytes = SharedBudget(), SharedBudget()
+        """The number of each user's cursors, and the bytes that they hold."""
         self._tasks: set[asyncio.Future[Any]] = set()
 
     @property
@@ -199,9 +200,9 @@ class CursorRegistry:
             if cursor.close is not None:
                 cursor.close()
         else:
-            self._held_bytes -= cursor.held_bytes
+            self._bytes.release(cursor.user, cursor.held_bytes)
             cursor.held_bytes = self._held_bytes_after(batch)
-            self._held_bytes += cursor.held_bytes
+            self._bytes.take(cursor.user, cursor.held_bytes)
         return _build_cursor_response("nextBatch", batch, 0 if batch.is_last else id, namespace)
 
     def kill(self, command: MongoCommand, ids: Collection[int]) -> tuple[list[int], list[int]]:
@@ -240,7 +241,7 @@ class CursorRegistry:
 
     def _find_own_cursor(self, command: MongoCommand, id: int) -> Cursor | None:
         cursor = self._open.get(id)
-        return cursor if cursor is not None and cursor.user == _user_name_of(command) else None
+        return cursor if cursor is not None and cursor.user == command.request.user else None
 
     def _held_bytes_after(self, batch: CursorBatch) -> int:
         """Return how many bytes a cursor holds after a batch.
@@ -250,26 +251,27 @@ class CursorRegistry:
         One large write reaches all change streams at the same time. That must neither terminate the streams nor prevent
         other cursors from opening.
         """
-        if batch.let_go is not None and self._held_bytes + batch.held_bytes > HELD_BYTES_MAX // 2:
+        if batch.let_go is not None and self._bytes.used + batch.held_bytes > HELD_BYTES_MAX // 2:
             batch.let_go()
             return 0
         return batch.held_bytes
 
     def _register_cursor(self, command: MongoCommand, namespace: str, fetch: BatchFetcher, held_bytes: int) -> int:
-        more = held_bytes + command.size
+        user, more = command.request.user, held_bytes + command.size
         transaction = self._transactions.get_for_running_command(command)
-        if len(self._open) >= CURSORS_MAX or self._held_bytes + more > HELD_BYTES_MAX:
+        if len(self._open) >= CURSORS_MAX or self._bytes.used + more > HELD_BYTES_MAX:
             self.close_idle()
-        if len(self._open) >= CURSORS_MAX:
+        if not self._counts.admits_user(user, 1, CURSORS_MAX):
             raise OverBudget(f"this node is at its limit of {CURSORS_MAX} open cursors")
-        if self._held_bytes + more > HELD_BYTES_MAX:
+        if not self._bytes.admits_user(user, more, HELD_BYTES_MAX):
             raise OverBudget(f"the open cursors of this node would hold more than {HELD_BYTES_MAX} bytes")
-        self._held_bytes += more
+        self._counts.take(user, 1)
+        self._bytes.take(user, more)
         id = self._random.getrandbits(62) + 1
         self._open[id] = Cursor(
             id,
             namespace,
-            _user_name_of(command),
+            user,
             fetch,
             self._now_ns(),
             command.size,
@@ -284,7 +286,8 @@ class CursorRegistry:
         """Close a cursor, unless another command has already closed it."""
         cursor = self._open.pop(id, None)
         if cursor is not None:
-            self._held_bytes -= cursor.held_bytes + cursor.command_bytes
+            self._counts.release(cursor.user, 1)
+            self._bytes.release(cursor.user, cursor.held_bytes + cursor.command_bytes)
             if cursor.wait is not None:
                 cursor.wait.reschedule(0)
             if cursor.close is not None:
@@ -298,8 +301,3 @@ def _build_cursor_response(name: str, batch: CursorBatch, id: int, namespace: st
 
 def _transaction_key_of(command: MongoCommand) -> str | None:
     return idempotency_key_of(command) if command.is_in_transaction else None
-
-
-def _user_name_of(command: MongoCommand) -> str:
-    caller = command.request.caller
-    return "" if caller is None else caller.name

@@ -64,7 +64,7 @@ async def run_without_collections(database: Database, command: MongoCommand, pip
     # `$range` and `$unwind` can turn a few documents into millions.
     context.budget.on_loop = can_run_inline(pipeline)
     step = command.build_step_request()
-    with database.open_spill() as spill:
+    with database.open_spill(step.user) as spill:
         context.budget.spill = spill
         made = parsed.run(iter(()), context)
         steps = answers.build_paged_result(made, lambda: answers.ReadStats(0, 0, None), FIRST_PAGE_SIZE, context.budget)

@@ -16,6 +16,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any, Final
 
 from raftdoc.database.reads.queries import rejected_write_position
@@ -36,6 +37,7 @@ from raftdoc.gateway.transactions.unique_values import UniqueValueDelta
 from raftdoc.gateway.transactions.write_set import BufferedWrite, WriteSet
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB, NS_PER_MS, NS_PER_S
+from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.query.filters.portable import extract_portable_conditions
 from raftdoc.read_sets.dependencies import NARROW_READ_SET_BYTES_MAX
 from raftdoc.routing.requests import Request
@@ -75,6 +77,7 @@ class OpenTransaction:
     """The transaction number, which increases within a session."""
     database: str
     started_ns: int
+    user: str = ""
     record: DatabaseRecord | None = None
     """The database that had the name `database` when the first command ran.
 
@@ -232,7 +235,8 @@ class TransactionRegistry:
     def __init__(self, now_ns: Callable[[], int]) -> None:
         self._now_ns = now_ns
         self._known: dict[tuple[str, str], OpenTransaction] = {}
-        self._held_bytes = 0
+        self._counts, self._bytes = SharedBudget(), SharedBudget()
+        """The number of each user's known transactions, and the bytes that they hold."""
         self.started_count = 0
         self.committed_count = 0
 
@@ -261,7 +265,7 @@ class TransactionRegistry:
         if command.body.get("startTransaction") and (known is None or known.number < number):
             conflicts = known.conflicts_before + 1 if known is not None and known.has_conflict else 0
             return self._begin(
-                session, OpenTransaction(key, number, database, self._now_ns(), conflicts_before=conflicts)
+                session, OpenTransaction(key, number, database, self._now_ns(), session[1], conflicts_before=conflicts)
             )
         found = self.find(command)
         if found is None:
@@ -303,7 +307,7 @@ class TransactionRegistry:
         byte_count = sum([write.item.byte_count for write in writes])
         transaction.limits.check_counts(0, len(transaction.writes) + len(writes))
         transaction.limits.check_bytes(transaction.byte_count + byte_count)
-        self._reserve_memory(byte_count)
+        self._reserve_memory(transaction, byte_count)
         transaction.writes += [TransactionWrite(collection, write.item) for write in writes]
         transaction.byte_count += byte_count
 
@@ -322,7 +326,7 @@ class TransactionRegistry:
         byte_count += sum(
             [UNIQUE_VALUE_OVERHEAD_BYTES + len(value) for move in moves for values in move for value in values]
         )
-        self._reserve_memory(byte_count)
+        self._reserve_memory(transaction, byte_count)
         transaction.written_bytes += byte_count
         written.add(writes, moves)
 
@@ -374,7 +378,7 @@ class TransactionRegistry:
         count_max = transaction.limits.check_count
         if len(transaction.reads) >= count_max or transaction.checks_bytes + byte_count > ATOMIC_BATCH_BYTES_MAX:
             raise TooLarge("what a transaction reads", limit=count_max, unit="different queries, or 8 MiB of them")
-        self._reserve_memory(byte_count)
+        self._reserve_memory(transaction, byte_count)
         transaction.reads.append(read)
         transaction.checks_bytes += byte_count
         return read
@@ -387,7 +391,7 @@ class TransactionRegistry:
             CommandRefused: the transaction has ended in the meantime.
         """
         transaction.check_open()
-        self._reserve_memory(command.size)
+        self._reserve_memory(transaction, command.size)
         body = {name: value for name, value in command.body.items() if name not in TRANSACTION_FIELDS}
         transaction.made.append((handle, body))
         transaction.made_bytes += command.size
@@ -431,12 +435,13 @@ class TransactionRegistry:
     def _begin(self, session: tuple[str, str], begun: OpenTransaction) -> OpenTransaction:
         self._evict(session)
         if len(self._known) >= TRANSACTIONS_MAX:
-            # Evict the oldest finished transaction. The database still has the outcome of its commit.
+            # Evict the oldest finished transactions. The database still has the outcomes of their commits.
             ended = (name for name, each in self._known.items() if each.is_over or each.is_committed or each.failure)
-            oldest = next(ended, None)
-            if oldest is None:
-                raise OverBudget(f"this node is at its limit of {TRANSACTIONS_MAX} open transactions")
-            self._evict(oldest)
+            for name in list(islice(ended, len(self._known) + 1 - TRANSACTIONS_MAX)):
+                self._evict(name)
+        if not self._counts.admits_user(begun.user, 1, TRANSACTIONS_MAX):
+            raise OverBudget(f"this node is at its limit of {TRANSACTIONS_MAX} open transactions")
+        self._counts.take(begun.user, 1)
         self._known[session] = begun
         self.started_count += 1
         return begun
@@ -445,16 +450,17 @@ class TransactionRegistry:
         forgotten = self._known.pop(session, None)
         if forgotten is not None:
             forgotten.is_over = True
+            self._counts.release(forgotten.user, 1)
             self._release_memory(forgotten)
 
-    def _reserve_memory(self, byte_count: int) -> None:
-        if self._held_bytes + byte_count > HELD_BYTES_MAX:
+    def _reserve_memory(self, transaction: OpenTransaction, byte_count: int) -> None:
+        if not self._bytes.admits_user(transaction.user, byte_count, HELD_BYTES_MAX):
             raise OverBudget(f"the open transactions of this node would hold more than {HELD_BYTES_MAX} bytes")
-        self._held_bytes += byte_count
+        self._bytes.take(transaction.user, byte_count)
 
     def _release_memory(self, transaction: OpenTransaction) -> None:
-        self._held_bytes -= transaction.byte_count + transaction.checks_bytes + transaction.made_bytes
-        self._held_bytes -= transaction.written_bytes
+        self._bytes.release(transaction.user, transaction.byte_count + transaction.checks_bytes)
+        self._bytes.release(transaction.user, transaction.made_bytes + transaction.written_bytes)
         transaction.writes, transaction.written, transaction.made = [], {}, []
         transaction.reads, transaction.queries, transaction.revisions = [], {}, {}
         transaction.byte_count = transaction.written_bytes = transaction.checks_bytes = transaction.made_bytes = 0

@@ -52,7 +52,8 @@ class RpcClient:
         self._next_id = first_request_id
         """Starts at a random value on each boot, so that a response meant for an earlier process matches nothing."""
         self._waiting: dict[int, PendingRpc] = {}
-        self._patient_count = 0
+        self._feeds = SharedBudget()
+        """The number of each user's long polls."""
         self._sent_count, self._sent_bytes = SharedBudget(), SharedBudget()
         """The number and the total size of each group's RPCs that wait for a response."""
         self._byte_count = 0
@@ -74,6 +75,7 @@ class RpcClient:
         *,
         is_write: bool,
         is_patient: bool = False,
+        user: str = "",
         cancellation: Cancellation | None = None,
     ) -> bytes:
         """Send an operation to a peer, and return its response.
@@ -91,7 +93,7 @@ class RpcClient:
         has_count = self._sent_count.admits(group, 1, CALLS_MAX)
         if not (has_count and self._sent_bytes.admits(group, len(operation), CALLS_BYTES_MAX)):
             raise OverBudget("too many requests wait for other nodes")
-        if is_patient and self._patient_count >= PATIENT_CALLS_MAX:
+        if is_patient and not self._feeds.admits_user(user, 1, PATIENT_CALLS_MAX):
             raise OverBudget("too many feeds wait for other nodes")
         left_ns = deadline_ns - self._node.clock.now_ns()
         if left_ns <= 0:
@@ -101,7 +103,7 @@ class RpcClient:
         future = asyncio.get_running_loop().create_future()
         waiting = PendingRpc(peer, group, future, is_write=is_write, is_patient=is_patient)
         self._waiting[request_id] = waiting
-        self._patient_count += is_patient
+        self._feeds.take(user, is_patient)
         self._sent_count.take(group, 1)
         self._sent_bytes.take(group, len(operation))
         left_ms = left_ns // NS_PER_MS
@@ -119,6 +121,7 @@ class RpcClient:
                 f"{peer} did not answer in time", outcome="unknown" if is_write else "not_applied"
             ) from None
         finally:
+            self._feeds.release(user, is_patient)
             self._sent_count.release(group, 1)
             self._sent_bytes.release(group, len(operation))
             self._remove_pending(request_id, waiting)
@@ -165,7 +168,6 @@ class RpcClient:
 
     def _remove_pending(self, request_id: int, waiting: PendingRpc) -> None:
         del self._waiting[request_id]
-        self._patient_count -= waiting.is_patient
         self._byte_count -= waiting.reserved_bytes
         future = waiting.future
         if not future.done() or future.cancelled() or future.exception() is not None:

@@ -81,6 +81,10 @@ class RpcCall(NamedTuple):
     parent: bytes = b""
     """The sender's packed span, or empty if the RPC is not traced."""
 
+    @property
+    def user(self) -> str:
+        return "" if self.sender is None else self.sender[0].user
+
 
 def encode_call(
     kind: RpcKind[Any],

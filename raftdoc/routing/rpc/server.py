@@ -39,7 +39,8 @@ class RpcServer:
         self._perform = perform
         self._tasks: dict[RpcId, tuple[asyncio.Future[Any], RpcCall]] = {}
         self._task_count = SharedBudget()
-        self._patient_count = 0
+        self._feeds = SharedBudget()
+        """The number of each user's long polls."""
         self._ready: dict[RpcId, tuple[GroupId, RpcCall, Any]] = {}
         """Feed results that are waiting to be encoded. One write can wake thousands, and each response is a copy."""
         self._turn: asyncio.Handle | None = None
@@ -88,9 +89,10 @@ class RpcServer:
         try:
             if self._node.is_draining:
                 raise Draining("this node is stopping")
-            feed_count = self._patient_count + len(self._ready)
             is_admitted = self._task_count.admits(group, 1, CALLS_MAX)
-            if not is_admitted or (call.kind.is_patient and feed_count >= PATIENT_CALLS_MAX):
+            if is_admitted and call.kind.is_patient:
+                is_admitted = self._feeds.admits_user(call.user, 1 + len(self._ready), PATIENT_CALLS_MAX)
+            if not is_admitted:
                 raise OverBudget("this node already does as much work for other nodes as it may")
             result = self._perform(group, call)
         except Exception as error:  # noqa: BLE001  # Edge: whatever one request stumbles over ends that request.
@@ -101,13 +103,13 @@ class RpcServer:
         task = asyncio.ensure_future(result)
         self._tasks[name] = task, call
         self._task_count.take(group, 1)
-        self._patient_count += call.kind.is_patient
+        self._feeds.take(call.user, call.kind.is_patient)
         task.add_done_callback(partial(self._on_task_done, name, group, call))
 
     def _on_task_done(self, name: RpcId, group: GroupId, call: RpcCall, task: asyncio.Future[Any]) -> None:
         del self._tasks[name]
         self._task_count.release(group, 1)
-        self._patient_count -= call.kind.is_patient
+        self._feeds.release(call.user, call.kind.is_patient)
         if task.cancelled():
             if call.request.span is not None:
                 call.request.span.end("cancelled")

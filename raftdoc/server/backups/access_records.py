@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -37,6 +38,8 @@ class AccessRecordsEncoder:
 
 def _serialize_records(access: AccessState, schedules: Iterable[BackupSchedule], *, has_keys: bool) -> dict[str, Any]:
     """Return all records as JSON. Password keys are included only if `has_keys` is set."""
+    # The users with the most tokens must be restored first, because they get none of the reserve.
+    token_counts = Counter(token.user for token in access.tokens.values())
     return {
         "roles": [
             {"name": role.name, "grants": orjson.Fragment(role.grants_json)}
@@ -47,7 +50,7 @@ def _serialize_records(access: AccessState, schedules: Iterable[BackupSchedule],
         "tokens": [
             {"name": each.name, "user": each.user, "hash": each.hash.hex(), "expires_ms": each.expires_ms}
             | ({} if each.roles is None else {"roles": each.roles})
-            for each in access.tokens.values()
+            for each in sorted(access.tokens.values(), key=lambda token: -token_counts[token.user])
         ],
         "schedules": [
             {"database": each.database, "to": each.place, **orjson.loads(each.settings_json)} for each in schedules

@@ -1,0 +1,168 @@
+"""A user who takes all that it can of a node's resource leaves some for the others, and gets it back on release."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from aiohttp import encode_basic_auth
+from bson import Binary
+
+from raftdoc.access.caller import Caller, Identity
+from raftdoc.access.rights import Rights
+from raftdoc.access.roles import BUILT_IN_ROLES
+from raftdoc.api.server import HttpServer, HttpSettings
+from raftdoc.errors import OverBudget, QueryOverBudget
+from raftdoc.gateway.reads.cursors import CursorBatch, CursorRegistry
+from raftdoc.gateway.request.command import ConnectionSession, MongoCommand
+from raftdoc.gateway.server import GatewayServer
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.gateway.transactions.open_transactions import TransactionRegistry
+from raftdoc.query.context import QueryBudget
+from raftdoc.query.reads.paging import RemainingRows
+from raftdoc.query.spool import Spool
+from raftdoc.routing.requests import Request
+from raftdoc.storage.spill import DiskSpillStore
+from raftdoc.telemetry.metrics import Registry
+from tests.api.wire import Wire
+from tests.database.world import InProcessCluster
+from tests.gateway.wire import WireClient
+
+from .conftest import PASSWORD, SendHttpRequest
+
+LIMIT = 16
+SHARES = {"bob": LIMIT, "eve": 2, "ada": 1}
+"""What each user gets, one after the other: the limit, half of the reserve, and half of the rest."""
+
+Release = Callable[[], object]
+
+
+def caller_of(user: str) -> Caller:
+    return Caller(Identity(user, "password"), Rights(user, BUILT_IN_ROLES["root"]), 0)
+
+
+def command_of(user: str, size: int = 1, **body: Any) -> MongoCommand:
+    return MongoCommand(
+        {"find": "orders", "$db": "shop", **body}, ConnectionSession(1, caller=caller_of(user)), 0, size
+    )
+
+
+async def check_shares(take: Callable[[str], Awaitable[Release]], error: type[Exception] = OverBudget) -> None:
+    for _ in range(2):
+        releases = []
+        for user, share in SHARES.items():
+            releases += [await take(user) for _ in range(share)]
+            with pytest.raises(error):
+                await take(user)
+        for release in releases:
+            if isinstance(result := release(), Awaitable):
+                await result
+
+
+@pytest.mark.parametrize("limit", ["CURSORS_MAX", "HELD_BYTES_MAX"])
+async def test_cursors(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
+    monkeypatch.setattr(f"raftdoc.gateway.reads.cursors.{limit}", LIMIT)
+    cursors = CursorRegistry(int, Random(1), TransactionRegistry(int))
+
+    async def fetch(_: MongoCommand, __: int | None) -> CursorBatch:
+        return CursorBatch([], is_last=False)
+
+    async def take(user: str) -> Release:
+        response = await cursors.open(command_of(user), "shop.orders", fetch, None)
+        return partial(cursors.kill, command_of(user), [response["cursor"]["id"]])
+
+    await check_shares(take)
+
+
+@pytest.mark.parametrize("limit", ["TRANSACTIONS_MAX", "HELD_BYTES_MAX"])
+async def test_transactions(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
+    monkeypatch.setattr(f"raftdoc.gateway.transactions.open_transactions.{limit}", LIMIT)
+    transactions = TransactionRegistry(int)
+
+    async def take(user: str) -> Release:
+        lsid = {"id": Binary.from_uuid(uuid4())}
+        command = command_of(user, lsid=lsid, txnNumber=1, autocommit=False, startTransaction=True)
+        transactions.defer_to_commit(transactions.get_or_begin(command, "shop"), lambda _: {}, command)
+        return partial(transactions.abort, command)
+
+    await check_shares(take)
+
+
+async def test_retained_results(world: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftdoc.database.reads.results.RESULTS_MAX", LIMIT)
+    database = world.database("n1")
+
+    async def take(user: str) -> Release:
+        budget = QueryBudget()
+        with database.open_spill(user) as budget.spill:
+            rows = RemainingRows(Spool(budget))
+        return partial(database.results.close, database.results.add_rows(Request(0, caller=caller_of(user)), rows))
+
+    await check_shares(take)
+
+
+async def test_temporary_files(tmp_path: Path) -> None:
+    store = DiskSpillStore(tmp_path, bytes_max=LIMIT, reserve_bytes=0, memory_bytes=0)
+
+    async def take(user: str) -> Release:
+        file = store.create(user)
+        file.append(b"x")
+        return file.close
+
+    await check_shares(take, QueryOverBudget)
+
+
+async def test_uploads(world: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftdoc.database.files.upload.FILE_UPLOADS_MAX", LIMIT)
+
+    async def take(user: str) -> Release:
+        request, started = world.request(), asyncio.get_running_loop().create_future()
+        request.caller = caller_of(user)
+
+        async def stall() -> AsyncIterator[bytes]:
+            started.set_result(None)
+            yield await asyncio.Future[bytes]()
+
+        upload = asyncio.ensure_future(world.database("n1").files.write(request, "shop", "a", stall(), media_type=""))
+        (first,), _ = await asyncio.wait([started, upload], return_when=asyncio.FIRST_COMPLETED)
+        first.result()
+        return lambda: upload.cancel() and asyncio.wait([upload])
+
+    await check_shares(take)
+
+
+@pytest.mark.parametrize("protocol", ["http", "mongo"])
+async def test_connections(locked: SendHttpRequest, world: InProcessCluster, protocol: str) -> None:
+    for user in ("bob", "eve"):
+        await locked("PUT", f"/v1/users/{user}", {"password": PASSWORD, "roles": ["read"]}, by="ada")
+    database, on_fatal = world.database("n1"), world.members["n1"].fatal.append
+    server = (
+        HttpServer(database, HttpSettings(connections_max=LIMIT), Registry(), on_fatal)
+        if protocol == "http"
+        else GatewayServer(database, GatewaySettings(http_connections_max=LIMIT), Registry(), Random(1), on_fatal)
+    )
+    await server.start("127.0.0.1", 0)
+
+    async def log_in(user: str) -> bool:
+        wire = await (Wire if protocol == "http" else WireClient).open(server.port)
+        stack.push_async_callback(wire.close)
+        if isinstance(wire, Wire):
+            response = await wire.call("GET", "/v1/me", None, Authorization=encode_basic_auth(user, PASSWORD))
+            return response.status == 200 or (response.code, response["Connection"]) != (
+                "too_many_connections",
+                "close",
+            )
+        payload = f"\0{user}\0{PASSWORD}".encode()
+        return bool((await wire.command("admin", saslStart=1, mechanism="PLAIN", payload=payload))["ok"])
+
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(server.close, drain_s=1)
+        assert [await log_in("bob") for _ in range(LIMIT + 1)] == [True] * LIMIT + [False]
+        assert await log_in("ada")
