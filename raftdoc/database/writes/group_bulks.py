@@ -23,7 +23,7 @@ from raftdoc.database.writes.bulk_writes import Bulk, BulkItem, BulkResult, R
 from raftdoc.database.writes.chunks_ahead import ChunksAhead
 from raftdoc.database.writes.earlier_chunks import RecordedChunks, ReplayLookup
 from raftdoc.database.writes.writes import CommandWriter
-from raftdoc.errors import KeyExpired, RaftdocError
+from raftdoc.errors import KeyExpired, Moved, RaftdocError, Resharded, Unavailable
 from raftdoc.levels import Feature
 from raftdoc.routing.outcomes import KEY_REUSED_MESSAGE
 from raftdoc.routing.requests import Request
@@ -197,14 +197,28 @@ class _BulkJob:
     async def _send_concurrently(self, chunks: list[Sequence[Any]]) -> list[_ChunkResult]:
         sizes = (sum(self._bulk.byte_counts(chunk)) for chunk in chunks)
         slots = asyncio.Lock() if self._is_sequential else create_chunk_semaphore(sizes, self._window_factor)
+        # The id keys of the chunks that a retry, or a delayed command, may still apply.
+        undecided: set[bytes] = set()
+
+        def track(chunk: Sequence[Any], result: _ChunkResult) -> _ChunkResult:
+            # A group that no longer has the documents rejects the later chunks too, or replays them.
+            error = result.error
+            if self._is_sequential and error and error.retryable and not isinstance(error, Moved | Resharded):
+                undecided.update(item.step[1] for item in chunk)
+            return result
 
         async def send_with_slot(position: int, chunk: Sequence[Any]) -> _ChunkResult:
             # All tasks start in the same event loop iteration, so each encodes its chunk only once it has a slot.
             async with slots:
-                return await self._try_send_chunk(position, chunk)
+                # Safety: a chunk must not overtake an undecided one for the same document. With chunks sent ahead, any
+                # chunk can release the next one.
+                if undecided and (self._ahead is not None or any(item.step[1] in undecided for item in chunk)):
+                    error = Unavailable("an earlier line that may have the same _id has failed: send the bulk again")
+                    return track(chunk, _ChunkResult(self._bulk.build_failed_results(error, len(chunk)), None, error))
+                return track(chunk, await self._try_send_chunk(position, chunk))
 
         # The first command claims the key and describes the whole request, so the others wait for it.
-        first = [] if self._request.idempotency is None else [await self.send_chunk(0, chunks[0])]
+        first = [] if self._request.idempotency is None else [track(chunks[0], await self.send_chunk(0, chunks[0]))]
         async with asyncio.TaskGroup() as tasks:
             rest = list(enumerate(chunks))[len(first) :]
             sent = [tasks.create_task(send_with_slot(position, chunk)) for position, chunk in rest]

@@ -9,10 +9,19 @@ import msgpack
 import pytest
 
 from raftdoc.database.transactions.bulks import CrossShardBulks
-from raftdoc.database.writes.bulk import BYTES_IN_FLIGHT, CHUNK_DOCUMENTS
+from raftdoc.database.writes.bulk import BYTES_IN_FLIGHT, CHUNK_BYTES, CHUNK_DOCUMENTS
 from raftdoc.database.writes.bulk_writes import BulkItem, InsertBulk, OperationBulk
 from raftdoc.database.writes.group_bulks import GroupBulks
-from raftdoc.errors import Moved, NoLeader, OutcomeUnknown, OverBudget, RaftdocError, UpgradeUnfinished
+from raftdoc.errors import (
+    Moved,
+    NoLeader,
+    NotFound,
+    OutcomeUnknown,
+    OverBudget,
+    RaftdocError,
+    Resharded,
+    UpgradeUnfinished,
+)
 from raftdoc.limits import MIB, NS_PER_S, UNCOMMITTED_BYTES_MAX_GROUP
 from raftdoc.routing.outcomes import error_from_code
 from raftdoc.routing.requests import Request
@@ -99,6 +108,43 @@ async def test_the_rest_of_a_bulk_rejected_by_a_busy_node_is_left_for_the_retry(
     done = await bulk.write(request, OperationBulk("db", "c", items, BulkMode.UNORDERED, MIB))
     assert [result.code for result in done.results] == ["ok", "over_budget", "over_budget"]
     assert writes.keys == ["k", "k\x1f0\x1f1"]
+
+
+class OneFailureSender:
+    """A fake command sender that fails its second command, and applies all others."""
+
+    level = 2
+
+    def __init__(self, error: RaftdocError) -> None:
+        self._error = error
+        self.count = 0
+
+    async def write(self, *_: Any, **__: Any) -> Outcome:
+        self.count += 1
+        if self.count == 2:
+            raise self._error
+        return Outcome("ok", data={"results": encode_results([StepResult("ok")] * 2), "resume": None})
+
+
+@pytest.mark.parametrize(
+    ("error", "later"),
+    [
+        (OverBudget("too many writes wait"), "unavailable"),
+        (OutcomeUnknown("the link broke"), "unavailable"),
+        (NotFound("collection", "c"), "ok"),
+        (Resharded(), "ok"),
+    ],
+)
+async def test_unordered_line_does_not_overtake_an_undecided_line_for_its_document(
+    error: RaftdocError, later: str
+) -> None:
+    chunks = ["ab", "cd", "de", "ef", "ag"]
+    items = [BulkItem(id, update_steps.insert_step(id, b"{}"), None, CHUNK_BYTES // 2) for id in "".join(chunks)]
+    writes = OneFailureSender(error)
+    bulks = GroupBulks(writes, lambda *_: None)  # type: ignore[arg-type]
+    done = await bulks.write(Request(NS_PER_S), OperationBulk("db", "c", items, BulkMode.UNORDERED, MIB))
+    codes = [result.code for result in done.results[::2]]
+    assert (codes, writes.count) == (["ok", error.code, later, later, "ok"], 1 + codes.count("ok"))
 
 
 class Version1Sender:
