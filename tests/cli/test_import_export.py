@@ -291,7 +291,8 @@ def test_commands_suggested_by_import_work_as_printed(
     path.write_bytes("on;price;who;weight\n05/03/2024;1.234;Crèvecœur;12 kg\n".encode("cp1252"))
     refused = run_raftdoc(raftdoc_cluster, "import", DATABASE, "asked", str(path), "--infer")
     assert refused.returncode == 2
-    done = subprocess.run(refused.stderr.splitlines()[-1], shell=True, capture_output=True, text=True, check=True)
+    (chosen,) = [line for line in refused.stderr.splitlines() if {"cp1252", ",", "dmy"} <= set(line.split())]
+    done = subprocess.run(chosen, shell=True, capture_output=True, text=True, check=True)
     assert done.stdout == "1 created\n"
     (command,) = [line for line in done.stderr.splitlines() if line.startswith("  ")]
     subprocess.run(command, shell=True, capture_output=True, check=True)

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
-from itertools import islice
+from itertools import chain, islice, product
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import RaftdocError, Unreachable
@@ -40,6 +41,9 @@ from raftdoc.tools.transfer.legacy import legacy_batch_keys
 CORRECT_ALONE = (
     "the import is complete but for these: correct them in a file of their own, as this one would begin a new import"
 )
+
+COMBINED_COMMANDS_MAX: Final = 16
+"""If the answers have more combinations, the later questions are left to the next run."""
 
 
 class ImportJob(NamedTuple):
@@ -214,12 +218,19 @@ def _origin_of(file: str) -> str | None:
 
 
 def print_questions(error: AmbiguousFile) -> None:
-    """Print a file's errors and questions, and a command with the most likely answers."""
+    """Print a file's errors and questions, and a command for each combination of answers."""
     print_error(*error.faults)
     if error.questions:
         print_error(*(question.text for question in error.questions))
-        print_error("nothing was created. If the answers in this command are right, run it; else change them:")
-        print_suggested_command([option for question in error.questions for option in question.answer])
+        print_error("nothing was created. The file does not decide, so run the command that has the right answers:")
+        choices = [question.answers for question in error.questions]
+        while len(choices) > 1 and math.prod(map(len, choices)) > COMBINED_COMMANDS_MAX:
+            choices.pop()
+        for answers in product(*choices):
+            options = [*chain(*answers)]
+            # Two questions can offer the same option.
+            if len({answer[0] for answer in answers}) == len(answers):
+                print_suggested_command(options)
     else:
         print_error("nothing was created: correct the file, then run the same command again")
 

@@ -18,11 +18,11 @@ class Question(NamedTuple):
 
     text: str
     """Describes what is ambiguous, where, and the possible interpretations."""
-    answer: tuple[str, ...]
-    """The command-line options that select the more likely interpretation."""
+    answers: Sequence[tuple[str, ...]]
+    """For each interpretation, the command-line options that select it."""
 
     def __str__(self) -> str:
-        return f"{self.text}: {shlex.join(self.answer)}"
+        return f"{self.text}: {' or '.join(map(shlex.join, self.answers))}"
 
 
 class AmbiguousFile(BadFile):

@@ -256,13 +256,10 @@ class Styles:
             and not column.may_be_pairs
         ]
         numeric = {column for column in columns if column.is_number or column.units or column.may_be_pairs}
-        self._seen_decimals, self._seen_orders = (
-            _implied_answers(DECIMALS, numeric),
-            _implied_answers(DATE_ORDERS, columns),
-        )
-        self._is_comma_likely = is_comma_likely or self._seen_decimals == {","}
-        self._decimals = self._seen_decimals if _implied_answers(DECIMALS, numeric.intersection(sure)) else set()
-        self._orders = self._seen_orders if _implied_answers(DATE_ORDERS, sure) else set()
+        decimals = _implied_answers(DECIMALS, numeric)
+        self._is_comma_likely = is_comma_likely or decimals == {","}
+        self._decimals = decimals if _implied_answers(DECIMALS, numeric.intersection(sure)) else set()
+        self._orders = _implied_answers(DATE_ORDERS, columns) if _implied_answers(DATE_ORDERS, sure) else set()
 
     def of(self, column: Column) -> Style:
         unit = next(iter(column.units), "") if not column.shapes & NUMBERS else ""
@@ -297,7 +294,7 @@ class Styles:
         ways = " or ".join(f"{parse_exact_number(amount, mark)} (--decimal {mark})" for mark in ",.")
         self._notes.add_question(
             f"line {sample.line}, column {column.name}: {sample.text} may be {ways}",
-            *("--decimal", _suggested_answer(self._seen_decimals, "," if is_point else ".")),
+            *[("--decimal", mark) for mark in ",."],
         )
         return "."
 
@@ -318,10 +315,9 @@ class Styles:
             )
             return order
         ways = " or ".join(f"{date.to_date(order)} (--dates {order})" for order in ORDERS)
-        usual = "dmy" if self._is_comma_likely or "," in self._decimals else "mdy"
         self._notes.add_question(
             f"line {sample.line}, column {column.name}: {sample.text} may be {ways}",
-            *("--dates", _suggested_answer(self._seen_orders, usual)),
+            *[("--dates", order) for order in ORDERS],
         )
         return None
 
@@ -339,13 +335,9 @@ def ask_about_lists(columns: Collection[Column], notes: Notes) -> None:
     notes.add_question(
         f"line {line}, column {column.name}: {text} may be a list (--type {column.name}:text) or "
         f"{parse_exact_number(normalize_typography(text), ',')} (--decimal ,)",
-        *("--type", ",".join(f"{each.name}:text" for each in with_commas)),
+        ("--type", ",".join(f"{each.name}:text" for each in with_commas)),
+        ("--decimal", ","),
     )
-
-
-def _suggested_answer(seen: Collection[str], usual: str) -> str:
-    """Return the answer that all evidence in the file supports, or else `usual`."""
-    return next(iter(seen)) if len(seen) == 1 else usual
 
 
 def _implied_answers(answers: Mapping[str, str], columns: Iterable[Column]) -> set[str]:

@@ -115,7 +115,8 @@ def detect(lines: Sequence[str], *, default: str, notes: Notes) -> Dialect:
         notes.add_guess("read commas as the separator, but bars fit too: --delimiter '|' takes those")
     elif len(found) > 1:
         ways = " or ".join(SEPARATORS[delimiter] for delimiter in found)
-        notes.add_question(f"{ways} may separate the columns", "--delimiter", "tab" if found[0] == "\t" else found[0])
+        answers = [("--delimiter", "tab" if each == "\t" else each) for each in found]
+        notes.add_question(f"{ways} may separate the columns", *answers)
     if not found and BLANKS_HINT not in notes.hints and _has_numbers_between_blanks(lines):
         notes.hints.append(BLANKS_HINT)
     delimiter = found[0] if found else default

@@ -140,21 +140,22 @@ def _guess_legacy_encoding(name: str, notes: Notes) -> str | None:
     candidates, is_sure = judge_sample(survey.sample)
     if not candidates or survey.is_mostly_utf8:
         return None
-    encoding = candidates[0].encoding
-    if encoding in EXTENSIONS and not _is_valid(name, encoding):
-        encoding = EXTENSIONS[encoding]
+    encodings = [
+        EXTENSIONS[each] if each in EXTENSIONS and not _is_valid(name, each) else each for each, *_ in candidates
+    ]
     previews = describe_candidates(candidates)
     if line := survey.utf8_lines.get(candidates[0].encoding in FREQUENT_CODES):
         raise BadFile(
             f"line {line} seems to be in UTF-8, but line {survey.first_line} is not; a word may be {previews}. "
-            f"Save all lines in one encoding, or name it if they have only one: --encoding {encoding}"
+            f"Save all lines in one encoding, or name it if they have only one: --encoding {' or '.join(encodings)}"
         )
     if is_sure:
         (word,) = example_words([candidates[0].text])
-        notes.add_guess(f"not UTF-8, so read as {encoding} ({NAMES[candidates[0].encoding]}): {word!r}")
+        notes.add_guess(f"not UTF-8, so read as {encodings[0]} ({NAMES[candidates[0].encoding]}): {word!r}")
     else:
-        notes.add_question(f"line {survey.first_line} is not UTF-8; a word may be {previews}", "--encoding", encoding)
-    return encoding
+        text = f"line {survey.first_line} is not UTF-8; a word may be {previews}"
+        notes.add_question(text, *[("--encoding", each) for each in encodings])
+    return encodings[0]
 
 
 def _survey_lines(name: str) -> _Survey:

@@ -12,9 +12,15 @@ from __future__ import annotations
 import codecs
 import re
 from collections.abc import Sequence
+from itertools import chain
 from typing import Final, NamedTuple
 
-from raftdoc.tools.transfer.files.plausibility import FREQUENT_CODES, count_foreign, implausible_share
+from raftdoc.tools.transfer.files.plausibility import (
+    FREQUENT_CODES,
+    count_foreign,
+    count_stray_letters,
+    implausible_share,
+)
 
 COMMON: Final = {
     "cp1252": "Windows, Western Europe",
@@ -22,13 +28,16 @@ COMMON: Final = {
     "cp1254": "Windows, Turkish",
     "cp1251": "Windows, Cyrillic",
     "cp1253": "Windows, Greek",
+    "iso8859_15": "ISO, Western Europe",
+    "iso8859_2": "ISO, Central Europe",
+    "iso8859_7": "ISO, Greek",
     "gbk": "Chinese GBK",
     "cp932": "Japanese Shift-JIS",
     "cp949": "Korean EUC-KR",
     "cp950": "Chinese Big5",
     "euc_jp": "Japanese EUC-JP",
 }
-"""Ordered from most to least likely."""
+"""Ordered from most to least likely. ISO 8859-1, -8, -9 and -11 are subsets of Windows encodings."""
 RARE: Final = {
     "cp1257": "Windows, Baltic",
     "cp850": "DOS",
@@ -38,10 +47,34 @@ RARE: Final = {
     "cp874": "Windows, Thai",
     "cp1255": "Windows, Hebrew",
     "cp1256": "Windows, Arabic",
+    "iso8859_3": "ISO, Southern Europe",
+    "iso8859_4": "ISO, Northern Europe",
+    "iso8859_5": "ISO, Cyrillic",
+    "iso8859_6": "ISO, Arabic",
+    "iso8859_10": "ISO, Nordic",
+    "iso8859_13": "ISO, Baltic",
+    "iso8859_14": "ISO, Celtic",
+    "iso8859_16": "ISO, South-Eastern Europe",
+    "koi8_u": "Ukrainian, KOI8-U",
+    "cp437": "DOS, United States",
+    "cp852": "DOS, Central Europe",
+    "cp857": "DOS, Turkish",
+    "cp775": "DOS, Baltic",
+    "cp737": "DOS, Greek",
+    "cp862": "DOS, Hebrew",
+    "mac_latin2": "old Macintosh, Central Europe",
+    "mac_cyrillic": "old Macintosh, Cyrillic",
 }
-"""Candidates only if they beat the common encodings. Otherwise every `á` would be ambiguous."""
+"""Candidates only if they beat the common encodings, or spell a language as well. Otherwise every `á` would be
+ambiguous.
+"""
 NAMES: Final = COMMON | RARE
-_EASY_TO_FIT: Final = frozenset({"koi8_r", "cp866", "cp874", "cp1255", "cp1256"})
+_EASY_TO_FIT: Final = frozenset(
+    {
+        *("koi8_r", "koi8_u", "cp866", "iso8859_5", "mac_cyrillic"),
+        *("cp737", "cp874", "cp1255", "cp862", "cp1256", "iso8859_6"),
+    }
+)
 """Rare encodings in which nearly any bytes form words, so that only the detector can vouch for them."""
 EXTENSIONS: Final = {"gbk": "gb18030", "cp950": "big5hkscs", "euc_jp": "euc_jis_2004"}
 """For some encodings, the later standard that adds characters. It is used if a file has one of them."""
@@ -63,6 +96,7 @@ FALLBACKS_MAX: Final = 5
 WORD_CHARACTERS_SHOWN: Final = 30
 
 _WORD: Final = re.compile(r"[^\x00-\x7f]{2}")
+_FOREIGN_LETTER: Final = re.compile(r"[^\W\x00-\xbf]")
 _KANJI: Final = re.compile(r"[\u4e00-\u9fff]")
 _CELL_END: Final = re.compile(rb'[\r\n\t,;"]+')
 """Matches bytes that are not part of a multibyte character in any of these encodings."""
@@ -81,6 +115,10 @@ class Decoding(NamedTuple):
     implausible_share: float
     score: float
     """The detector's confidence, from 0 to 1."""
+
+    @property
+    def stray_letter_count(self) -> int:
+        return count_stray_letters(self.text, self.encoding)
 
 
 class Verdict(NamedTuple):
@@ -133,10 +171,13 @@ def judge_sample(sample: bytes) -> Verdict:
         ranked = sorted(decodings, key=lambda each: (round(each.implausible_share, 1), -each.score))
         return Verdict(ranked[:FALLBACKS_MAX], is_sure=False)
     best = max(found, key=lambda each: each.score)
+    closest = min(found, key=lambda each: (each.implausible_share, each.stray_letter_count))
+    found += [each for each in decodings if each not in found and _spells_as_well(each, closest)]
     rivals = [each for each in found if each != best and not (best in tolerable and _excludes(best, each))]
     if not rivals and _is_proven(best):
         return Verdict([best], is_sure=True)
-    found += [each for each in tolerable if each not in found and each.score * RARE_LEAD >= best.score > 0]
+    usual = [each for each in tolerable if each.encoding in COMMON or each.encoding in _EASY_TO_FIT]
+    found += [each for each in usual if each not in found and each.score * RARE_LEAD >= best.score > 0]
     if all(each.encoding in _EASY_TO_FIT for each in found):
         # An abbreviation with odd capitals can rule out the right encoding of a short text.
         common = [each for each in decodings if each.encoding in COMMON]
@@ -154,6 +195,22 @@ def _find_flawless(decodings: Sequence[Decoding]) -> list[Decoding]:
     may_be_dos = any(re.search(r"[A-Za-z]\xa0[a-z]", each.text) for each in flawless)
     common = [each for each in flawless if each.encoding in COMMON or (may_be_dos and each.encoding == "cp850")]
     return common or [each for each in flawless if each.encoding not in _EASY_TO_FIT] or flawless
+
+
+def _spells_as_well(other: Decoding, best: Decoding) -> bool:
+    """Return whether a rare encoding yields words that are as plausible as the best ones, and as close to a language.
+
+    The detector cannot tell such decodings apart if they differ in a few letters, or if the text is a list of names.
+    """
+    # Without this check for letters, every lone © would be ambiguous.
+    if other.implausible_share > best.implausible_share or not _FOREIGN_LETTER.search(best.text):
+        return False
+    needs_detector = other.encoding in _EASY_TO_FIT or best.encoding in FREQUENT_CODES
+    if needs_detector and not other.score * RARE_LEAD >= best.score >= SCORE_MIN:
+        return False
+    # A text with stray letters mixes languages, so a few more of them prove nothing.
+    strays = best.stray_letter_count
+    return other.stray_letter_count <= 2 * strays or other.score > max(best.score, 0 if strays else SCORE_MIN)
 
 
 def _excludes(best: Decoding, other: Decoding) -> bool:
@@ -218,10 +275,13 @@ def _score_encodings(sample: bytes) -> dict[str, float]:
 
 
 def example_words(texts: Sequence[str]) -> list[str]:
-    """Return one line of a sample as it appears in each decoding, choosing a line that tells them apart if possible."""
-    lines = zip(*(text.split("\n") for text in texts), strict=False)
-    excerpts = [[_excerpt(line) for line in each] for each in lines]
-    return max(excerpts, key=lambda each: (len(set(each)), len(each[0])))
+    """Return a part of a sample as it appears in each decoding. It has as many lines as it takes to tell them apart."""
+    excerpts = [_excerpts(lines) for lines in zip(*(text.split("\n") for text in texts), strict=False)]
+    shown = max(excerpts, key=lambda each: (len(set(each)), len(each[0])))
+    for excerpt in excerpts:
+        if len(set(zip(shown, excerpt, strict=True))) > len(set(shown)):
+            shown = [*map(" ... ".join, zip(shown, excerpt, strict=True))]
+    return shown
 
 
 def describe_candidates(candidates: Sequence[Decoding]) -> str:
@@ -232,10 +292,13 @@ def describe_candidates(candidates: Sequence[Decoding]) -> str:
     return f"{previews} ({', '.join(legend)})" if legend else previews
 
 
-def _excerpt(line: str) -> str:
-    """Return the start of a line from its first word that is not ASCII."""
-    at = next((at for at, character in enumerate(line) if not character.isascii()), 0)
-    return line[max(line.rfind(" ", 0, at) + 1, at - WORD_CHARACTERS_SHOWN // 2) :][:WORD_CHARACTERS_SHOWN]
+def _excerpts(lines: Sequence[str]) -> list[str]:
+    """Return the decodings of a line, from the first word in which they differ, or else the first that is not ASCII."""
+    differing = (at for at, letters in enumerate(zip(*lines, strict=False)) if len(set(letters)) > 1)
+    foreign = (at for at, letter in enumerate(lines[0]) if not letter.isascii())
+    at = next(chain(differing, foreign), 0)
+    start = max(lines[0].rfind(" ", 0, at) + 1, at - WORD_CHARACTERS_SHOWN // 2)
+    return [line[start : start + WORD_CHARACTERS_SHOWN] for line in lines]
 
 
 def is_really_utf8(text: str, *, is_among_east_asian: bool) -> bool:

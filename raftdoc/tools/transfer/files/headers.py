@@ -82,19 +82,19 @@ def _guess_row(rows: Sequence[TableRow], notes: Notes) -> int:
     head = rows[offset]
     is_data = _is_data(head, rows[offset + 1 :])
     other = f"--header {head.line - 1} and --columns" if is_data else f"--header {head.line}"
+    columns = "--columns", ",".join(f"column_{number}" for number in range(1, _width(head) + 1))
+    as_comments = ("--header", str(head.line - 1), *columns) if is_data else ("--header", str(head.line))
     if rival := _find_header_in_comments(rows[:comment_count], head):
         text = f"line {rival.line} may be a comment, or have the names of the columns: {_text_of(rival)!r}"
-        notes.add_question(f"{text}. Use {other} if it is a comment", "--header", str(rival.line))
+        notes.add_question(f"{text}. Use {other} if it is a comment", ("--header", str(rival.line)), as_comments)
     elif comment_count * 2 > len(rows) and all(map(_is_tag, rows[:comment_count])):
         text = f"the lines above line {head.line} may be comments, or the file has one column of tags"
         answer = "--header", str(rows[0].line), "--delimiter", "tab"
-        notes.add_question(f"{text}. Use {other} if they are comments", *answer)
+        notes.add_question(f"{text}. Use {other} if they are comments", answer, as_comments)
     elif is_data:
-        names = ",".join(f"column_{number}" for number in range(1, _width(head) + 1))
         text = f"line {head.line} looks like data, not like names of columns: {_text_of(head)!r}"
-        notes.add_question(
-            f"{text}. Give names, or use --header {head.line} if these are the names", "--columns", names
-        )
+        text += f". Give names, or use --header {head.line} if these are the names"
+        notes.add_question(text, columns, ("--header", str(head.line)))
     elif _LIKE_REMARK.match(str(head.cells[0])):
         notes.add_guess(
             f"read line {head.line} as the names of the columns: {_text_of(head)!r}. --header names another line"

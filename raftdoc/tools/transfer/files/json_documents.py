@@ -212,7 +212,7 @@ def _reject_ambiguous_lists(whole: dict[str, Any]) -> None:
                 f"the file is one object, and its member {name!r} is a list of {len(value)} objects. These may be the "
                 "documents; if the whole file is one, use --format ndjson"
             )
-            raise AmbiguousFile([], [Question(text, ("--member", name))])
+            raise AmbiguousFile([], [Question(text, [("--member", name), ("--format", "ndjson")])])
 
 
 def _read_first_line(file: io.BufferedReader) -> tuple[bytes, int]:

@@ -70,13 +70,10 @@ class Notes:
             for text, (place, count) in self.substitutes.items()
         ]
 
-    def add_question(self, text: str, *answer: str) -> None:
-        """Record a question, with the options for its most likely answer.
-
-        Only the first question about each option is kept.
-        """
-        if all(question.answer[0] != answer[0] for question in self.questions):
-            self.questions.append(Question(text, answer))
+    def add_question(self, text: str, *answers: tuple[str, ...]) -> None:
+        """Record a question, with the options for each answer. Only the first question about an option is kept."""
+        if all(question.answers[0][0] != answers[0][0] for question in self.questions):
+            self.questions.append(Question(text, answers))
 
     def describe_blank_rows(self) -> list[str]:
         """Return a list with one phrase that counts the skipped blank rows, or an empty list if there were none."""

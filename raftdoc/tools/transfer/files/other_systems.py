@@ -213,7 +213,7 @@ def _ask_about_branches(names: Sequence[str]) -> None:
             f"the file is one object, and like a Firebase tree it has objects under keys in {', '.join(names)}. "
             f"These may be the documents; if the whole file is one, use --from {PLAIN}"
         )
-        raise AmbiguousFile([], [Question(text, ("--member", names[0]))])
+        raise AmbiguousFile([], [Question(text, [*[("--member", name) for name in names], ("--from", PLAIN)])])
 
 
 def _locate_export(values: Sequence[Any], member: str | None, system: str) -> _Export:
@@ -250,7 +250,7 @@ def _only_one(exports: Sequence[_Export], what: str) -> _Export:
     if len(exports) > 1:
         paths = [str(each.path) for each in exports]
         text = f"the file is {exports[0].form.name} with several {what}: {', '.join(paths)}. Import them one at a time"
-        raise AmbiguousFile([], [Question(text, ("--member", paths[0]))])
+        raise AmbiguousFile([], [Question(text, [("--member", path) for path in paths])])
     return exports[0]
 
 

@@ -1,8 +1,8 @@
 """Measures how much a decoded text looks like the result of the wrong encoding.
 
 Each encoding decodes the same bytes to different characters, and most produce implausible words: `Zürich` in
-Windows-1252 reads as `ZЬrich` in KOI8-R, and as `Z黵ich` in GBK. The admin page applies the same rules in
-`core/file-text.js`.
+Windows-1252 reads as `ZЬrich` in KOI8-R, and as `Z黵ich` in GBK. The admin page applies most of these
+rules in `core/plausibility.js`.
 """
 
 from __future__ import annotations
@@ -20,6 +20,13 @@ FREQUENT_CODES: Final = {
     "cp949": ((0xA1A1, 0xA3FE), (0xB0A1, 0xC8FE)),
 }
 """For each East Asian encoding, the codes of its punctuation and of the characters that its standard calls frequent."""
+_ALPHABETS: Final = (
+    *("àâæçèéêëîïôùûüÿ", "àâæçèéêëîïôœùûüÿ", "äöüß", "áéíñóúü", "àáâãçéêíóôõúü", "àçèéìíïòóùúü", "áäèéëíïóöúü"),
+    *("äåæéöøü", "áæðéíóöøúýþ", "äõöšüž", "ąčėęįšūųž", "āčēģīķļņšūž", "ąćęłńóśźż", "áčďéěíňóřšťúůýž"),
+    *("áäčďéíĺľňóôŕšťúýž", "áéíóöőúüű", "ćčđšž", "âăîşţ", "âăîșț", "âçğıîöşûü", "àċèġħìòùż", "ĉĝĥĵŝŭ", "áâêëîïôûŵŷ"),
+    *("абвгдежзиклмнопрстуфхцчш" + more for more in ("ёйщъыьэюя", "ґєіїйщьюя", "ёійўыьэюя", "ђјљњћџ", "ѓѕјљњќџ")),
+)
+"""The non-ASCII letters of the languages in Latin and Cyrillic script. Related languages share an entry."""
 FOREIGN_SHARE_MAX: Final = 0.8
 """The maximum share of non-ASCII letters in Latin words that have accents. For example, `été` has two out of three."""
 BORROWED_WEIGHT: Final = 0.15
@@ -35,6 +42,10 @@ _TOKEN: Final = re.compile(r"[A-Za-z\x80-\U0010ffff]+")
 _FOREIGN_RUN: Final = re.compile(r"[^\x00-\x7f\s]{3,}")
 _INSIDE: Final = re.compile(r"(?<=[^\W\d_])[^\x00-\x7f\w’·–—](?=[^\W\d_])|[²³¹ªº¼½¾™](?=[^\W\d_])")
 """Matches symbols that do not normally occur between letters."""
+_MISREAD: Final = re.compile(
+    r"[¤¦¨¯¸ˇ˘˙˛˝\u2500-\u259f]|(?<!\w)(?:[£¥][^\W\d]|[©®¶±×´](?=[^\W\dA-Z_])|[ŠŁ] ?\d|[ŠŤťœ](?![\w.])|’(?=[α-ω]))"
+)
+"""Matches what a neighbouring encoding makes of a letter or a common symbol: `¤` for `€`, `©ibenik`, `Š 2026`."""
 _USUAL: Final = re.compile(
     r"(?<![^\W\d_])(?:[cdkm]?m[²³]\b|[Nn]\.?º(?![^\W\d_])|µ[A-Za-z]{1,3}\b|[àèéÀÈÉ]\b)|(?<=\d)[ºª]|[\xa0\xb4]"
 )
@@ -94,7 +105,14 @@ def _count_alphabetic(text: str) -> int:
     )
     if count_foreign(latin) > FOREIGN_SHARE_MAX * len(latin):
         return count_foreign(text)
-    return sum(count_foreign(token) for token in tokens if not _is_plausible(token))
+    return sum(count_foreign(token) for token in tokens if not _is_plausible(token)) + len(_MISREAD.findall(text))
+
+
+def count_stray_letters(text: str, encoding: str) -> int:
+    """Return how many distinct letters of a text are missing from the closest of the _ALPHABETS of an encoding."""
+    letters = {each for each in set(text.lower()) if _is_foreign(each) and _script(each) in {"LATIN", "CYRILLIC"}}
+    alphabets = [each for each in _ALPHABETS if each.encode(encoding, "ignore").decode(encoding) == each]
+    return min((len(letters.difference(each)) for each in alphabets), default=len(letters))
 
 
 def _is_plausible(token: str) -> bool:

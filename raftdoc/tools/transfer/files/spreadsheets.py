@@ -247,7 +247,7 @@ def _choose_sheet(book: Any, sheet: str | None, notes: Notes) -> tuple[str, list
         tables = list(full)
     chosen = next(iter(tables), "")
     if len(tables) > 1:
-        notes.add_question(f"the sheets {', '.join(tables)} have tables", "--sheet", chosen)
+        notes.add_question(f"the sheets {', '.join(tables)} have tables", *[("--sheet", each) for each in tables])
     elif len(full) > 1:
         notes.add_guess(f"read the sheet {chosen}, the only one with a table")
     return chosen, full.get(chosen, [])

@@ -10,6 +10,9 @@ export const ENCODINGS = /** @type {const} */ ({
   "windows-1254": "Windows, Turkish",
   "windows-1251": "Windows, Cyrillic",
   "windows-1253": "Windows, Greek",
+  "iso-8859-15": "ISO, Western Europe",
+  "iso-8859-2": "ISO, Central Europe",
+  "iso-8859-7": "ISO, Greek",
   gbk: "Chinese, GBK or GB18030",
   shift_jis: "Japanese, Shift-JIS",
   "euc-kr": "Korean, EUC-KR",
@@ -22,9 +25,14 @@ export const ENCODINGS = /** @type {const} */ ({
   "windows-874": "Windows, Thai",
   "windows-1255": "Windows, Hebrew",
   "windows-1256": "Windows, Arabic",
+  "iso-8859-4": "ISO, Northern Europe",
+  "iso-8859-5": "ISO, Cyrillic",
+  "iso-8859-6": "ISO, Arabic",
+  "iso-8859-13": "ISO, Baltic",
+  "koi8-u": "Ukrainian, KOI8-U",
 });
 /** The encodings after this many count only if no earlier one fits. Otherwise every `á` would be ambiguous. */
-const COMMON_COUNT = 10;
+const COMMON_COUNT = 13;
 
 const WORD_MAX = 40;
 const SAMPLE_BYTES = 32 * 1024;
@@ -93,6 +101,14 @@ export function rankEncodings(data) {
     const isCandidate = isTolerable && (encoding in FREQUENT_CODES || (isCommon ? share === least : share < least));
     return { encoding, text, share, isCommon, isTolerable, isCandidate, word: firstNonAsciiWord(text) };
   });
+  // Neighbouring encodings share most letters, so add a word that tells a candidate from the earlier ones.
+  const candidates = ranked.filter((each) => each.isCandidate);
+  for (const each of candidates) {
+    const twin = candidates.find((other) => other.text !== each.text && other.word === each.word);
+    const ours = each.text.split(/\s/);
+    const at = twin?.text.split(/\s/).findIndex((word, index) => word !== ours[index]) ?? -1;
+    if (at >= 0) for (const other of candidates) other.word += ` ${firstNonAsciiWord(other.text.split(/\s/)[at] ?? "")}`;
+  }
   ranked.sort((a, b) => Number(b.isCandidate) - Number(a.isCandidate) || Math.min(a.share, 2) - Math.min(b.share, 2));
   const texts = new Set(ranked.filter((each) => each.isCandidate).map((each) => each.text));
   return { ranked, isSure: texts.size === 1 && ranked[0].isCommon };

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import sys
 from pathlib import Path
+from random import Random
 
+import icu
 import pytest
 
 from raftdoc.tools.transfer.files.bad_file import AmbiguousFile, BadFile
@@ -21,6 +24,28 @@ from tests.tools.transfer.files.sample_tables import (
     TRADITIONAL,
     table_of,
 )
+
+USUAL_ENCODINGS = {
+    "fr de es pt it ca nl sv da nb fi": "cp1252 iso8859_1 iso8859_15 cp850 cp437 mac_roman",
+    "is": "cp1252 iso8859_10",
+    "pl cs sk hu hr sl": "cp1250 iso8859_2 cp852 mac_latin2",
+    "ro": "cp1250 iso8859_2 iso8859_16",
+    "lt lv et": "cp1257 iso8859_4 iso8859_13 cp775",
+    "tr": "cp1254 iso8859_9 iso8859_3 cp857",
+    "mt eo": "iso8859_3",
+    "cy": "iso8859_14",
+    "ru bg": "cp1251 iso8859_5 koi8_r cp866 mac_cyrillic",
+    "uk": "cp1251 iso8859_5 koi8_u",
+    "sr mk be": "cp1251 iso8859_5",
+    "el": "cp1253 iso8859_7 cp737",
+    "he": "cp1255 iso8859_8 cp862",
+    "ar": "cp1256 iso8859_6",
+    "th": "cp874 iso8859_11",
+    "zh": "gbk",
+    "zh_Hant": "cp950",
+    "ja": "cp932 euc_jp",
+    "ko": "cp949",
+}
 
 
 def write_table(folder: Path, cells: list[str], encoding: str) -> Path:
@@ -89,6 +114,58 @@ def test_unusual_short_text_is_previewed_correctly(tmp_path: Path, cell: str, en
     except AmbiguousFile as error:
         told = str(error)
     assert repr(cell) in told
+
+
+def assert_read_or_offered(folder: Path, cells: list[str], encoding: str) -> None:
+    path = write_table(folder, cells, encoding)
+    try:
+        readings = [read_names(path)]
+    except AmbiguousFile as error:
+        (question,) = error.questions
+    else:
+        question = None
+    if question is not None:
+        readings = [read_names(path, answer[1]) for answer in question.answers]
+        previews = re.findall(r"(?:may be|,) (.+?) in \w+(?=,|$| \()", question.text)
+        assert len(set(previews)) == len(readings), question
+    assert cells in readings, (encoding, readings)
+
+
+@pytest.mark.parametrize(
+    ("language", "encodings"), [(each, names) for group, names in USUAL_ENCODINGS.items() for each in group.split()]
+)
+def test_table_of_20_rows_is_never_silently_misread(tmp_path: Path, language: str, encodings: str) -> None:
+    locale, chance = icu.Locale(language), Random(language)
+    names = {icu.Locale("", code).getDisplayCountry(locale) for code in icu.Locale.getISOCountries()}
+    names |= {icu.Locale(code).getDisplayLanguage(locale) for code in icu.Locale.getISOLanguages()}
+    for encoding in encodings.split():
+        # The older encodings have the Romanian letters only with a cedilla.
+        cedillas = {} if encoding == "iso8859_16" else str.maketrans("șțȘȚ", "şţŞŢ")
+        spelled = {name.translate(cedillas) for name in names if "," not in name}
+        cells = sorted(each for each in spelled if each.encode(encoding, "ignore").decode(encoding) == each)
+        foreign = [each for each in cells if not each.isascii()]
+        assert_read_or_offered(tmp_path, chance.choices(foreign, k=20), encoding)
+
+
+@pytest.mark.parametrize(
+    ("words", "encoding"),
+    [
+        ("Košice Přerov Třebíč", "iso8859_2"),
+        ("Łódź Elbląg Oświęcim", "iso8859_2"),
+        ("Šibenik Köln", "iso8859_2"),
+        ("café 5€ cœur", "iso8859_15"),
+        ("Θεσσαλονίκη Άρτα", "iso8859_7"),
+        ("Brașov Constanța", "iso8859_16"),
+    ],
+    ids=ascii,
+)
+def test_iso_encoding_is_not_taken_for_its_windows_neighbour(tmp_path: Path, words: str, encoding: str) -> None:
+    assert_read_or_offered(tmp_path, words.split(), encoding)
+
+
+@pytest.mark.parametrize("cell", ["© 2026 Acme", "Acme®"])
+def test_common_symbol_is_not_taken_for_an_iso_letter(tmp_path: Path, cell: str) -> None:
+    assert read_names(write_table(tmp_path, [cell], "cp1252")) == [cell]
 
 
 def test_half_width_kana_are_read(tmp_path: Path) -> None:

@@ -78,7 +78,7 @@ def test_single_object_with_a_list_of_objects_is_reported_as_ambiguous(tmp_path:
     )
     with pytest.raises(AmbiguousFile, match=r"its member 'orders' is a list of 2 objects.*--format ndjson") as raised:
         read_documents(path)
-    assert raised.value.questions[0].answer == ("--member", "orders")
+    assert raised.value.questions[0].answers == [("--member", "orders"), ("--format", "ndjson")]
     assert read_documents(path, member="orders") == [{"a": 1}, {"a": 2}]
     assert len(read_documents(path, kind="ndjson")) == 1
     with pytest.raises(BadFile, match="has no list 'x'; it has count, more, orders, x"):

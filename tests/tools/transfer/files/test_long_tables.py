@@ -86,7 +86,7 @@ def test_possible_header_among_comments_is_not_skipped_silently(
     path = write_file(tmp_path, "a.csv", top + "ash,web\nelm,mail\n")
     with pytest.raises(AmbiguousFile) as caught:
         read_documents(path)
-    assert [question.answer for question in caught.value.questions] == [("--header", str(line))]
+    assert [question.answers[0] for question in caught.value.questions] == [("--header", str(line))]
     assert len(read_documents(path, header=line)) == count
 
 
@@ -96,6 +96,6 @@ def test_column_of_hashtags_is_not_silently_skipped_as_comments(tmp_path: Path, 
     path = write_file(tmp_path, "a.csv", "#tag\n" + "#cats\n" * count + f"dogs{separator}mice\nash{separator}elm\n")
     with pytest.raises(AmbiguousFile) as caught:
         read_documents(path)
-    assert [question.answer for question in caught.value.questions] == [("--header", "1", "--delimiter", "tab")]
+    assert [question.answers[0] for question in caught.value.questions] == [("--header", "1", "--delimiter", "tab")]
     assert len(read_documents(path, header=1, delimiter="\t")) == count + 2
     assert read_documents(path, header=count + 2) == [{"dogs": "ash", "mice": "elm"}]

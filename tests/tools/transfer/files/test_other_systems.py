@@ -109,7 +109,7 @@ def test_import_asks_which_collection_of_a_tree_to_read(tmp_path: Path, whole: A
     path = write_values(tmp_path, whole)
     with pytest.raises(AmbiguousFile) as raised:
         read_documents(path)
-    assert raised.value.questions[0].answer == ("--member", member)
+    assert raised.value.questions[0].answers[0] == ("--member", member)
     assert read_documents(path, member=member) == WITH_IDS
 
 

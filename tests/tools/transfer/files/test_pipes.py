@@ -77,7 +77,7 @@ def test_suggested_command_shows_that_the_input_must_be_piped_again() -> None:
     told = subprocess.run(line, input=b"on;n\n05/03/2024;1\n", capture_output=True, check=False).stderr.decode()
     command = told.splitlines()[-1]
     assert command.startswith("  ... | ")
-    assert command.endswith("import shop orders - --infer --dates dmy")
+    assert command.endswith("import shop orders - --infer --dates mdy")
 
 
 def run_dry_import(name: str, data: bytes, *options: str) -> bytes:

@@ -174,7 +174,7 @@ def test_common_symbols_do_not_rule_out_cp1252(tmp_path: Path, cell: str) -> Non
     try:
         found = read_documents(path)
     except AmbiguousFile as error:
-        found = read_documents(path, encoding=error.questions[0].answer[1])
+        found = read_documents(path, encoding=error.questions[0].answers[0][1])
     assert found == [{"a": cell, "b": "Köln"}]
 
 

@@ -63,7 +63,7 @@ def test_header_that_looks_like_data_is_reported_as_ambiguous(tmp_path: Path) ->
     path = write_file(tmp_path, "a.csv", "7,ink,2024\n8,pen,2025\n")
     with pytest.raises(AmbiguousFile, match="line 1 looks like data, not like names") as raised:
         read_documents(path)
-    assert raised.value.questions[0].answer == ("--columns", "column_1,column_2,column_3")
+    assert raised.value.questions[0].answers == (("--columns", "column_1,column_2,column_3"), ("--header", "1"))
     assert read_documents(path, columns=["a", "b", "c"])[0] == {"a": "7", "b": "ink", "c": "2024"}
     assert read_documents(path, header=1) == [{"7": "8", "ink": "pen", "2024": "2025"}]
     assert read_documents(write_file(tmp_path, "b.csv", "city,2023,2024\nUlm,7,8\n")) == [
@@ -336,7 +336,7 @@ def test_suggested_option_agrees_with_a_mixed_column(
     text = f"a;b\n{clear};{unclear}\nopen;{unclear}\n".replace(";", separator)
     with pytest.raises(AmbiguousFile) as raised:
         read_documents(write_file(tmp_path, "a.csv", text), infer=True)
-    assert raised.value.questions[0].answer[1] == answer
+    assert answer in [each[1] for each in raised.value.questions[0].answers]
 
 
 def test_a_plus_sign_does_not_hide_that_a_comma_may_be_a_decimal_mark(tmp_path: Path) -> None:
