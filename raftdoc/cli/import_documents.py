@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 DESCRIPTION = """\
 Creates the documents that a file holds: NDJSON, JSON (an array, or objects one after the other, also as mongoexport
 writes them), CSV and similar tables, Excel, Parquet. Compression, encodings, and the JSON exports of Elasticsearch,
-DynamoDB, Firestore and Firebase are recognised automatically.
+DynamoDB, Firestore, Firebase and ArangoDB are recognised automatically.
 
   raftdoc import shop orders orders.ndjson.zst
   raftdoc import shop orders orders.csv --infer

@@ -5,7 +5,7 @@
     encoding_scan   detects the encoding of a file, or checks the given one; `encodings` chooses among the decodings
                     of a sample, and `plausibility` rates each of them
     json_documents  NDJSON, JSON arrays and concatenated objects
-    other_systems   recognizes exports of Elasticsearch, DynamoDB and Firebase; `export_entries` converts their entries
+    other_systems   recognizes the JSON exports of other databases; `export_entries` converts their entries
     extended_json   converts the mongoexport tags that the server does not know
     substitutes     replacements for the words NaN and Infinity, and for names with `$`
     text_tables     splits CSV and similar text into rows; `dialects` finds the delimiter

@@ -3,14 +3,14 @@
 Each converter takes one parsed entry, and raises ValueError if the entry is not of its kind.
 
 Sources: the Elasticsearch bulk and search APIs, DynamoDB's AttributeValue, Firestore's REST resource Value, and the
-file format of node-firestore-import-export.
+file formats of node-firestore-import-export and arangodump.
 """
 
 from __future__ import annotations
 
 import datetime
 import re
-from decimal import Decimal, InvalidOperation
+from decimal import Context, Decimal, InvalidOperation
 from typing import Any, Final
 
 from raftdoc.arrow.dates import EPOCH
@@ -32,6 +32,13 @@ HIT_FIELDS: Final = frozenset({"sort", "fields", "highlight", "matched_queries",
 """The fields of a search hit whose names do not begin with an underscore."""
 RESOURCE_FIELDS: Final = frozenset({"name", "fields", "createTime", "updateTime"})
 _RESOURCE_NAME: Final = re.compile(r"projects/[^/]+/databases/[^/]+/documents/")
+FIRESTORE_STATUS_FIELDS: Final = frozenset(
+    {"readTime", "skippedResults", "transaction", "done", "explainMetrics", "missing"}
+)
+"""The fields of an entry of `runQuery` or `batchGet` that has no document."""
+ARANGO_DOCUMENT_TYPES: Final = (2300, 2301)
+ARANGO_REMOVAL_TYPE: Final = 2302
+DECIMAL128_DIGITS: Final = 34
 COLLECTIONS: Final = "__collections__"
 REPLACED_ID: Final = "__id"
 
@@ -120,7 +127,10 @@ def _convert_attribute(attribute: Any) -> Any:
 
 
 def _exact_number(digits: str) -> Any:
-    """Return an integer or a double if it has the same digits, and otherwise a decimal."""
+    """Return an integer or a double if it has the same digits, and otherwise a decimal.
+
+    DynamoDB allows more digits than a decimal has. Such a number is returned as a `Decimal`, which is not JSON.
+    """
     try:
         number = Decimal(digits)
     except InvalidOperation:
@@ -129,15 +139,43 @@ def _exact_number(digits: str) -> Any:
         raise ValueError(f"{format_for_message(digits)} is not a number")
     if INTEGER_MIN <= number <= INTEGER_MAX and number == int(number):
         return int(number)
-    return float(number) if Decimal(repr(float(number))) == number else {DECIMAL_TAG: str(number)}
+    if Decimal(repr(float(number))) == number:
+        return float(number)
+    rounded = Context(prec=DECIMAL128_DIGITS, traps=[]).create_decimal(number)
+    return {DECIMAL_TAG: str(rounded)} if rounded == number else number
+
+
+# ArangoDB -----------------------------------------------------------------------------------------
+
+
+def convert_arango_document(entry: Document) -> Document:
+    """Convert a document of a dump, which may be wrapped in an envelope. Its key becomes the `_id`."""
+    match entry:
+        case {"type": kind, "data": {"_key": _}} if kind == ARANGO_REMOVAL_TYPE:
+            raise ValueError("it records a removal, and an import deletes nothing")
+        case {"type": kind, "data": {"_key": _} as data} if kind in ARANGO_DOCUMENT_TYPES:
+            entry = data
+    if not isinstance(entry.get("_key"), str) or "_rev" not in entry:
+        raise ValueError("it is not a document with a _key and a _rev")
+    return with_id(entry["_key"], {name: each for name, each in entry.items() if name not in {"_key", "_id", "_rev"}})
 
 
 # Firestore ----------------------------------------------------------------------------------------
 
 
+def is_firestore_status(entry: Any) -> bool:
+    """Return whether an entry only reports the progress of a query."""
+    return isinstance(entry, dict) and bool(entry) and entry.keys() <= FIRESTORE_STATUS_FIELDS
+
+
+def unwrap_firestore_resource(entry: Document) -> Any:
+    """Return the document in an entry of `runQuery` or `batchGet`, or else the entry."""
+    return entry.get("document", entry.get("found", entry))
+
+
 def convert_firestore_resource(entry: Document) -> Document:
-    """Convert a document of the REST API, which may be wrapped as in the response of `runQuery`."""
-    resource = entry.get("document", entry)
+    """Convert a document of the REST API, which may be wrapped."""
+    resource = unwrap_firestore_resource(entry)
     match resource:
         case {"name": str(name)} if _RESOURCE_NAME.match(name) and resource.keys() <= RESOURCE_FIELDS:
             return with_id(name.rpartition("/")[2], _convert_firestore_value({"mapValue": resource}))

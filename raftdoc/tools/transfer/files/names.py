@@ -12,7 +12,7 @@ from typing import Final
 STDIO_NAME: Final = "-"
 """The file name that means standard input or standard output."""
 FORMATS: Final = ("ndjson", "json", "csv", "tsv", "excel", "parquet")
-SYSTEMS: Final = ("elasticsearch", "dynamodb", "firestore", "firebase", "plain")
+SYSTEMS: Final = ("elasticsearch", "dynamodb", "firestore", "firebase", "arangodb", "plain")
 """The systems whose JSON exports are converted. `plain` converts nothing."""
 SUFFIXES: Final = {
     ".ndjson": "ndjson",

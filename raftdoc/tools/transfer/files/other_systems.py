@@ -1,4 +1,4 @@
-"""Recognizes the JSON exports of Elasticsearch, DynamoDB, Firestore and Firebase, and reads the documents in them.
+"""Recognizes the JSON exports of Elasticsearch, DynamoDB, Firestore, Firebase and ArangoDB, and reads their documents.
 
 These files wrap their documents, so reading them as plain JSON would succeed with the wrong result. But an ordinary
 file can resemble them. So a file is converted only if all of its beginning has a system's exact form, and the
@@ -11,22 +11,26 @@ from __future__ import annotations
 import io
 import re
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Any, Final, NamedTuple
 
 import orjson
 
 from raftdoc.tools.transfer.files.bad_file import AmbiguousFile, BadFile, Question, Record
 from raftdoc.tools.transfer.files.export_entries import (
+    ARANGO_REMOVAL_TYPE,
     COLLECTIONS,
     REPLACED_ID,
     Document,
+    convert_arango_document,
     convert_dynamodb_item,
     convert_firestore_resource,
     convert_firestore_tree,
     convert_hit,
     is_dynamodb_change,
+    is_firestore_status,
     parse_bulk_action,
+    unwrap_firestore_resource,
     with_id,
 )
 from raftdoc.tools.transfer.files.json_documents import parse_record, preview_json, read_json, read_keyed_member
@@ -45,6 +49,23 @@ ENVELOPE_FIELDS: Final = frozenset(
 """The fields that an API response has besides its documents."""
 RESPONSE_LISTS: Final = {"elasticsearch": "hits.hits", "dynamodb": "Items", "firestore": "documents"}
 """For each system, the path of the documents in a page of its API."""
+UNCONVERTED_ENVELOPES: Final = {
+    "CouchDB rows": {"id", "key", "value", "doc"},
+    "CouchDB changes": {"seq", "id", "changes"},
+    "MongoDB change events": {"operationType", "documentKey"},
+    "a MongoDB oplog": {"ts", "op", "ns", "o"},
+    "Debezium events": {"before", "after", "op", "source"},
+    "Kafka Connect records": {"schema", "payload"},
+    "DynamoDB stream records": {"eventName", "dynamodb"},
+    "a DynamoDB manifest": {"itemCount", "dataFileS3Key"},
+    "Datastore query results": {"entity", "cursor"},
+    "Django fixtures": {"model", "pk", "fields"},
+    "Airtable records": {"id", "createdTime", "fields"},
+    "a Neo4j export": {"type", "id", "labels", "properties"},
+    "a phpMyAdmin export": {"type", "name", "database", "data"},
+}
+"""The fields that identify other wrappers of documents. A file with them gets a warning."""
+_TIMESTAMP: Final = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z")
 _FIREBASE_KEY: Final = re.compile(r"-[-\w]{19}|(?=.*[a-z])(?=.*[A-Z])(?=.*\d)[A-Za-z\d]{28}", re.ASCII)
 """Matches the keys that Firebase generates: those of `push`, and user ids."""
 
@@ -64,7 +85,8 @@ DYNAMODB: Final = _Form("dynamodb", "DynamoDB JSON", convert_dynamodb_item)
 FIRESTORE_API: Final = _Form("firestore", "Firestore documents", convert_firestore_resource)
 FIRESTORE_TREE: Final = _Form("firestore", "a Firestore export", convert_firestore_tree)
 FIREBASE_TREE: Final = _Form("firebase", "a Firebase tree", dict)
-LIST_FORMS: Final = (HITS, DYNAMODB, FIRESTORE_API)
+ARANGO: Final = _Form("arangodb", "an ArangoDB dump", convert_arango_document)
+LIST_FORMS: Final = (HITS, DYNAMODB, FIRESTORE_API, ARANGO)
 
 
 class _Export(NamedTuple):
@@ -123,18 +145,31 @@ def _detect_list(values: Sequence[Any], member: str | None, notes: Notes) -> _Ex
             if _find_value(root, RESPONSE_LISTS[form.system]) == [] and root.keys() & {"_shards", "ScannedCount"}:
                 return _Export(form, RESPONSE_LISTS[form.system])
     for path, entries in lists.items():
-        if isinstance(entries, list) and entries and (form := _resembled_form(entries[0])) is not None:
-            options = f"--from {form.system}" + (f" --member {path}" if path != member else "")
-            notes.add_guess(f"read the file unchanged, although it resembles {form.name}: {options} converts it")
-            break
+        for entry in entries[:ENTRIES_CHECKED] if isinstance(entries, list) else ():
+            if resemblance := _describe_resemblance(entry, f" --member {path}" if path != member else ""):
+                notes.add_guess(f"read the file unchanged, although it resembles {resemblance}")
+                return None
+    return None
+
+
+def _describe_resemblance(entry: Any, member_option: str) -> str | None:
+    if (form := _resembled_form(entry)) is not None:
+        return f"{form.name}: --from {form.system}{member_option} converts it"
+    for name, fields in UNCONVERTED_ENVELOPES.items():
+        if isinstance(entry, dict) and fields <= entry.keys():
+            return f"{name}, which the import does not convert. To store only the data, extract it first"
     return None
 
 
 def _form_of(entries: Sequence[Any]) -> _Form | None:
     """Return the form that all entries have, unless ordinary documents could have it too."""
-    if not entries or (form := _resembled_form(entries[0])) is None:
+    first = next(filterfalse(is_firestore_status, entries), None)
+    if first is None:
+        # A query without results reports only when it ran.
+        is_empty_result = any(_TIMESTAMP.fullmatch(str(each.get("readTime"))) for each in entries)
+        return FIRESTORE_API if is_empty_result else None
+    if (form := _resembled_form(first)) is None:
         return None
-    first = entries[0]
     if form == BULK:
         return form if _is_bulk(entries) else None
     if form == HITS and not first.keys() & {"_index", "_type", "_score"}:
@@ -142,8 +177,15 @@ def _form_of(entries: Sequence[Any]) -> _Form | None:
     # {"size": {"S": "small"}} is too little evidence.
     if form == DYNAMODB and len(first) == 1 and not first.keys() & {"Item", "PutRequest"}:
         return None
+    # Without envelopes, a dump is also valid as it is, and its edges refer to the _id of its documents.
+    if form == ARANGO:
+        return None if "_key" in first else form
     # The preview may have truncated the last entry. If it is invalid, reading reports that.
-    return form if all(_is_convertible(form, each) for each in entries[:-1]) else None
+    return form if all(_is_convertible(form, each) or _is_skipped(form, each) for each in entries[:-1]) else None
+
+
+def _is_skipped(form: _Form, entry: Any) -> bool:
+    return form == FIRESTORE_API and is_firestore_status(entry)
 
 
 def _resembled_form(entry: Any) -> _Form | None:
@@ -151,6 +193,11 @@ def _resembled_form(entry: Any) -> _Form | None:
         return BULK
     if is_dynamodb_change(entry):
         return DYNAMODB
+    match entry:
+        case {"DeleteRequest": {"Key": dict()}}:
+            return DYNAMODB
+        case {"type": kind, "data": {"_key": _}} if kind == ARANGO_REMOVAL_TYPE:
+            return ARANGO
     return next((form for form in LIST_FORMS if _is_convertible(form, entry)), None)
 
 
@@ -225,13 +272,17 @@ def _locate_export(values: Sequence[Any], member: str | None, system: str) -> _E
     lists = _find_lists(root)
     if member is None and not _is_convertible(form, root):
         paths = [path for path, entries in lists.items() if entries and _is_convertible(form, entries[0])]
-        if paths := paths or list(lists.keys() & {RESPONSE_LISTS[system]}):
+        if paths := paths or list(lists.keys() & {RESPONSE_LISTS.get(system, "")}):
             member = _only_one([_Export(form, path) for path in paths], "lists").path
     entries = values if member is None else _find_value(root, member)
     first = entries[0] if isinstance(entries, list) and entries else None
     if form == HITS and parse_bulk_action(first) is not None:
         return _Export(BULK, member)
-    if form == FIRESTORE_API and not _is_convertible(form, first) and isinstance(root, dict):
+    if (
+        form == FIRESTORE_API
+        and isinstance(root, dict)
+        and not (_is_convertible(form, first) or _is_skipped(form, first))
+    ):
         return _locate_firestore_tree(root, member)
     return _Export(form, member)
 
@@ -287,6 +338,8 @@ def _read_export(text: io.BufferedReader, export: _Export, notes: Notes, *, repo
     sources: set[str] = set()
     for id, record in entries:
         entry = orjson.loads(record.text)
+        if _is_skipped(form, entry):
+            continue
         try:
             document = with_id(id, form.convert(entry))
         except ValueError as error:
@@ -296,13 +349,22 @@ def _read_export(text: io.BufferedReader, export: _Export, notes: Notes, *, repo
         if form == HITS:
             _track_source(entry.get("_index"), "indexes", sources, notes)
         elif form == FIRESTORE_API:
-            _track_source(entry.get("document", entry)["name"].rpartition("/")[0], "collections", sources, notes)
+            _track_source(unwrap_firestore_resource(entry)["name"].rpartition("/")[0], "collections", sources, notes)
         _report_changes(form, document, record.line, notes)
-        yield parse_record(orjson.dumps(document), record.line, notes)
+        yield parse_record(_encode(document, record.line, notes), record.line, notes)
     # Detection sees only the beginning of a large file, and so may miss further collections.
     others = [name for name in dict.fromkeys(siblings) if name not in ENVELOPE_FIELDS]
     if reports_siblings and others and form != HITS:
         notes.add_guess(f"read only {path}, and left out {', '.join(others)}: import each with --member")
+
+
+def _encode(document: Document, line: int, notes: Notes) -> bytes:
+    try:
+        return orjson.dumps(document)
+    except TypeError:
+        # The only values that are not JSON are the `Decimal`s of `convert_dynamodb_item`.
+        notes.add_substitution("a number with more than 34 digits cannot be stored, so it was read as a string", line)
+        return orjson.dumps(document, default=str)
 
 
 def _report_changes(form: _Form, document: Document, line: int, notes: Notes) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -32,7 +33,15 @@ RESOURCES = [
     for key, fields in KEYED.items()
 ]
 TREE = {key: fields | {"__collections__": {}} for key, fields in KEYED.items()}
+READ_TIME = {"readTime": "2026-03-04T05:06:07.5Z"}
+RESULTS = [{"document": each} | READ_TIME for each in RESOURCES]
+DUMPED = [{"_key": key, "_id": f"goods/{key}", "_rev": "_x1"} | fields for key, fields in KEYED.items()]
+ENVELOPES = [{"type": 2300, "data": each} for each in DUMPED]
 EXPORTS: dict[str, tuple[str, list[Any], list[Any]]] = {
+    "arangodump": ("arangodb", ENVELOPES, WITH_IDS),
+    "query with an offset": ("firestore", [[READ_TIME | {"skippedResults": 2}, *RESULTS]], WITH_IDS),
+    "query in a transaction": ("firestore", [[{"transaction": "AA=="}, *RESULTS, {"done": True}]], WITH_IDS),
+    "batchGet": ("firestore", [[{"missing": "x"} | READ_TIME, *({"found": each} for each in RESOURCES)]], WITH_IDS),
     "bulk": ("elasticsearch", BULK, WITH_IDS),
     "bulk without ids": ("elasticsearch", [{"create": {}}, PLAIN[0], {"index": {}}, PLAIN[1]], PLAIN),
     "hits": ("elasticsearch", HITS, WITH_IDS),
@@ -75,6 +84,10 @@ def test_export_yields_its_documents_with_a_note(tmp_path: Path, form: str) -> N
     [
         ([{"index": {"_id": 1}}, {"index": {"_id": 2}}], True),
         ([{"index": {}}, {"a": 1}, {"a": 2}], True),
+        (DUMPED, True),
+        ([PLAIN[0], ENVELOPES[0]], True),
+        ([{"model": "shop.good", "pk": 1, "fields": PLAIN[0]}], True),
+        ([{"done": True}, {"readTime": "5 min"}], False),
         ([{"index": {"name": "DAX"}}, {"a": 1}], False),
         ([{"_id": 1, "_source": {"site": "a"}}], True),
         ([{"_id": 1, "_index": 3, "_source": {"site": "a"}, "title": "ink"}], False),
@@ -209,3 +222,28 @@ def test_from_option_reaches_the_reader(tmp_path: Path, capfd: pytest.CaptureFix
     path = write_values(tmp_path, {"size": {"S": "small"}})
     assert main(["import", "shop", "goods", str(path), "--from", "dynamodb", "--dry-run"]) == 0
     assert json.loads(capfd.readouterr().out) == {"size": "small"}
+
+
+def test_firestore_query_without_results_yields_nothing(tmp_path: Path) -> None:
+    path = write_values(tmp_path, [READ_TIME])
+    assert read_documents(path) == read_documents(path, system="firestore") == []
+
+
+def test_arangodb_dump_without_envelopes_is_converted_on_request(tmp_path: Path) -> None:
+    assert read_documents(write_values(tmp_path, *DUMPED), system="arangodb") == WITH_IDS
+
+
+@pytest.mark.parametrize("position", [0, 1, 2])
+def test_removal_in_an_arangodb_dump_stops_the_import(tmp_path: Path, position: int) -> None:
+    removal = {"type": 2302, "data": {"_key": KEYS[0], "_rev": "_x2"}}
+    with pytest.raises(BadFile, match=f"line {position + 1} .* records a removal"):
+        read_documents(write_values(tmp_path, *ENVELOPES[:position], removal, *ENVELOPES[position:]))
+
+
+def test_dynamodb_number_that_no_decimal_holds_becomes_a_string_and_is_reported(tmp_path: Path) -> None:
+    digits = "7" * 38
+    path = write_values(tmp_path, {"Item": {"a": {"NS": [digits]}, "b": {"N": digits[:30] + "0" * 8}}})
+    (document,) = read_documents(path)
+    assert document["a"] == [digits]
+    assert Decimal(document["b"]["$numberDecimal"]) == int(digits[:30]) * 10**8
+    assert "more than 34 digits" in read_notes(path).describe_substitutions()[0]

@@ -20,6 +20,7 @@ const EXPORT_STARTS = {
   DynamoDB: /"(?:Items?|PutRequest)"\s*:[^]*:\s*\{\s*"[SNB]"\s*:\s*"/,
   Firestore: /"__collections__"\s*:|"name"\s*:\s*"projects\/[^"]*\/documents\//,
   Firebase: /\{\s*"-[-\w]{19}"\s*:\s*\{/,
+  ArangoDB: /"type"\s*:\s*230[012]\b[^]*"_key"\s*:/,
 };
 const EXPORT_START_CHARACTERS = 4_000;
 const CHUNK_LINES = 2_000;
