@@ -298,3 +298,5 @@ class Feature:
     """The catalog stores the address at which MongoDB's drivers reach each node."""
     ADMIN_KEYS: Final = 5
     """Every node accepts an idempotency key with a change of users, roles, tokens, backup schedules or members."""
+    DRAFT_ORDER: Final = 5
+    """The pending writes of a read can say where their documents are in the insertion order."""

@@ -493,7 +493,10 @@ class DocumentStore:
         return collections if caller is None else [i for i in collections if caller.rights.can_see(database, i.name)]
 
     async def has_read_ordered_collection(self, request: Request, database: str, name: str) -> bool:
-        """Return whether the collection that a request has just read keeps its insertion order."""
+        """Return whether the collection that a request has just read keeps its insertion order.
+
+        A missing collection counts too: a transaction may read it in the order that it will have after the commit.
+        """
         for group, index in request.indexes:
             # Fast path: a local replica that has reached the state of the read knows the collection.
             if group != CATALOG_GROUP and (replica := self._directory.group_replica(group)) is not None:
@@ -504,10 +507,10 @@ class DocumentStore:
         # Force a new read barrier: the read may have run on a replica that is ahead of the local one.
         step.barriers = None
         with suppress(NotFound):
-            return any(
+            return all(
                 keeps_insertion_order(each.options) for each in await self.list_collections(step, database, name)
             )
-        return False
+        return True
 
     async def collection_info(self, request: Request, database: str, name: str) -> CollectionInfo:
         return await self._dispatcher.dispatch(rpcs.COLLECTION, request, database, name)

@@ -37,7 +37,7 @@ class CollectionReader(Protocol):
     """Other collections of the same database, as one snapshot."""
 
     def documents(self, collection: str) -> Iterable[dict[str, JsonValue] | None]:
-        """Iterate over a collection in `_id` order. A missing collection is empty. A None item is a pause."""
+        """Iterate over a collection in its natural order. A missing collection is empty. A None item is a pause."""
         ...
 
     def get_finder(self, collection: str) -> Any:

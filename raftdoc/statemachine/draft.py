@@ -12,14 +12,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
+import msgpack
+
 from raftdoc.errors import InvalidRequest
 from raftdoc.ids import Index
 from raftdoc.limits import KIB
+from raftdoc.query.plans.insertion_order import UNCOMMITTED_NUMBER_MIN
 from raftdoc.statemachine.changes.retention import ChangeLog
 from raftdoc.statemachine.changes.rewind import WantedDocuments, rewind
 from raftdoc.statemachine.changes.since import build_read_to_validate, find_affected_queries
 from raftdoc.statemachine.collection import Collection
-from raftdoc.statemachine.commands.ops import decode
+from raftdoc.statemachine.commands.ops import Command, Op, command_from_array, decode
 from raftdoc.statemachine.database_slice import EMPTY_OPTIONS, DatabaseSlice
 from raftdoc.statemachine.effort import UNLIMITED_EFFORT, EffortExceeded
 from raftdoc.statemachine.outcome import Outcome
@@ -38,6 +41,25 @@ READ_BYTES_MIN: Final = 512
 """The minimum number of bytes charged for one record or query."""
 FIRST_DRAFT_COLLECTION_ID: Final = 1 << 31
 """The first id for collections that exist only in a draft. The primary shard assigns real ids from 1 upward."""
+ORDERED_OPTIONS: Final = b'{"insertion_order":true}'
+ORDER_PREFIX: Final = b"order:"
+
+
+class DraftOrder(NamedTuple):
+    """Where a transaction's documents are in the insertion order. Its pending writes carry this as their `answer`.
+
+    The writes do not show the order, because a read has only their net effect on the documents that it can match.
+    """
+
+    ordered: Sequence[str] = ()
+    """The collections that the commit creates with an insertion order, if they are missing."""
+    positions: Sequence[tuple[str, bytes, int]] = ()
+    """(collection, id key, position of the document's last insert in the transaction, from 1). With the position 0, a
+    document stays where it is stored, even if the writes delete and insert it.
+    """
+
+    def encode(self) -> bytes:
+        return b"".join([ORDER_PREFIX, msgpack.packb(self)])
 
 
 class DraftSlice(DatabaseSlice):
@@ -106,13 +128,8 @@ class Draft:
         # Advance the log index, so that the draft's writes are later than everything stored.
         staged = self._target.staged
         staged.index = Index(staged.index + 1)
-
-    def create_collections(self, names: Iterable[str]) -> None:
-        """Add missing collections to the draft. A shard cannot create them: only the primary shard may."""
-        target = self._target
-        missing = [name for name in names if target.collection(name) is None]
-        for id_, name in enumerate(missing, FIRST_DRAFT_COLLECTION_ID):
-            target.add_collection(name, id_, target.staged.time_ms, EMPTY_OPTIONS)
+        self.creates_collections = False
+        """Whether the missing collections of a transaction are added first. A shard's writes cannot create them."""
 
     def rewind(self, index: Index, wanted: WantedDocuments) -> None:
         """Rewind to the state after entry `index`. Call this before any write. See `changes.rewind`."""
@@ -160,10 +177,36 @@ class Draft:
         decoded = decode(command)
         progress = self._target.staged.progress
         progress.feature_level = max(progress.feature_level, decoded.level)
+        writes = command_from_array(decoded.inner) if decoded.op == Op.GUARDED else decoded
+        numbers = self._prepare_collections(writes) if writes.op == Op.TRANSACTION else []
         try:
-            return self._target.handlers[decoded.op](self._target, decoded)
+            outcome = self._target.handlers[decoded.op](self._target, decoded)
         except (CommandRejected, RetryableConflict) as refusal:
             return refusal.outcome
+        staged = self._target.staged
+        for name, id_key, number in numbers if outcome.is_ok else ():
+            collection = self._target.collection(name)
+            if collection and collection.order and staged.get(collection.prefix + id_key) is not None:
+                collection.order.move(staged, id_key, number)
+        return outcome
+
+    def _prepare_collections(self, writes: Command) -> list[tuple[str, bytes, int]]:
+        """Add missing collections. Return the (collection, id key, sequence number) to assign after the writes."""
+        target, staged, numbers = self._target, self._target.staged, []
+        has_order = writes.answer is not None and writes.answer.startswith(ORDER_PREFIX)
+        ordered, positions = msgpack.unpackb(writes.answer.removeprefix(ORDER_PREFIX)) if has_order else DraftOrder()
+        for id_, name in enumerate(writes.collections, FIRST_DRAFT_COLLECTION_ID):
+            if (self.creates_collections or name in ordered) and target.collection(name) is None:
+                target.add_collection(name, id_, staged.time_ms, ORDERED_OPTIONS if name in ordered else EMPTY_OPTIONS)
+            if has_order and (collection := target.collection(name)) and collection.order:
+                collection.order.last = UNCOMMITTED_NUMBER_MIN
+        for name, id_key, position in positions:
+            if (collection := target.collection(name)) and collection.order:
+                if position:
+                    numbers.append((name, id_key, UNCOMMITTED_NUMBER_MIN + position))
+                elif staged.get(collection.prefix + id_key) is not None:
+                    numbers.append((name, id_key, collection.order.sequence_number_of(staged, id_key)))
+        return numbers
 
     def has_changed(self, reads: Iterable[Sequence[Any]]) -> bool:
         """Return whether a logged change invalidates any read, each given as (collection, condition, entry)."""

@@ -125,7 +125,7 @@ class DatabaseReader:
         return [self._collections[name].info() for name in sorted(self._collections)]
 
     def documents(self, collection: str) -> Iterable[dict[str, JsonValue]]:
-        """Iterate over a collection in the order of ids. A collection that does not exist is empty.
+        """Iterate over a collection in its natural order. A collection that does not exist is empty.
 
         Raises:
             OnePartOnly: not all of its documents are in this group.
@@ -139,6 +139,10 @@ class DatabaseReader:
             self._service.span is not None or not distribution_of(found.options).is_whole
         ):
             raise OnePartOnly(f"the documents of {collection} are in several groups, and cannot be joined yet")
+        if found.order is not None:
+            inserts = OrderIndexReader(found.order, self._engine, self._snapshot).scan(None, reverse=False)
+            stored = (self._snapshot.get(found.prefix + id_key) for _, id_key in inserts)
+            return (orjson.loads(value[_BODY_OFFSET:]) for value in filter(None, stored))
         # Use a separate scan, because the caller reads another collection at the same time.
         return (
             orjson.loads(value[_BODY_OFFSET:])

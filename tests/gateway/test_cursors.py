@@ -198,6 +198,30 @@ async def test_buffered_stream_events_leave_half_of_the_budget_to_other_cursors(
     await open_cursor(cursors, [CursorBatch([], False)])
 
 
+async def test_later_batches_show_the_writes_of_the_transaction(client: Any, orders: Any) -> None:
+    await orders.insert_many([{"_id": id} for id in range(5)])
+    async with client.start_session() as session, await session.start_transaction():
+        cursor = orders.find(batch_size=2, session=session)
+        await cursor.to_list(2)
+        await orders.update_one({"_id": 3}, {"$set": {"n": 1}}, session=session)
+        await orders.delete_one({"_id": 4}, session=session)
+        await orders.insert_many([{"_id": -1}, {"_id": 5}], session=session)
+        assert await cursor.to_list() == [{"_id": 2}, {"_id": 3, "n": 1}, {"_id": 5}]
+
+
+async def test_commit_checks_a_document_that_a_delete_brings_within_the_limit(client: Any, orders: Any) -> None:
+    await orders.insert_many([{"_id": id} for id in range(5)])
+    async with client.start_session() as session:
+        await session.start_transaction()
+        cursor = orders.find(limit=3, batch_size=2, session=session)
+        await cursor.to_list(2)
+        await orders.delete_one({"_id": 2}, session=session)
+        assert await cursor.to_list() == [{"_id": 3}]
+        await orders.update_one({"_id": 3}, {"$set": {"n": 1}})
+        with pytest.raises(OperationFailure, match="WriteConflict"):
+            await session.commit_transaction()
+
+
 @pytest.mark.parametrize("size", [0, 1])
 async def test_a_cursor_counts_its_copy_of_the_writes_of_its_transaction(
     client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch, size: int

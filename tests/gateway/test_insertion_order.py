@@ -76,6 +76,52 @@ async def test_statements_of_a_bulk_with_a_condition_on_the_id_take_the_lowest_i
     assert await collect_ids(shop.jobs.find()) == ["z1", "k2", "y4"]
 
 
+async def test_distinct_under_a_collation_returns_the_spelling_of_the_oldest_document(shop: Any) -> None:
+    await shop.teas.insert_many([{"_id": 2, "name": "Assam"}, {"_id": 1, "name": "ASSAM"}])
+    assert await shop.teas.distinct("name", collation={"locale": "en", "strength": 2}) == ["Assam"]
+
+
+async def test_cursor_of_a_transaction_keeps_its_position_when_another_client_inserts(client: Any, shop: Any) -> None:
+    await shop.jobs.insert_one({"kind": "done"})
+    async with client.start_session() as session, await session.start_transaction():
+        await fill(shop.jobs, session=session)
+        cursor = shop.jobs.find({"kind": "job"}, batch_size=2, session=session)
+        assert [each["_id"] for each in await cursor.to_list(2)] == IDS[:2]
+        await shop.jobs.insert_one({"kind": "done"})
+        assert await collect_ids(cursor) == IDS[2:]
+
+
+async def test_cursor_ends_when_its_transaction_empties_a_new_collection(client: Any, shop: Any) -> None:
+    async with client.start_session() as session:
+        await session.start_transaction()
+        await fill(shop.jobs, session=session)
+        cursor = shop.jobs.find(batch_size=2, session=session)
+        await cursor.to_list(2)
+        await shop.jobs.delete_many({}, session=session)
+        assert await collect_ids(cursor) == []
+
+
+@pytest.mark.parametrize(("settings", "is_ordered"), [(GatewaySettings(), True), (ORDERED, False)])
+async def test_transaction_reads_a_collection_in_the_order_that_it_creates_it_with(
+    client: Any, shop: Any, is_ordered: bool
+) -> None:
+    async with client.start_session() as session:
+        await session.start_transaction()
+        await shop.command("create", "jobs", insertionOrder=is_ordered, session=session)
+        await fill(shop.jobs, session=session)
+        assert await collect_ids(shop.jobs.find(session=session)) == (IDS if is_ordered else sorted(IDS))
+
+
+async def test_first_match_in_a_new_collection_conflicts_with_an_older_document(client: Any, shop: Any) -> None:
+    async with client.start_session() as session:
+        await session.start_transaction()
+        await shop.jobs.insert_one({"_id": "a"}, session=session)
+        assert await shop.jobs.find_one({}, session=session) == {"_id": "a"}
+        await shop.jobs.insert_one({"_id": "z"})
+        with pytest.raises(OperationFailure, match="WriteConflict"):
+            await session.commit_transaction()
+
+
 async def test_large_writes_keep_the_order_of_the_remaining_documents(shop: Any) -> None:
     ids = Random(1).sample(range(10**6), 5000)
     await shop.c.insert_many([{"_id": id, "odd": id % 2} for id in ids], ordered=False)

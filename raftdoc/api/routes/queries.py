@@ -771,7 +771,8 @@ class QueryRoutes:
         if at is not None:
             UpgradeUnfinished.check(Feature.OPERATION_TIMES, self._database.level)
             request = replace(request, at=read_snapshot(at))
-        return request if pending is None else replace(request, pending=self._read_pending(pending))
+        level = self._database.level
+        return request if pending is None else replace(request, pending=self._read_pending(pending, level=level))
 
     def _parse_aggregation(self, database: str, collection: str, body: JsonObject) -> ParsedAggregation:
         body, limit, cursor = requests.split_paging_fields(body)

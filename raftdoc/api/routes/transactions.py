@@ -56,6 +56,7 @@ from raftdoc.query.spec_size import SHORT_QUERY_LIMITS, is_within_size_limits
 from raftdoc.routing.fast_path import map_result
 from raftdoc.statemachine.commands import expected_revision
 from raftdoc.statemachine.documents.update_steps import StepResult
+from raftdoc.statemachine.draft import DraftOrder
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.transactions import checks
 from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
@@ -263,7 +264,7 @@ def parse_writes(values: list[Any], pointer: str, *, identify: IdAssigner, bytes
     return writes
 
 
-def read_pending(value: Any, *, bytes_max: int) -> bytes:
+def read_pending(value: Any, *, bytes_max: int, level: int) -> bytes:
     """Parse a read's `pending` writes, which the read sees as if they had been applied.
 
     They are returned encoded as a transaction, which is never proposed.
@@ -274,7 +275,8 @@ def read_pending(value: Any, *, bytes_max: int) -> bytes:
     if not isinstance(value, list):
         raise InvalidRequest(f"pending must be an array of writes, not {format_for_message(value)}", pointer="/pending")
     writes = parse_writes(value, "/pending", identify=_require_document_id, bytes_max=bytes_max)
-    return encode_transaction([], writes, bytes_max=bytes_max)
+    order = DraftOrder().encode() if level >= Feature.DRAFT_ORDER else None
+    return encode_transaction([], writes, bytes_max=bytes_max, answer=order)
 
 
 def read_snapshot(value: Any) -> tuple[tuple[GroupId, Index], ...]:

@@ -319,8 +319,7 @@ class QueryRunner:
             RaftdocError: a write is rejected, with the same error as the transaction would get.
         """
         try:
-            if numbers is not None:
-                draft.create_collections(bulk_size(pending)[0])
+            draft.creates_collections = numbers is not None
             outcome = await self.apply_to_draft(draft, command)
             if not outcome.is_ok and not _is_failed_trial(pending, outcome):
                 raise _pending_writes_error(pending, outcome, numbers)

@@ -54,6 +54,7 @@ from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.reads.answers import FindResult, ReadSteps
 from raftdoc.query.reads.paging import PageBookmark, Pager, Paging, RemainingRows
 from raftdoc.query.reads.prepared import PreparedRead, needs_default_collation
+from raftdoc.query.sharded.joined import NATURAL_SORT_STAGE
 from raftdoc.query.sharded.rows import create_chunk_pager
 from raftdoc.query.sharded.share import (
     CollectionShards,
@@ -318,6 +319,8 @@ class ShardedQueries:
         collection = reading.resolve_collection_name(needed.collection)
 
         async def supply_for_stages(stages: list[JsonValue]) -> None:
+            if self._directory.cluster_version < Feature.COLLECTION_KINDS:
+                stages = [stage for stage in stages if stage != NATURAL_SORT_STAGE]
             others = build_join_request(stages, reading.shared.value)
             needed.take(await self._fetch_join_documents(request, reading, collection, others))
 

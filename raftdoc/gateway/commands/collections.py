@@ -31,7 +31,13 @@ from raftdoc.gateway.request.databases import is_ordered_by_default, write_creat
 from raftdoc.gateway.request.listed_indexes import visible_indexes
 from raftdoc.gateway.transactions.open_transactions import TransactionRegistry
 from raftdoc.levels import Feature
-from raftdoc.query.collections.options import SHARDING_OPTIONS, build_initial_options, check_options, collection_kind
+from raftdoc.query.collections.options import (
+    SHARDING_OPTIONS,
+    build_initial_options,
+    check_options,
+    collection_kind,
+    keeps_insertion_order,
+)
 from raftdoc.statemachine.commands import encode_collection_options
 from raftdoc.statemachine.outcome import CollectionInfo
 
@@ -80,6 +86,8 @@ class CollectionCommands:
             # no commit check would notice.
             self._transactions.defer_to_commit(transaction, self.create, command)
             if found is None:
+                initial = build_initial_options(_add_default_order(command, collection, options))
+                transaction.keeps_order[collection] = keeps_insertion_order(initial)
                 return {"ok": 1.0}
         if found is None and await create_collection(self._database, command, collection, options):
             await self._create_time_series_index(command, collection, options.get("time_series", {}))
@@ -204,13 +212,17 @@ async def create_collection(
 
     Return False if another client concurrently created the collection with different options.
     """
-    if is_ordered_by_default(command, collection) and collection_kind(options) in (None, "time_series"):
-        options = {"insertion_order": True} | options
+    options = _add_default_order(command, collection, options)
     return await write_creating_database(
         database,
         command,
         lambda: ensure_collection(database, command.build_step_request(), command.database, collection, options),
     )
+
+
+def _add_default_order(command: MongoCommand, collection: str, options: dict[str, object]) -> dict[str, object]:
+    is_default = is_ordered_by_default(command, collection) and collection_kind(options) in (None, "time_series")
+    return {"insertion_order": True} | options if is_default else options
 
 
 def _has_options(found: CollectionInfo, wanted: Mapping[str, Any], *, is_order_given: bool) -> bool:

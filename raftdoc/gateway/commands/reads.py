@@ -259,6 +259,8 @@ class ReadCommands:
         limit, size, first, is_single = find_size
         namespace = command.namespace(collection)
         search = TransactionQueryState(request, (first if is_single else limit) or None)
+        if (transaction := self._transactions.find(command)) is not None:
+            search.write_count = len(transaction.writes)
         run = partial(self._run_find, command.database, collection, search)
         if request.query.is_tailing:
             tail = TailableBatchSource(self._sources, run, request, limit, waits=command.get_flag("awaitData"))
@@ -302,7 +304,7 @@ class ReadCommands:
         asked = {name: body[name] for name in requests.AGGREGATE_FIELDS if name in body} | members
         return await self._run_pipeline_or_empty(command, source, asked)
 
-    def _run_find(
+    async def _run_find(
         self,
         database: str,
         collection: str,
@@ -310,8 +312,14 @@ class ReadCommands:
         command: MongoCommand,
         request: ReadRequest[FindQuery],
         paging: Paging | None,
-    ) -> Awaitable[FindResult | None]:
-        return self.run_query(command, database, collection, request, answers.make_find_work, paging, search)
+    ) -> FindResult | None:
+        if (transaction := self._transactions.get_for_running_command(command)) is not None:
+            pending = await self._pending.prepare_page(transaction, command, collection, search)
+            request = replace(request, pending=pending)
+        page = await self.run_query(command, database, collection, request, answers.make_find_work, paging, search)
+        # A collection that the transaction creates is missing if none of its documents matches. It was not dropped.
+        is_new = page is None and transaction is not None and collection in transaction.written
+        return _build_complete_result([]) if is_new else page
 
     def _find_by_id(self, command: MongoCommand, collection: str, id: DocumentId) -> CommandResult:
         """Fast path of `_find` for a filter on a single id.

@@ -20,13 +20,14 @@ from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.updates.results import FilterUpdateResult
 from raftdoc.database.writes.bulk_writes import BulkItem
-from raftdoc.document import id_key, with_id
+from raftdoc.document import encode_json, id_key, with_id
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import timestamp_from_ms
 from raftdoc.document.value import id_from_stored_value
 from raftdoc.errors import Compacted, Conflict, DuplicateKey, InvalidCursor, NotFound, RaftdocError, TooLarge
 from raftdoc.gateway.protocol.failures import snapshot_too_old_error
 from raftdoc.gateway.request.command import MongoCommand
+from raftdoc.gateway.request.databases import is_ordered_by_default
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.first_committer import check_unchanged
 from raftdoc.gateway.transactions.open_transactions import (
@@ -50,6 +51,7 @@ from raftdoc.gateway.transactions.write_conflicts import (
     make_driver_liveness_check,
 )
 from raftdoc.gateway.transactions.write_set import BufferedWrite, WriteSet
+from raftdoc.levels import Feature
 from raftdoc.limits import KIB, LIST_LIMIT_MAX, MIB
 from raftdoc.node.parser import InputParser
 from raftdoc.node.tenants import yield_to_others
@@ -199,6 +201,9 @@ class TransactionWriteBuffer:
             TooLarge: the documents exceed the limits of a transaction.
         """
         body = {**wanted.to_find_body(), "limit": LIST_LIMIT_MAX if wanted.multi else 1}
+        if b'"_id"' in encode_json(wanted.grant_conditions) and self._database.level >= Feature.INSERTION_ORDER:
+            # Send the grants separately, so that their condition on `_id` does not decide which document is first.
+            body |= {"filter": wanted.own_filter, "exact_filter": wanted.grant_conditions}
         read = await self._run_parser(partial(requests.parse_find, body), body)
         read = replace(read, pending=await self._pending.prepare_read(transaction, command, collection, body))
         found: list[bytes] = []
@@ -257,6 +262,7 @@ class TransactionWriteBuffer:
         written = transaction.written.get(collection)
         if written is None:
             written = transaction.written[collection] = WriteSet(collection)
+            transaction.keeps_order.setdefault(collection, is_ordered_by_default(command, collection))
         if len(writes) == 1 and self._can_skip_trial(transaction, command, collection, writes[0]):
             await self._take_intents(transaction, command, collection, writes, [])
             await self._check_first_writes(transaction, command, written, writes)

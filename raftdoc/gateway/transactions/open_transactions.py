@@ -129,6 +129,8 @@ class OpenTransaction:
     The commit runs them before the writes.
     """
     made_bytes: int = 0
+    keeps_order: dict[str, bool] = field(default_factory=dict)
+    """Whether each collection that the commit may create gets an insertion order."""
     is_claimed: bool = False
     """Whether the database has recorded that this node owns the transaction."""
     is_sealed: bool = False

@@ -27,7 +27,8 @@ from raftdoc.gateway.transactions.open_transactions import (
     translate_pending_write_errors,
     write_conflict_error,
 )
-from raftdoc.gateway.transactions.write_set import WriteSet
+from raftdoc.gateway.transactions.write_set import WriteSet, find_insert_positions
+from raftdoc.levels import Feature
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.portable import extract_portable_conditions
@@ -39,6 +40,7 @@ from raftdoc.read_sets.dependencies import ReadSetEntry, derive_read_set, uses_s
 from raftdoc.read_sets.equalities import required_keys
 from raftdoc.routing.fast_path import maybe_await
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.draft import DraftOrder
 
 T = TypeVar("T")
 
@@ -70,6 +72,8 @@ class TransactionQueryState:
     """The maximum number of documents that a find or a count uses."""
     reads: list[ReadSetEntry] | None = None
     """The query's read set, which is computed with its first page."""
+    write_count: int = 0
+    """The number of writes that the transaction had when `read` was prepared."""
 
 
 class TransactionReader:
@@ -200,7 +204,7 @@ class TransactionReader:
         if transaction.before_query is not None:
             await transaction.before_query(command, collection)
         if transaction.writes and uses_synonyms(body.get("pipeline")):
-            return await self.encode_writes(transaction.writes)
+            return await self.encode_writes(transaction.writes, transaction)
         writes: list[TransactionWrite] = []
         # If a collection is also joined, the join's entry comes last and wins, so all its documents are included.
         for name, filter in dict(derive_read_set(collection, body)).items() if transaction.written else ():
@@ -212,11 +216,28 @@ class TransactionReader:
         if len(writes) > len(transaction.writes) or _total_bytes(writes) > transaction.limits.byte_count:
             # These derived writes may exceed the limits of a command. The original writes are known to fit.
             writes = transaction.writes
-        return await self.encode_writes(writes) if writes else None
+        return await self.encode_writes(writes, transaction) if writes else None
 
-    async def encode_writes(self, writes: list[TransactionWrite]) -> bytes:
+    async def prepare_page(
+        self, transaction: OpenTransaction, command: MongoCommand, collection: str, search: TransactionQueryState
+    ) -> bytes | None:
+        """Return the `pending` field for the next page of a cursor, which includes the writes since its first page."""
+        # Without a `DraftOrder`, new writes would renumber the inserts, and the cursor would lose its position.
+        if len(transaction.writes) == search.write_count or self._database.level < Feature.DRAFT_ORDER:
+            return search.read.pending
+        # Safety: the limit may now end the query after the last document that the read set covers.
+        search.reads = search.limit = None
+        return await self.prepare_read(transaction, command, collection, search.read.body)
+
+    async def encode_writes(self, writes: list[TransactionWrite], transaction: OpenTransaction | None = None) -> bytes:
+        """Encode pending writes. With their `transaction`, a read sees the documents in their insertion order."""
+        # Take the write sets now, because the transaction drops them if it expires during the encoding.
+        written = {} if transaction is None or self._database.level < Feature.DRAFT_ORDER else transaction.written
+        ordered = [name for name in written if transaction and transaction.keeps_order[name]]
+
         def encode() -> bytes:
-            return encode_transaction([], writes, bytes_max=self._bytes_max)
+            order = DraftOrder(ordered, [*find_insert_positions(written, writes)]).encode() if written else None
+            return encode_transaction([], writes, bytes_max=self._bytes_max, answer=order)
 
         return await self._database.aside_if_large(0, encode, is_brief=_is_small_enough_for_loop(writes))
 

@@ -10,7 +10,7 @@ share is in `read_sets.equalities`.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -56,7 +56,9 @@ class BufferedDocument:
     text: bytes | None
     """The document after its last write."""
     position: int
-    """The number of documents that the transaction wrote before this one. Reads insert them in this order."""
+    """The position of its last insert, or else of its first write, among the writes to the collection, from 1."""
+    is_inserted: bool = False
+    """Whether the transaction has inserted the document, perhaps after deleting the stored one."""
     taken: tuple[bytes, ...] = ()
     """The unique values that the document gained through the transaction's writes and still has."""
 
@@ -83,6 +85,7 @@ class WriteSet:
         """The written documents, keyed by id key."""
         self.bytes_max = 0
         """The size of the largest version of a document."""
+        self._write_count = 0
         self._versions: list[tuple[bytes, bytes]] = []
         self._indexes: dict[str, _PathIndex] = {}
         self._takers: dict[bytes, bytes] = {}
@@ -93,10 +96,13 @@ class WriteSet:
     def add(self, writes: Sequence[BufferedWrite], moves: Sequence[UniqueValueDelta]) -> None:
         for write, move in zip(writes, moves, strict=True):
             key, (item, before, after) = write.key, write
+            self._write_count += 1
             document = self.documents.get(key)
             if document is None:
-                document = self.documents[key] = BufferedDocument(item.id, before, after, len(self.documents))
+                document = self.documents[key] = BufferedDocument(item.id, before, after, self._write_count)
                 self._add_version(key, before)
+            if before is None:
+                document.position, document.is_inserted = self._write_count, True
             document.text = after
             self._add_version(key, after)
             self._apply_unique_delta(key, document, move)
@@ -189,6 +195,16 @@ class WriteSet:
             self._givers.update({value: key for value in move.given_up if value not in document.taken})
             self._takers.update(dict.fromkeys(move.taken, key))
             document.taken = (*[value for value in document.taken if value not in move.given_up], *move.taken)
+
+
+def find_insert_positions(
+    written: Mapping[str, WriteSet], writes: Iterable[TransactionWrite]
+) -> Iterator[tuple[str, bytes, int]]:
+    """Yield the `DraftOrder.positions` for a read with these writes."""
+    for collection, item in writes:
+        kind, key = item.step[:2]
+        if (document := written[collection].documents[key]).is_inserted or kind == update_steps.StepKind.INSERT:
+            yield collection, key, document.position if document.is_inserted else 0
 
 
 def _build_bulk_item(id: DocumentId, key: bytes, *, is_stored: bool, text: bytes | None) -> BulkItem:

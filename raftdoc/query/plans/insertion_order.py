@@ -15,6 +15,7 @@ from typing import Final
 from raftdoc.errors import InvalidCursor
 from raftdoc.limits import SCAN_SLICE_BYTES
 from raftdoc.query.context import QueryBudget
+from raftdoc.query.filters.ast import FilterNode
 from raftdoc.query.filters.filter import BoundFilter
 from raftdoc.query.plans.bounds import conjunction_of
 from raftdoc.query.plans.counters import QueryCounters
@@ -33,6 +34,8 @@ TURN_DOCUMENTS: Final = 2000
 SORTED_DOCUMENTS_MAX: Final = 50_000
 """The maximum number of matches that are taken from an index. They are held in memory, and sorted without a pause."""
 SEQUENCE_NUMBER_BYTES: Final = 8
+UNCOMMITTED_NUMBER_MIN: Final = 1 << 62
+"""A transaction's reads number its own inserts from here, so that other clients' inserts do not renumber them."""
 NO_ID: Final = b"\0"
 
 
@@ -47,14 +50,18 @@ def follows_insertion_order(wanted: PlanRequirements, order: InsertionOrder | No
         return False
     if wanted.sort is not None:
         return wanted.sort.is_natural
-    if order.is_capped or wanted.hint is not None:
-        return True
-    return all(each.path != ID_PATH for each in conjunction_of(wanted.filter.unrestricted_root).conditions)
+    return order.is_capped or wanted.hint is not None or not has_id_condition(wanted.filter.unrestricted_root)
 
 
-def position_after_insert(number: int, id_key: bytes = NO_ID) -> CursorPosition:
+def has_id_condition(root: FilterNode) -> bool:
+    return any(each.path == ID_PATH for each in conjunction_of(root).conditions)
+
+
+def position_after_insert(number: int, id_key: bytes = NO_ID, *, is_reverse: bool = False) -> CursorPosition:
     """Return the position after the insert with this sequence number."""
-    return CursorPosition("s", 0, number.to_bytes(SEQUENCE_NUMBER_BYTES, "big"), id_key)
+    # The documents of a collection that is not committed yet can be in several shards, which merge ascending positions.
+    number = -number if is_reverse and number >= UNCOMMITTED_NUMBER_MIN else number
+    return CursorPosition("s", 0, number.to_bytes(SEQUENCE_NUMBER_BYTES, "big", signed=True), id_key)
 
 
 def sequence_number_at(position: CursorPosition) -> int:
@@ -65,7 +72,7 @@ def sequence_number_at(position: CursorPosition) -> int:
     """
     if len(position.first) != SEQUENCE_NUMBER_BYTES:
         raise InvalidCursor("the cursor belongs to a query with another order")
-    return int.from_bytes(position.first, "big")
+    return abs(int.from_bytes(position.first, "big", signed=True))
 
 
 def scan_in_insertion_order(
@@ -90,15 +97,15 @@ def scan_in_insertion_order(
             if is_complete:
                 left = [each for each in found if last is None or (each[0] < last if is_reverse else each[0] > last)]
                 uncounted = QueryCounters(budget=counters.budget)
-                yield from _fetch_rows(sorted(left, reverse=is_reverse), reader, None, uncounted)
+                yield from _fetch_rows(sorted(left, reverse=is_reverse), reader, None, uncounted, is_reverse)
                 return
             scanned = [*islice(inserts, TURN_DOCUMENTS)]
             if not scanned:
                 return
-            yield from _fetch_rows(scanned, reader, predicate, counters)
+            yield from _fetch_rows(scanned, reader, predicate, counters, is_reverse)
             last = scanned[-1][0]
     counters.begin_plan(plan)
-    yield from _fetch_rows(inserts, reader, predicate, counters)
+    yield from _fetch_rows(inserts, reader, predicate, counters, is_reverse)
 
 
 def _collect_sequence_numbers(
@@ -123,7 +130,11 @@ def _collect_sequence_numbers(
 
 
 def _fetch_rows(
-    inserts: Iterable[tuple[int, bytes]], reader: DocumentReader, predicate: BoundFilter | None, counters: QueryCounters
+    inserts: Iterable[tuple[int, bytes]],
+    reader: DocumentReader,
+    predicate: BoundFilter | None,
+    counters: QueryCounters,
+    is_reverse: bool,
 ) -> Rows:
     budget, row_count, byte_count = counters.budget, 0, 0
     for fetched in fetch_each(inserts, itemgetter(1), reader, budget):
@@ -138,7 +149,7 @@ def _fetch_rows(
             yield None
         is_match, document = (True, None) if predicate is None else predicate.match_stored(body)
         if is_match:
-            yield MatchedRow(position_after_insert(number, id_key), body, document)
+            yield MatchedRow(position_after_insert(number, id_key, is_reverse=is_reverse), body, document)
         row_count, byte_count = row_count + 1, byte_count + len(body)
         if budget.start_next_document() or row_count >= ROWS_PER_PAUSE or byte_count >= SCAN_SLICE_BYTES:
             row_count = byte_count = 0

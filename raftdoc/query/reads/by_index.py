@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from typing import Final
 
 from raftdoc.document.path import Path
 from raftdoc.query.context import EvaluationContext
-from raftdoc.query.filters.ast import In
+from raftdoc.query.filters.ast import FilterNode, In
 from raftdoc.query.filters.collated import apply_collation
 from raftdoc.query.filters.filter import MATCH_ALL, Filter
 from raftdoc.query.plans.conjuncts import legacy_conjuncts
 from raftdoc.query.plans.execute import Rows
+from raftdoc.query.plans.insertion_order import follows_insertion_order
 from raftdoc.query.plans.orders import ID_PATH, get_index_fields
 from raftdoc.query.plans.plan import Plan
+from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.plans.restrictions import FilterRestrictions
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.head import PipelineHead, PipelineHeadRun, split_pipeline_head
 from raftdoc.query.reads.search_inputs import needs_search_inputs, run_with_search_inputs
 from raftdoc.query.reads.selection import Selection
+from raftdoc.query.sort import NATURAL, parse_sort
 from raftdoc.query.stages.join_source import TABLE_BYTES_MAX
 from raftdoc.query.stages.stage import DocumentStream, JoinEquality, RunnablePipeline
 
@@ -26,6 +30,7 @@ SCAN_THRESHOLD_DIVISOR: Final = 16
 """A run counts as a scan if it examines at least 1/SCAN_THRESHOLD_DIVISOR of the collection."""
 
 _EMPTY_HEAD: Final = split_pipeline_head(())
+_NATURAL_HEAD: Final = replace(_EMPTY_HEAD, sort=parse_sort({NATURAL: 1}, ""))
 _UNRESTRICTED_SELECTION: Final = Selection(filter=MATCH_ALL)
 
 
@@ -70,6 +75,10 @@ class IndexedJoinFinder:
         equality = FilterRestrictions(legacy_conjuncts(Filter(In(path, (0,)))), is_hinted=False)
         return any(index.kind.plan_searches(index, equality) for index in computed)
 
+    def needs_id_sort(self, conditions: FilterNode) -> bool:
+        order = self._reader.insertion_order
+        return order is not None and not follows_insertion_order(PlanRequirements(Filter(conditions)), order)
+
     def run(
         self, pipeline: RunnablePipeline, context: EvaluationContext, equality: JoinEquality | None = None
     ) -> DocumentStream:
@@ -85,8 +94,9 @@ class IndexedJoinFinder:
         context: EvaluationContext,
         pipeline: RunnablePipeline | None = None,
         count_max: int | None = None,
+        is_natural: bool = False,
     ) -> DocumentStream:
-        return self._find_documents(_EMPTY_HEAD, equality, context)
+        return self._find_documents(_NATURAL_HEAD if is_natural else _EMPTY_HEAD, equality, context)
 
     def _find_documents(
         self, head: PipelineHead, equality: JoinEquality | None, context: EvaluationContext

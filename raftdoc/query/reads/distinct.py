@@ -4,8 +4,8 @@ If an index contains the path, the scan skips from one value to the next. Among 
 shortest representation is returned, so the remaining entries of a value are skipped only once its shortest form is
 found.
 
-Among strings that are equal under a collation, the one from the document with the lowest id is returned, regardless of
-the plan and the shards. So such a read must examine the documents.
+Among strings that are equal under a collation, the one from the first document is returned, regardless of the plan and
+the shards. So such a read must examine the documents.
 """
 
 from __future__ import annotations
@@ -34,11 +34,12 @@ from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.plans.entries import EntryScan
 from raftdoc.query.plans.execute import Rows
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
+from raftdoc.query.plans.insertion_order import follows_insertion_order, position_after_insert
 from raftdoc.query.plans.intervals import prefix_successor
 from raftdoc.query.plans.key_fields import clip_ranges, leading_field_keys
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.requirements import PlanRequirements
-from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reader import DocumentReader, InsertionOrder
 from raftdoc.query.reads.selection import PlanExecution, Selection, choose_plans, columnar_scan_for
 from raftdoc.query.values.collation import Collation, with_collation
 from raftdoc.query.values.extent import encode_result
@@ -96,17 +97,22 @@ def collect_distinct_values(
             values.add_all(batch)
             yield None
     else:
-        yield from _add_rows(values, PlanExecution(plans, query, reader, context, counters).rows(None), path)
+        order = reader.insertion_order
+        is_oldest_first = values.is_collated and follows_insertion_order(wanted._replace(is_ordered=True), order)
+        rows = PlanExecution(plans, query, reader, context, counters).rows(None)
+        yield from _add_rows(values, rows, path, order if is_oldest_first else None)
     return plans.chosen, counters
 
 
-def _add_rows(values: DistinctValues, rows: Rows, path: Path) -> Iterator[None]:
+def _add_rows(values: DistinctValues, rows: Rows, path: Path, order: InsertionOrder | None) -> Iterator[None]:
     names = {path[0]}
     for row in rows:
         if row is None:
             yield
         else:
-            values.add_all(elements_at(row.decode_document(names), path), row.position.id_key)
+            key = row.position.id_key
+            origin = key if order is None else position_after_insert(order.sequence_number_of(key)).first
+            values.add_all(elements_at(row.decode_document(names), path), origin)
 
 
 def _add_entries(
@@ -208,7 +214,7 @@ class DistinctValues:
         self._key_of = with_collation(collation, sort_key)
         self._values: dict[tuple[object, ...], JsonValue] = {}
         self._origins: dict[tuple[object, ...], bytes] = {}
-        """Under a collation: the id key of the document of each string."""
+        """Under a collation: the position of the document of each string."""
         self._byte_count = 0
 
     def _add(self, value: JsonValue, origin: bytes) -> None:
@@ -227,7 +233,7 @@ class DistinctValues:
             self._values[key], self._origins[key] = value, origin
 
     def add_all(self, values: Iterable[JsonValue], origin: bytes = b"") -> None:
-        """Add the values of one document. `origin` is its id key, which only a collation needs.
+        """Add the values of one document. `origin` is its id key or its sequence number, for a collation.
 
         Raises:
             QueryOverBudget: the values are larger than DISTINCT_BYTES_MAX.

@@ -19,6 +19,7 @@ from raftdoc.query.filters.ast import And, FilterNode
 from raftdoc.query.filters.filter import MATCH_ALL, Filter
 from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.plans.execute import Document, MatchedRow, Rows, RowSkipper
+from raftdoc.query.plans.insertion_order import follows_insertion_order
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import CursorPosition
 from raftdoc.query.plans.requirements import PlanRequirements
@@ -195,9 +196,8 @@ class PipelineHeadRun:
 
     def _find_group_ends(self) -> GroupEndsSpec | None:
         """Return the `GroupEndsSpec` of the next stage, or None. An index cannot provide them in insertion order."""
-        sort = self._head.sort
-        is_by_insertion = (sort is None or sort.is_natural) and self._reader.insertion_order is not None
-        return None if is_by_insertion else parse_group_ends(self._next, sort)
+        is_by_insertion = follows_insertion_order(self.wanted, self._reader.insertion_order)
+        return None if is_by_insertion else parse_group_ends(self._next, self._head.sort)
 
     def output(self) -> tuple[Rows, Pipeline]:
         """Return rows, and the stages that make the result of the whole pipeline from them."""

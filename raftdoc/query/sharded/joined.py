@@ -7,7 +7,7 @@ group: in batches, or per document with its variables substituted.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import Final
 
 import orjson
@@ -18,28 +18,37 @@ from raftdoc.errors import InvalidQuery
 from raftdoc.limits import INTEGER_MAX, KIB, MIB
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.scope import SpecParseState
-from raftdoc.query.filters.ast import VectorSearchMatch, find_vector_search_node
+from raftdoc.query.filters.ast import FilterNode, VectorSearchMatch, find_vector_search_node
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.ranked import SEARCH_STAGE, RankedSearch
 from raftdoc.query.filters.text import TEXT_METADATA
 from raftdoc.query.metadata import with_metadata
+from raftdoc.query.plans.insertion_order import has_id_condition
+from raftdoc.query.plans.orders import ID_PATH
 from raftdoc.query.reads.head import PipelineHead, split_pipeline_head
 from raftdoc.query.reads.search_inputs import get_leading_search, needs_search_inputs, run_with_search_inputs
 from raftdoc.query.sharded.rows import check_memory, merge_shard_rows, unpack_rows
 from raftdoc.query.sharded.share import JoinFetchRequest, ShardResponse, sum_stats
-from raftdoc.query.sort import SORT_BY_DISTANCE, SORT_FIELDS_MAX
+from raftdoc.query.sort import NATURAL, SORT_BY_DISTANCE, SORT_FIELDS_MAX
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS, is_within_size_limits
 from raftdoc.query.stages.bound_filters import bind_filter_variables
 from raftdoc.query.stages.facet import Facet
 from raftdoc.query.stages.geo_near import to_geo_near_spec
 from raftdoc.query.stages.graph_lookup import GraphLookup
 from raftdoc.query.stages.join_source import TABLE_BYTES_MAX
-from raftdoc.query.stages.join_table import filter_by_values
+from raftdoc.query.stages.join_table import filter_by_values, sort_by_id
 from raftdoc.query.stages.joins import Lookup, UnionWith
 from raftdoc.query.stages.plain import Match, Project
 from raftdoc.query.stages.rank_fusion import RankFusion
 from raftdoc.query.stages.rewrite import max_input_needed
-from raftdoc.query.stages.stage import DocumentStream, JoinEquality, RunnablePipeline, Stage, with_periodic_pauses
+from raftdoc.query.stages.stage import (
+    Document,
+    DocumentStream,
+    JoinEquality,
+    RunnablePipeline,
+    Stage,
+    with_periodic_pauses,
+)
 from raftdoc.query.values.extent import encode_result
 from raftdoc.query.values.regex import PATTERN_TAG
 
@@ -57,6 +66,7 @@ SMALL_COLLECTION_BYTES: Final = 4 * MIB
 DOCUMENT_BYTES_GUESS: Final = KIB
 
 _MATCH_ALL_STAGE: Final[JsonValue] = {"$match": {}}
+NATURAL_SORT_STAGE: Final[JsonValue] = {"$sort": {NATURAL: 1}}
 _COUNT_STAGE: Final[JsonValue] = {"$count": "n"}
 _SORT_LIMIT_PLACEHOLDER: Final[JsonValue] = [{} for _ in range(SORT_FIELDS_MAX + 4)]
 """A placeholder for size checks, as large as the stages that may follow the `$match` of a request."""
@@ -109,6 +119,9 @@ class _ShardedFinder:
     def lookup_cost(self, path: Path) -> int | None:
         return None if self._scan_count else COST_OF_REQUEST
 
+    def needs_id_sort(self, conditions: FilterNode) -> bool:
+        return has_id_condition(conditions)
+
     def run(
         self, pipeline: RunnablePipeline, context: EvaluationContext, equality: JoinEquality | None = None
     ) -> DocumentStream:
@@ -143,7 +156,16 @@ class _ShardedFinder:
                 stages.append({"$sort": {".".join(path): -1 if is_down else 1 for path, is_down in head.sort.fields}})
             stages.append({"$limit": min(head.skip + head.limit, INTEGER_MAX)})
         documents = self._count_joined_documents(self.documents(stages), context)
-        return pipeline.run(documents if equality is None else filter_by_values(documents, *equality), context)
+        return pipeline.run(self._select_in_order(documents, head, equality, context), context)
+
+    def _select_in_order(
+        self, documents: DocumentStream, head: PipelineHead, equality: JoinEquality | None, context: EvaluationContext
+    ) -> Iterable[Document | None]:
+        """Apply the equality. If the documents may come from the cached collection, order them as the shards would."""
+        documents = documents if equality is None else filter_by_values(documents, *equality)
+        is_by_id = (equality is not None and equality.path == ID_PATH) or has_id_condition(head.filter.root)
+        may_be_cached = self._whole is not None or self._request_count + 1 == REQUESTS_BEFORE_FULL_READ
+        return sort_by_id(documents, context) if is_by_id and may_be_cached else documents
 
     def _run_ranked_search(self, search: RankedSearch, head: PipelineHead) -> DocumentStream:
         """Yield the output of the `$match` that a `$search` or a `$searchMeta` expands to, or as much as is needed."""
@@ -208,12 +230,14 @@ class _ShardedFinder:
         context: EvaluationContext,
         pipeline: RunnablePipeline | None = None,
         count_max: int | None = None,
+        is_natural: bool = False,
     ) -> DocumentStream:
         first = None if pipeline is None else next(iter(pipeline.stages), None)
         # The equality comes first, because an expression may raise an error for a document that is not joined.
         stages, _ = _build_match_stage([*_equality_filters(equality), first.spec if isinstance(first, Match) else {}])
         limit: list[JsonValue] = [] if count_max is None else [{"$limit": count_max + 1}]
-        return self._count_joined_documents(self.documents([*stages, *limit]), context)
+        order = [NATURAL_SORT_STAGE] if is_natural else []
+        return self._count_joined_documents(self.documents([*order, *stages, *limit]), context)
 
     def documents(self, stages: list[JsonValue]) -> DocumentStream:
         """Yield the output of `stages` on the shards, or all documents if the whole collection is cached."""

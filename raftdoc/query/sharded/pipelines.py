@@ -53,7 +53,7 @@ from raftdoc.query.sharded.groups import (
 )
 from raftdoc.query.sharded.joined import ShardedJoinReader, joined_collections
 from raftdoc.query.sharded.portions import estimate_max_per_shard, rows_with_gap_marker
-from raftdoc.query.sharded.provenance import MergeKeyTracker
+from raftdoc.query.sharded.provenance import MergeKeyTracker, merge_key_of
 from raftdoc.query.sharded.rows import ShardRow, ShardRowPacker, check_memory, merge_shard_rows, unpack_rows
 from raftdoc.query.sharded.share import (
     CollectionShards,
@@ -321,7 +321,7 @@ def _produce_shard_rows(
     elif scan is not None and form == "sorted":
         rows = yield from scan.columns.select_rows(scan, (*between, *rest))
     passing = MergeKeyTracker()
-    documents = passing.documents(run.rows(SkippedRows()) if rows is None else rows)
+    documents = passing.documents(run.rows(SkippedRows()) if rows is None else rows, run.plan)
     yield from ROW_BUILDERS[form](rest, Pipeline(between).run(documents, context), passing, context)
 
 
@@ -342,8 +342,9 @@ def _try_rows_from_plan(
     do the turn.
     """
     turn = rest[0] if rest else None
-    if form in ("all", "first"):
-        return (None if row is None else [row.position.id_key, row.to_json()] for row in run.rows(SkippedRows()))
+    if form in ("all", "first") or (head.sort is not None and run.plan.insertions):
+        rows, plan = run.rows(SkippedRows()), run.plan
+        return (None if row is None else [merge_key_of(row, plan), row.to_json()] for row in rows)
     if head.sort is not None:
         return _add_sort_keys(run.rows(SkippedRows()), head.sort)
     if isinstance(turn, Count):

@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
-from raftdoc.query.plans.execute import Rows
+from raftdoc.query.plans.execute import MatchedRow, Rows
+from raftdoc.query.plans.plan import Plan
 from raftdoc.query.stages.stage import DocumentStream
+
+
+def merge_key_of(row: MatchedRow, plan: Plan) -> bytes:
+    """Return the key by which the rows of an unsorted read are merged with those of other shards."""
+    return row.position.first + row.position.id_key if plan.insertions else row.position.id_key
 
 
 class MergeKeyTracker:
@@ -16,13 +22,13 @@ class MergeKeyTracker:
 
     def __init__(self) -> None:
         self.merge_key = b""
-        """The id key of the last document yielded."""
+        """The merge key of the last document yielded."""
 
-    def documents(self, rows: Rows) -> DocumentStream:
+    def documents(self, rows: Rows, plan: Plan) -> DocumentStream:
         """Yield the documents, and None as pauses."""
         for row in rows:
             if row is None:
                 yield None
             else:
-                self.merge_key = row.position.id_key
+                self.merge_key = merge_key_of(row, plan)
                 yield row.decode_document()

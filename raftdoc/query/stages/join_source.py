@@ -25,11 +25,12 @@ from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.expression import Expression, evaluate, parse_expression
 from raftdoc.query.expressions.fields_read import find_fields_read, is_field_path
 from raftdoc.query.expressions.scope import SpecParseState, Value
-from raftdoc.query.filters.ast import ExprMatch
+from raftdoc.query.filters.ast import And, ExprMatch, In
 from raftdoc.query.filters.equalities import is_scalar
 from raftdoc.query.filters.fields import iter_conjuncts
+from raftdoc.query.filters.filter import MATCH_ALL
 from raftdoc.query.stages.join_notes import record_collection_access, record_join_read
-from raftdoc.query.stages.join_table import JoinHashTable, filter_by_values
+from raftdoc.query.stages.join_table import JoinHashTable, filter_by_values, sort_by_id
 from raftdoc.query.stages.stage import (
     DOCUMENTS_PER_PAUSE,
     Document,
@@ -227,6 +228,8 @@ class _EqualityJoin:
         """The size of the next batch, and the maximum batch size."""
         self._matches_max: int | None = None
         """If documents have more matches than this, it is cheaper to run the pipeline separately for each."""
+        self._sorts_by_id = False
+        """Whether the matches from a table are sorted, to be in the order in which a separate lookup finds them."""
 
     def join_documents(self, documents: Iterable[Document | None]) -> Iterator[JoinedDocument | None]:
         inputs = (None if document is None else self._build_input(document) for document in documents)
@@ -271,6 +274,10 @@ class _EqualityJoin:
         """Choose the join strategy. The other collection is not accessed before the first document."""
         join = self._join
         self._finder = None if join.own is not None else get_finder(join.collection, self._context)
+        if self._finder is not None:
+            conditions = [] if join.fields is None else [In(self._path, (None,))]
+            first = None if join.pipeline is None else join.pipeline.filter
+            self._sorts_by_id = self._finder.needs_id_sort(And((*conditions, (first or MATCH_ALL).root)))
         self._choose_strategy()
 
     def _choose_strategy(self) -> None:
@@ -353,8 +360,10 @@ class _EqualityJoin:
             yield
         values = {identity_key(value): value for each in islice(self._batch, count) for value in each.values or ()}
         count_max = None if self._matches_max is None else self._matches_max * count
+        # An `$in` expression is not a condition on `_id`, so looking up its values must not change the order.
+        is_natural = self._path == ("_id",) and self._join.correlation is not None and self._join.correlation.is_list
         found = self._finder.find_equal(
-            self._build_equality([*values.values()]), self._context, self._join.pipeline, count_max
+            self._build_equality([*values.values()]), self._context, self._join.pipeline, count_max, is_natural
         )
         table, meter = self._new_table(), StageMemoryMeter(self._join.pointer)
         meter.set_soft_limit(TABLE_BYTES_MAX)
@@ -367,6 +376,7 @@ class _EqualityJoin:
         pipeline = self._join.pipeline
         if table is not None and each.values is not None:
             found = table.find(each.values)
+            found = sort_by_id(found, self._context) if self._sorts_by_id else found
             return found if pipeline is None else pipeline.run(found, each.context)
         if self._finder is None:
             assert pipeline is not None, self._join.pointer

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
 from itertools import chain
+from typing import Final
 
 from raftdoc.document.path import MISSING, Path, values_at
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.scope import Value
+from raftdoc.query.sort import parse_sort
 from raftdoc.query.sorter import Sorter
+from raftdoc.query.stages.sort import SortStage
 from raftdoc.query.stages.stage import (
     DOCUMENTS_PER_PAUSE,
     Document,
@@ -18,6 +21,8 @@ from raftdoc.query.stages.stage import (
 )
 from raftdoc.query.values.collation import Collation, with_collation
 from raftdoc.query.values.order import identity_key
+
+_ID_SORT_STAGE: Final = SortStage(parse_sort({"_id": 1}, ""), "/pipeline")
 
 
 def foreign_keys(document: Document, path: Path, key_of: Callable[[Value], Hashable]) -> set[Hashable]:
@@ -32,6 +37,13 @@ def filter_by_values(
     key_of = with_collation(collation, identity_key)
     keys = set(map(key_of, values))
     return (document for document in documents if document is None or keys & foreign_keys(document, path, key_of))
+
+
+def sort_by_id(documents: Iterable[Document | None], context: EvaluationContext) -> Iterable[Document | None]:
+    """Return stored documents in `_id` order, with pauses."""
+    if type(documents) is list and len(documents) < 2:
+        return documents
+    return _ID_SORT_STAGE.run(documents, context)
 
 
 class JoinHashTable:

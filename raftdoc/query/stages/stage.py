@@ -13,6 +13,7 @@ from raftdoc.limits import PIPELINE_BYTES_MAX, PIPELINE_DEPTH_MAX
 from raftdoc.query.context import DOCUMENT_STEPS_MAX, EvaluationContext
 from raftdoc.query.expressions.expression import Expression, compile_in_scope, new_scope
 from raftdoc.query.expressions.scope import Frame, SpecParseState, Value
+from raftdoc.query.filters.ast import FilterNode
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.extent import encode_result, estimate_json_bytes
@@ -111,6 +112,10 @@ class JoinFinder(Protocol):
         """
         ...
 
+    def needs_id_sort(self, conditions: FilterNode) -> bool:
+        """Return whether a read with these conditions is in `_id` order, although the natural order may differ."""
+        ...
+
     def run(
         self, pipeline: RunnablePipeline, context: EvaluationContext, equality: JoinEquality | None = None
     ) -> DocumentStream:
@@ -123,9 +128,11 @@ class JoinFinder(Protocol):
         context: EvaluationContext,
         pipeline: RunnablePipeline | None = None,
         count_max: int | None = None,
+        is_natural: bool = False,
     ) -> DocumentStream:
-        """Return a superset of the documents that satisfy `equality`, in `_id` order.
+        """Return a superset of the documents that satisfy `equality`.
 
+        `is_natural` requests the collection's natural order, even if the equality is on `_id`.
         It may omit documents that the leading filter of `pipeline` rejects, and may stop after more than `count_max`.
         """
         ...
