@@ -292,6 +292,8 @@ class Feature:
 
     # Cluster version 5 (release 0.5.0)
 
+    KEY_OWNERS: Final = 5
+    """An idempotency key names its user, so that one user's keys cannot crowd out those of the others."""
     TOKEN_RESERVE: Final = 5
     """Above the cluster's limit of tokens, there is a reserve for the users that have few."""
     DRIVER_ADDRESSES: Final = 5

@@ -267,6 +267,8 @@ IDEMPOTENCY_ANSWER_BYTES_MAX: Final = 64 * KIB
 IDEMPOTENCY_ANSWERS_BYTES_MAX: Final = 512 * MIB
 """Maximum total size of the separately stored documents. Above it, the oldest are evicted early."""
 IDEMPOTENCY_KEY_AHEAD_MS_MAX: Final = 5 * 60 * 1000
+IDEMPOTENCY_KEY_AGE_MS_MIN: Final = 60_000
+"""A user's UUIDv7 is not evicted early until it is this old, which is several default timeouts."""
 
 # Change log -------------------------------------------------------------------------------------
 CHANGES_KEEP_MS: Final = 24 * 3600 * 1000

@@ -42,6 +42,8 @@ class Caller:
     """True if the token has fewer rights than its user. Such a token cannot create or delete other tokens."""
     quota: Quota | None = None
     """The quota of the user, which all its credentials share. None if it has none."""
+    owns_keys: bool = True
+    """Whether the caller's idempotency keys name its user. False if it was resolved below `Feature.KEY_OWNERS`."""
     trusted_until_ns: int = field(default=0, compare=False)
     """Until this time on the node's clock, the caller stays authenticated unless there is an access change."""
 

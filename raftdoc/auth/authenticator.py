@@ -299,14 +299,13 @@ class Authenticator:
     # Secrets ----------------------------------------------------------------------------------------
 
     def _authenticate_bearer(self, access: AccessState, secret: str) -> Caller:
-        now_ms = self._wall_ms()
         known = self._known.get(secret)
-        if known is not None and ((end_ms := known[0].identity.expires_ms) is None or now_ms < end_ms):
+        if known is not None and self._callers.is_current(known[0]):
             return known[0]
         identity = (
             self._identify_api_token(access, secret)
             if secret.startswith(API_TOKEN_PREFIX)
-            else self._identify_signed_token(secret, now_ms)
+            else self._identify_signed_token(secret, self._wall_ms())
         )
         if identity is None:
             raise LoginRequired(INVALID_TOKEN_MESSAGE)
@@ -350,7 +349,7 @@ class Authenticator:
 
     def _get_cached_password_caller(self, mark: bytes) -> Caller | None:
         known = self._known.get(mark)
-        return known[0] if known is not None and self._now_ns() < known[1] else None
+        return self._callers.refresh(known[0]) if known is not None and self._now_ns() < known[1] else None
 
     def get_scram_keys(self, name: str, address: str) -> PasswordKeys:
         """Return a user's keys for a SCRAM login (`access.scram`).

@@ -166,6 +166,11 @@ class Request:
         return "" if self.caller is None else self.caller.name
 
     @property
+    def key_owner(self) -> str:
+        """The `Idempotency.owner` for the request's keys. Empty without a caller, and below `Feature.KEY_OWNERS`."""
+        return self.caller.identity.user if self.caller is not None and self.caller.owns_keys else ""
+
+    @property
     def is_cancelled(self) -> bool:
         """Whether an administrator has cancelled the request. A client that disconnects does not count."""
         return self.cancellation is not None and self.cancellation.is_requested

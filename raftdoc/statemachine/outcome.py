@@ -32,6 +32,8 @@ class Idempotency(NamedTuple):
     """
     whole: MultiCommandRequest | None = None
     """Set on the first command of a multi-command request, from cluster version 2 on."""
+    owner: str = ""
+    """The user whose share the record counts toward: see `Request.key_owner`."""
 
 
 class Outcome(NamedTuple):

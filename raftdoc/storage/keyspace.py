@@ -21,6 +21,7 @@
     0x44  ANSWER_EXPIRY  ticket (8 B) | idempotency key          when that document expires
     0x45  DEDUP_SESSION  ticket (8 B) | idempotency key          like DEDUP_KEPT, for the keys of drivers' sessions
     0x46  ARCHIVE        layout (4 B) | key | 0xff | shard (4 B) a DEDUP or ANSWER pair of a retired shard
+    0x47  DEDUP_OWNER    user, UTF-8                             the size of its DEDUP_KEPT and DEDUP_SESSION records
 
 So each incarnation of a group is one contiguous range, each kind is one range within it, and documents are sorted by
 id. The id key is order-preserving and self-delimiting (`document.key`), and is opaque to this module. Incarnations
@@ -55,6 +56,7 @@ class KeyKind(IntEnum):
     ANSWER_EXPIRY = 0x44
     DEDUP_SESSION = 0x45
     ARCHIVE = 0x46
+    DEDUP_OWNER = 0x47
 
 
 _HEAD = Struct(">IIB")
@@ -184,6 +186,9 @@ class GroupKeys:
 
     def idempotency_key(self, key: str) -> bytes:
         return self._dedup + key.encode()
+
+    def key_owner_key(self, user: str) -> bytes:
+        return self.prefix(KeyKind.DEDUP_OWNER) + user.encode()
 
     def archive_prefix(self, layout: int) -> bytes:
         """Return the prefix of the archived idempotency records of a layout."""

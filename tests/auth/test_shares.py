@@ -29,6 +29,7 @@ from raftdoc.query.context import QueryBudget
 from raftdoc.query.reads.paging import RemainingRows
 from raftdoc.query.spool import Spool
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.idempotency.records import IdempotencyLimits
 from raftdoc.storage.spill import DiskSpillStore
 from raftdoc.telemetry.metrics import Registry
 from tests.api.wire import Wire
@@ -166,3 +167,17 @@ async def test_connections(locked: SendHttpRequest, world: InProcessCluster, pro
         stack.push_async_callback(server.close, drain_s=1)
         assert [await log_in("bob") for _ in range(LIMIT + 1)] == [True] * LIMIT + [False]
         assert await log_in("ada")
+
+
+@pytest.mark.parametrize("path", ["collections/orders/docs/{}", "files/{}"])
+async def test_idempotency_keys(locked: SendHttpRequest, world: InProcessCluster, path: str) -> None:
+    await locked("PUT", "/v1/users/bob", {"password": PASSWORD, "roles": ["write"]}, by="ada")
+    machine = world.node("n1").replicas[world.database("n1").record_of("shop").group].machine
+    machine._state.requests._bounds = IdempotencyLimits(0, kept_bytes=500)
+
+    async def write(user: str, number: int) -> int:
+        key = f"{user}{number}"
+        return (await locked("PUT", f"/v1/dbs/shop/{path.format(key)}", {}, by=user, Idempotency_Key=key)).status
+
+    assert [await write("bob", number) for number in range(12)][-1] == 507
+    assert await write("ada", 0) == 201

@@ -42,6 +42,7 @@ def one_key_of_each_kind(keys: GroupKeys) -> list[bytes]:
         keys.idempotency_key("a-key"),
         *(keys.ticketed_key(kind, 123, "a-key") for kind in TICKETED),
         keys.archive_prefix(0) + b"k",
+        keys.key_owner_key("ada"),
     ]
 
 

@@ -31,7 +31,7 @@ def attach_idempotency_key(call: Call, retention_ms: int) -> None:
     if key is not None:
         fingerprint = begin_fingerprint(call)
         fingerprint.update(call.body)
-        call.request.idempotency = Idempotency(key, fingerprint.digest(), retention_ms)
+        call.request.idempotency = Idempotency(key, fingerprint.digest(), retention_ms, owner=call.request.key_owner)
         call.request.is_key_fresh = is_key_fresh(call.fields)
 
 

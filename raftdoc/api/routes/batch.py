@@ -342,7 +342,9 @@ class BatchRoutes:
     def _start_line(self, request: Request, database: str, line: BatchLine, put: Callable[[bytes], None]) -> None:
         """Start the operation of a line. `put` is called with its result, immediately or later."""
         if line.key is not None:
-            request.idempotency = Idempotency(line.key, line.fingerprint, self._settings.idempotency_retention_ms)
+            request.idempotency = Idempotency(
+                line.key, line.fingerprint, self._settings.idempotency_retention_ms, owner=request.key_owner
+            )
         try:
             begun, finish = self._start_operation(request, database, line)
             if begun is None or isinstance(begun, StoredDocument):

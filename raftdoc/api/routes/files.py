@@ -280,7 +280,9 @@ class FileRoutes:
         def build_idempotency(sha256: bytes) -> Idempotency:
             fingerprint = begin_fingerprint(call)
             fingerprint.update(sha256)
-            call.request.idempotency = Idempotency(key, fingerprint.digest(), self._retention_ms)
+            call.request.idempotency = Idempotency(
+                key, fingerprint.digest(), self._retention_ms, owner=call.request.key_owner
+            )
             return call.request.idempotency
 
         return build_idempotency

@@ -334,6 +334,8 @@ async def receive_lines(
         digest, identify.other_fingerprint = (ordered, digest) if identify.is_ordered else (digest, ordered)
     key = idempotency_key(call.fields)
     if key is not None:
-        call.request.idempotency = Idempotency(key, digest, settings.idempotency_retention_ms)
+        call.request.idempotency = Idempotency(
+            key, digest, settings.idempotency_retention_ms, owner=call.request.key_owner
+        )
         call.request.is_key_fresh = is_key_fresh(call.fields)
     return items

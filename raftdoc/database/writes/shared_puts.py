@@ -93,7 +93,7 @@ class PutCoalescer:
         Raises:
             RaftdocError: it is unknown which puts were applied.
         """
-        key = Idempotency(share.key, NO_FINGERPRINT, retention_ms)
+        key = Idempotency(share.key, NO_FINGERPRINT, retention_ms, owner=request.key_owner)
         request = replace(request, idempotency=key, shard=share.shard)
         puts = [(put.key, put.fingerprint, id_key(put.id), put.document) for put in share.puts]
         command = commands.put_many(share.collection, puts, key)

@@ -229,7 +229,9 @@ class CommitCommands:
             KeyReused: the transaction already has another owner.
         """
         fingerprint = Fingerprint([owner.encode()], request.caller)
-        request.idempotency = Idempotency(f"{key}:node", fingerprint.digest(), CLAIM_RETENTION_MS)
+        request.idempotency = Idempotency(
+            f"{key}:node", fingerprint.digest(), CLAIM_RETENTION_MS, owner=request.key_owner
+        )
         await self._send_commit(request, database)
 
     async def commit(self, command: MongoCommand) -> Body:
@@ -509,4 +511,4 @@ def _parse_recovery_token(token: object) -> tuple[str, int | None]:
 
 
 def _build_idempotency(key: str, what: bytes, request: Request) -> Idempotency:
-    return Idempotency(key, Fingerprint([what], request.caller).digest(), RETENTION_MS)
+    return Idempotency(key, Fingerprint([what], request.caller).digest(), RETENTION_MS, owner=request.key_owner)

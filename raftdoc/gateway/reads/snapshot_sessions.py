@@ -99,7 +99,10 @@ class SnapshotSessions:
         """Store a snapshot on the primary shard, keyed by its time. Return False if another one has that time."""
         answer, request = orjson.dumps(snapshot.indexes), self._database.build_internal_request(command.request)
         request.idempotency = Idempotency(
-            _snapshot_key(snapshot.time), blake2b(answer, digest_size=16).digest(), SNAPSHOT_RETENTION_MS
+            _snapshot_key(snapshot.time),
+            blake2b(answer, digest_size=16).digest(),
+            SNAPSHOT_RETENTION_MS,
+            owner=command.request.key_owner,
         )
         with suppress(KeyReused):
             await self._database.commit_transaction(request, database, [], [], bytes_max=0, answer=answer)

@@ -104,7 +104,7 @@ def build_keyed_request(command: MongoCommand, content: object, position: int = 
             (text,) if len(text) <= SINGLE_DECODE_BYTES_MAX else split_between_longs(text, SINGLE_DECODE_BYTES_MAX)
         ):
             fingerprint.update(with_plain_longs(piece))
-        request.idempotency = Idempotency(key, fingerprint.digest(), RETENTION_MS)
+        request.idempotency = Idempotency(key, fingerprint.digest(), RETENTION_MS, owner=request.key_owner)
         request.is_key_fresh = True
     return request
 

@@ -99,7 +99,10 @@ def encode_call(
     caller = request.caller
     sender = None if caller is None else (caller.identity, caller.number)
     pin = None if request.snapshot is None else request.snapshot.pin
-    terms = request.consistency, request.max_staleness_ms, request.min_index, request.idempotency, sender, pin
+    key = request.idempotency
+    # Nodes below Feature.KEY_OWNERS accept no field for the owner.
+    fields = key if key is None or key.owner else key[:4]
+    terms = request.consistency, request.max_staleness_ms, request.min_index, fields, sender, pin
     # Nodes at cluster version 2 accept no additional terms, and no request has any at that version.
     asks = request.joined_reads is not None, not request.validates, request.written is not None, request.at
     later = (*asks, is_divided, parent) if parent else (*asks, True) if is_divided else asks if any(asks) else ()

@@ -1,7 +1,8 @@
 """The eviction queues for idempotency records. They are stored in the engine, oldest first.
 
     key      ticket, idempotency key: see `GroupKeys.ticketed_key`
-    value    log time from which the record may be evicted (8 B); from version 2 on also the record's size (4 B)
+    value    log time from which the record may be evicted (8 B); from version 2 on also the record's size (4 B);
+             from version 5 on also its owner, if any (UTF-8)
 
 Tickets increase, so new positions sort last. Only the first few positions are prefetched into memory.
 """
@@ -30,12 +31,13 @@ class QueuePosition(NamedTuple):
     expires_ms: int
     byte_count: int | None = None
     """The size charged for the record, or None if it was written in cluster version 1, which did not count sizes."""
+    owner: str = ""
 
     @property
     def value(self) -> bytes:
         if self.byte_count is None:
             return _EXPIRES.pack(self.expires_ms)
-        return _EXPIRES_AND_SIZE.pack(self.expires_ms, self.byte_count)
+        return _EXPIRES_AND_SIZE.pack(self.expires_ms, self.byte_count) + self.owner.encode()
 
 
 class QueueSlice:
@@ -58,8 +60,10 @@ class EvictionQueue:
         self._oldest: deque[QueuePosition] = deque()
         self._read_start, self._read_stop = keys.kind_range(kind)
 
-    def build_position(self, ticket: int, key: str, expires_ms: int, byte_count: int | None) -> QueuePosition:
-        return QueuePosition(self._keys.ticketed_key(self._kind, ticket, key), expires_ms, byte_count)
+    def build_position(
+        self, ticket: int, key: str, expires_ms: int, byte_count: int | None, owner: str = ""
+    ) -> QueuePosition:
+        return QueuePosition(self._keys.ticketed_key(self._kind, ticket, key), expires_ms, byte_count, owner)
 
     def oldest(self, slice_: QueueSlice) -> QueuePosition:
         """Return the oldest position that the slice has not dequeued. The queue must not be empty."""
@@ -90,4 +94,7 @@ class EvictionQueue:
             if len(value) == _EXPIRES.size:
                 self._oldest.append(QueuePosition(key, *_EXPIRES.unpack(value)))
             else:
-                self._oldest.append(QueuePosition(key, *_EXPIRES_AND_SIZE.unpack(value)))
+                expires_ms, byte_count = _EXPIRES_AND_SIZE.unpack_from(value)
+                self._oldest.append(
+                    QueuePosition(key, expires_ms, byte_count, value[_EXPIRES_AND_SIZE.size :].decode())
+                )

@@ -25,6 +25,11 @@ twice. When space is needed, the record instead moves to another queue (DEDUP_KE
 until it expires. When those queues are full, new custom keys are rejected. Keys derived from another key are exempt, so
 that requests in progress can finish.
 
+In a cluster with users, a record has an *owner*, and one owner cannot crowd out the others. The size of each owner's
+records in those two queues is counted (DEDUP_OWNER), and there is a reserve for the owners that have little. An owner's
+UUIDv7 stays for at least IDEMPOTENCY_KEY_AGE_MS_MIN after its timestamp, or a flood could move the horizon to the
+present.
+
 A caller may reuse a custom key for another request after the key has expired. If a request has several commands, the
 record of the first command expires first. The remaining records are not replayed to the new request, which overwrites
 them with its own.
@@ -56,10 +61,12 @@ from raftdoc.limits import (
     ENTRY_COMMANDS_MAX,
     IDEMPOTENCY_ANSWERS_BYTES_MAX,
     IDEMPOTENCY_KEPT_BYTES_MAX,
+    IDEMPOTENCY_KEY_AGE_MS_MIN,
     IDEMPOTENCY_KEY_AHEAD_MS_MAX,
     IDEMPOTENCY_RECENT_BYTES_MAX,
     IDEMPOTENCY_RECORDS_MAX,
 )
+from raftdoc.primitives.shared_budget import is_within_share
 from raftdoc.statemachine.documents.results import compact_data, expand_data
 from raftdoc.statemachine.idempotency.queues import EvictionQueue, QueuePosition, QueueSlice
 from raftdoc.statemachine.outcome import OK, IdempotencyRecord, MultiCommandRequest, Outcome
@@ -78,6 +85,11 @@ digest, but more than one entry can add.
 """
 INLINE_BYTES_MAX: Final = 60 * 1024
 """The maximum size of a document stored inside a record. Larger documents are stored separately."""
+SMALL_OWNER_DIVISOR: Final = 64
+"""An owner with less than `IdempotencyLimits.kept_bytes` divided by this is admitted even if the reserve is used up.
+
+Records are counted only when they leave the main queue, so a burst of another owner can overshoot its share.
+"""
 SHARED_PREFIX_LENGTH: Final = 34
 """The length of the prefix that the keys of a shared record have in common."""
 SHARED_KEY_BYTES: Final = IDEMPOTENCY_RECENT_BYTES_MAX // IDEMPOTENCY_RECORDS_MAX
@@ -177,7 +189,7 @@ class IdempotencyRecords:
         command: _C,
     ) -> Outcome:
         """Return the stored outcome for the request's key. If the key is new, run the handler and store its outcome."""
-        key, fingerprint, retention_ms, *whole = request
+        key, fingerprint, retention_ms, *more = request
         record_key = self._keys.idempotency_key(key)
         stored = staged.get(record_key)
         if stored is not None:
@@ -188,7 +200,8 @@ class IdempotencyRecords:
                 return _replay(self._keys, staged.get, known, fingerprint, staged.time_ms)
         elif (shared := _find_in_shared_record(self._keys, staged.get, key)) is not None:
             return _replay(self._keys, staged.get, shared, fingerprint, staged.time_ms)
-        refusal = self._reject_new_key(key, staged)
+        owner = more[1] if len(more) > 1 and staged.progress.feature_level >= Feature.KEY_OWNERS else ""
+        refusal = self._reject_new_key(key, owner, staged)
         if refusal is not None:
             return refusal
         try:
@@ -197,9 +210,9 @@ class IdempotencyRecords:
             outcome = refused.outcome
         expires_ms = staged.time_ms + retention_ms
         record = IdempotencyRecord(
-            key, fingerprint, outcome, expires_ms, MultiCommandRequest(*whole[0]) if whole else None
+            key, fingerprint, outcome, expires_ms, MultiCommandRequest(*more[0]) if more and more[0] else None
         )
-        self._store_record(staged, record, record_key, replaces=stored is not None)
+        self._store_record(staged, record, record_key, owner, replaces=stored is not None)
         return outcome
 
     def evict(self, staged: StagedWrites) -> None:
@@ -249,9 +262,10 @@ class IdempotencyRecords:
             if key_time_ms is None and not is_expired and progress.feature_level >= Feature.RETAINED_KEYS:
                 self._move_to_retained(staged, oldest, key)
                 continue
-            if (key_time_ms or 0) > staged.time_ms:
-                # Evicting this key would move the horizon ahead of log time, and every caller's new keys would then be
-                # rejected as too old.
+            age_ms_min = IDEMPOTENCY_KEY_AGE_MS_MIN if oldest.owner and not is_expired else 0
+            if (key_time_ms or 0) > staged.time_ms - age_ms_min:
+                # Evicting this key would move the horizon near or ahead of log time, and every caller's new keys would
+                # then be rejected as too old.
                 return
             self._evict_record(staged, oldest)
             progress.request_bytes -= oldest.byte_count or 0
@@ -266,7 +280,7 @@ class IdempotencyRecords:
             if oldest.expires_ms > staged.time_ms:
                 return count
             self._evict_record(staged, oldest)
-            progress.kept_bytes -= oldest.byte_count or 0
+            _count_retained(staged, oldest.owner, -(oldest.byte_count or 0))
             progress.kept_count -= 1
             _dequeue(staged, slice_, oldest)
         return count_max
@@ -291,12 +305,14 @@ class IdempotencyRecords:
             progress.request_bytes > bounds.recent_bytes
         )
 
-    def _reject_new_key(self, key: str, staged: StagedWrites) -> Outcome | None:
+    def _reject_new_key(self, key: str, owner: str, staged: StagedWrites) -> Outcome | None:
         """Return an error if a new key is too old or too new, or if there is no space. The error is not recorded."""
         time_ms = uuid7_time_ms(key)
         if time_ms is None:
             is_full = staged.progress.kept_bytes >= self._bounds.kept_bytes and DERIVED_KEY_SEPARATOR not in key
-            return Outcome("keys_full", time_ms=staged.time_ms) if is_full else None
+            if is_full and not self._may_use_reserve(staged, owner):
+                return Outcome("keys_full", time_ms=staged.time_ms)
+            return None
         if time_ms <= staged.progress.request_horizon_ms and (
             staged.progress.feature_level < Feature.RETAINED_KEYS or not _is_next_chunk_key(self._keys, staged.get, key)
         ):
@@ -305,8 +321,15 @@ class IdempotencyRecords:
             return Outcome("key_ahead", time_ms=staged.time_ms)
         return None
 
+    def _may_use_reserve(self, staged: StagedWrites, owner: str) -> bool:
+        if not owner:
+            return False
+        held, limit = int.from_bytes(staged.get(self._keys.key_owner_key(owner)) or b""), self._bounds.kept_bytes
+        is_small = held < limit // SMALL_OWNER_DIVISOR
+        return is_small or is_within_share(held=held, used=staged.progress.kept_bytes + 1, limit=limit)
+
     def _store_record(
-        self, staged: StagedWrites, record: IdempotencyRecord, record_key: bytes, *, replaces: bool
+        self, staged: StagedWrites, record: IdempotencyRecord, record_key: bytes, owner: str, *, replaces: bool
     ) -> None:
         progress, ticket = staged.progress, _allocate_ticket(staged)
         is_counted = progress.feature_level >= Feature.RETAINED_KEYS
@@ -325,7 +348,7 @@ class IdempotencyRecords:
         byte_count = len(record_key) + len(value) if is_counted else None
         if record.key.endswith(SHARED_KEY_SUFFIX) and record.outcome.is_ok:
             byte_count = max(byte_count or 0, SHARED_KEY_BYTES * len(record.outcome.data))
-        self._enqueue_record(staged, ticket, record.key, record.expires_ms, byte_count)
+        self._enqueue_record(staged, ticket, record.key, record.expires_ms, byte_count, owner)
         progress.request_count += 1
 
     def _store_large_document(
@@ -350,9 +373,9 @@ class IdempotencyRecords:
         ticket, _ = parse_ticketed_key(oldest.key)
         is_of_session = key.startswith(SESSION_PREFIX)
         queue, slice_ = (self._sessions, staged.sessions) if is_of_session else (self._kept, staged.kept)
-        _enqueue(staged, slice_, queue.build_position(ticket, key, oldest.expires_ms, byte_count))
+        _enqueue(staged, slice_, queue.build_position(ticket, key, oldest.expires_ms, byte_count, oldest.owner))
         progress.session_count += is_of_session
-        progress.kept_bytes += byte_count
+        _count_retained(staged, oldest.owner, byte_count)
         progress.kept_count += 1
 
     def _evict_record(self, staged: StagedWrites, position: QueuePosition) -> None:
@@ -363,16 +386,17 @@ class IdempotencyRecords:
             value = _get_existing(staged, record_key)
             expires_ms = _decode(key, value).expires_ms
             if expires_ms > position.expires_ms:
-                self._enqueue_record(staged, _allocate_ticket(staged), key, expires_ms, len(record_key) + len(value))
+                byte_count = len(record_key) + len(value)
+                self._enqueue_record(staged, _allocate_ticket(staged), key, expires_ms, byte_count, position.owner)
                 return
         _remove(staged, record_key)
         staged.progress.request_count -= 1
 
     def _enqueue_record(
-        self, staged: StagedWrites, ticket: int, key: str, expires_ms: int, byte_count: int | None
+        self, staged: StagedWrites, ticket: int, key: str, expires_ms: int, byte_count: int | None, owner: str
     ) -> None:
         """Append a record to the main eviction queue."""
-        _enqueue(staged, staged.recent, self._recent.build_position(ticket, key, expires_ms, byte_count))
+        _enqueue(staged, staged.recent, self._recent.build_position(ticket, key, expires_ms, byte_count, owner))
         staged.progress.request_bytes += byte_count or 0
 
 
@@ -474,6 +498,17 @@ def _replay(keys: GroupKeys, get: ValueGetter, record: IdempotencyRecord, finger
         return outcome
     document = get(keys.ticketed_key(KeyKind.ANSWER, record.answer_ticket, record.key))
     return outcome._replace(data={**outcome.data, "document": document, "is_forgotten": document is None})
+
+
+def _count_retained(staged: StagedWrites, owner: str, change_bytes: int) -> None:
+    """Adjust the size of the retained custom keys, in total and for their owner."""
+    staged.progress.kept_bytes += change_bytes
+    if owner:
+        key = staged.keys.key_owner_key(owner)
+        if before := staged.get(key) or b"":
+            _remove(staged, key)
+        if held := int.from_bytes(before) + change_bytes:
+            _put(staged, key, held.to_bytes(8))
 
 
 def _allocate_ticket(staged: StagedWrites) -> int:

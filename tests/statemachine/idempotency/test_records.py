@@ -407,6 +407,41 @@ def test_new_custom_key_is_rejected_at_capacity_and_accepted_after_others_expire
     assert runner.run_one(_put(f"k{len(done)}"), time_ms=HOUR_MS + 1_000).code == "ok"
 
 
+def _put_as(owner: str, key: str) -> bytes:
+    return commands.put("c", "a", document("a", 1), idempotency=Idempotency(key, b"f" * 16, HOUR_MS, owner=owner))
+
+
+@pytest.mark.parametrize("prefix", ["", SESSION_PREFIX])
+def test_users_who_fill_the_key_capacity_leave_some_for_the_next_user(prefix: str) -> None:
+    bounds, counts = IdempotencyLimits(2, kept_bytes=10_000), []
+    runner = _restart_runner(_runner(), bounds)
+    for user in ("bob", "eve", "ada", ""):
+        codes = [runner.run_one(_put_as(user, f"{prefix}{user}{number}")).code for number in range(200)]
+        counts.append(codes.index("keys_full"))
+        runner = _restart_runner(runner, bounds)
+    assert counts[0] > 4 * counts[1] > 4 * counts[2] > counts[3] == 0
+    assert runner.run_one(_put_as("bob", f"{prefix}bob0")).replayed
+    assert runner.machine.digest() == recompute_digest(runner.engine, KEYS)
+    runner.run(time_ms=2 * HOUR_MS)
+    assert not list(runner.engine.scan(*KEYS.kind_range(KeyKind.DEDUP_OWNER)))
+
+
+def test_a_burst_that_overshoots_the_key_capacity_does_not_reject_other_users() -> None:
+    runner = _runner(requests_max=100, kept_bytes=1_000)
+    for key in [f"k{number}" for number in range(100)] + [uuid7(1, number) for number in range(101)]:
+        assert runner.run_one(_put_as("bob", key)).is_ok
+    assert [runner.run_one(_put_as(user, "new")).code for user in ("bob", "ada")] == ["keys_full", "ok"]
+
+
+def test_a_flood_of_postdated_keys_does_not_expire_the_new_keys_of_other_users() -> None:
+    runner = _runner(requests_max=2)
+    for now_ms in range(NOW_MS, NOW_MS + 600_000, 10_000):
+        for number in range(5):
+            runner.run_one(_put_as("bob", uuid7(now_ms + 100_000, number)), time_ms=now_ms)
+        assert runner.run_one(_put_as("ada", uuid7(now_ms - 5, 9)), time_ms=now_ms).code == "ok"
+    assert _record_count(runner)[0] <= 6 * 17
+
+
 def test_long_lived_key_does_not_block_eviction_of_expired_session_keys() -> None:
     bounds = IdempotencyLimits(2, kept_bytes=1_500)
     runner = _restart_runner(_runner(), bounds)
