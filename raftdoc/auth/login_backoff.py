@@ -88,8 +88,11 @@ class LoginBackoff:
 
     def record_success(self, source: LoginSource) -> None:
         """Take back the guess that `admit_password` has counted for this password, if any."""
+        if not source.mark or source not in self._failures:
+            return
+        del self._failures[source]
         guesses = source._replace(mark=b"")
-        if source.mark and self._failures.pop(source, None) and (known := self._failures.get(guesses)):
+        if (known := self._failures.get(guesses)) is not None:
             self._failures[guesses] = known._replace(times=known.times - 1, next_ns=0)
 
     def _put(self, source: LoginSource, record: _FailureRecord) -> None:
