@@ -302,3 +302,5 @@ class Feature:
     """Every node accepts an idempotency key with a change of users, roles, tokens, backup schedules or members."""
     DRAFT_ORDER: Final = 5
     """The pending writes of a read can say where their documents are in the insertion order."""
+    UPLOAD_CLAIMS: Final = 5
+    """A claim reserves the id of a file for one user while its chunks have no file document."""

@@ -6,6 +6,7 @@
     roles       named sets of grants, both built-in and user-defined
     rights      everything that one caller may do, computed once per access change
     staging     staging collections, which inherit the grants of their target collection
+    buckets     the collections of GridFS, whose chunks inherit the rights of their file
     scram       the server side of a SCRAM-SHA-256 login
     caller      the authenticated sender of a request
     quotas      the limits of a database or a user, as an administrator writes them

@@ -5,11 +5,12 @@ The result of a check is a *permit*: no documents, all documents, or the documen
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raftdoc.access.grants import CLUSTER_VERBS, USER_NAME_VARIABLE, Filter, Grant, Verb
+from raftdoc.access.buckets import DEPENDENT_SUFFIXES, FILES_SUFFIX, bucket_of, build_file_filter
+from raftdoc.access.grants import CLUSTER_VERBS, FILTERED_VERBS, USER_NAME_VARIABLE, Filter, Grant, Verb
 from raftdoc.access.staging import name_for_grants
 from raftdoc.errors import AccessDenied
 
@@ -31,7 +32,18 @@ Permit: TypeAlias = "AllDocuments | dict[str, Any] | None"
 class Rights:
     """The rights of one caller: a user, or a token that may have fewer rights than its user."""
 
-    __slots__ = ("__weakref__", "_index", "_known", "_seen", "grants", "has_filters", "name", "passed", "within")
+    __slots__ = (
+        "__weakref__",
+        "_file_filters",
+        "_index",
+        "_known",
+        "_seen",
+        "grants",
+        "has_filters",
+        "name",
+        "passed",
+        "within",
+    )
 
     def __init__(self, name: str, grants: Sequence[Grant], within: Rights | None = None) -> None:
         """`name` is the user's name. If `within` is given, an action must also be allowed by those rights."""
@@ -44,6 +56,7 @@ class Rights:
         )
         """Whether a row filter may hide some of a collection's documents from the caller."""
         self._known: dict[tuple[Verb, str, str], Permit] = {}
+        self._file_filters: Mapping[tuple[Verb, str, str], Permit] = {}
         self._seen: dict[tuple[str, str | None], bool] = {}
         self._index: _GrantIndex | None = None
         self.passed: set[tuple[str, str, str]] = set()
@@ -67,8 +80,42 @@ class Rights:
         except KeyError:
             if len(self._known) >= PERMIT_CACHE_SIZE:
                 self._known.clear()
-            permit = self._known[key] = self._compute_permit(verb, database, name_for_grants(collection))
+            name = name_for_grants(collection)
+            permit = self.get_granted_permit(verb, database, name)
+            if self.follows_files(verb, database, name):
+                permit = _intersect_permits(permit, self._file_filters.get(key) or build_file_filter(name, ()))
+            elif key in self._file_filters and name.endswith(FILES_SUFFIX):
+                permit = _intersect_permits(permit, self._file_filters[key])
+            self._known[key] = permit
             return permit
+
+    def get_granted_permit(self, verb: Verb, database: str, collection: str) -> Permit:
+        """Like `get_permit`, but only by the grants for the collection itself, regardless of `follows_files`."""
+        permit = self._permit_from_own_grants(verb, database, collection)
+        if permit is None or self.within is None:
+            return permit
+        return _intersect_permits(permit, self.within.get_granted_permit(verb, database, collection))
+
+    def follows_files(self, verb: Verb, database: str, collection: str) -> bool:
+        """Return whether a collection holds chunks, and the caller may use the verb only on those of some files."""
+        if not collection.endswith(DEPENDENT_SUFFIXES) or verb not in FILTERED_VERBS:
+            return False
+        if self.get_granted_permit(verb, database, collection) is None:
+            return False
+        if self.get_permit(verb, database, bucket_of(collection) + FILES_SUFFIX) is not ALL_DOCUMENTS:
+            return True
+        # A caller that could write all chunks could move the hidden ones to a file that it may read.
+        return verb == Verb.WRITE and self.follows_files(Verb.READ, database, collection)
+
+    def may_hide(self, database: str, collection: str) -> bool:
+        """Return False if the caller certainly has no row filter for reading a collection."""
+        return self.has_filters or self.follows_files(Verb.READ, database, collection)
+
+    def with_file_filters(self, filters: Mapping[tuple[Verb, str, str], Permit]) -> Rights:
+        """Return these rights for a request whose files have been looked up, by (verb, database, collection)."""
+        rights = Rights(self.name, self.grants, self.within)
+        rights._file_filters, rights.has_filters = {**self._file_filters, **filters}, True
+        return rights
 
     def is_allowed(self, verb: Verb, database: str = "", collection: str = "") -> bool:
         """Return whether the verb is allowed, at least for some documents."""
@@ -136,12 +183,6 @@ class Rights:
             if grant.database
         )
         return is_seen and (self.within is None or self.within.can_see(database, collection))
-
-    def _compute_permit(self, verb: Verb, database: str, collection: str) -> Permit:
-        permit = self._permit_from_own_grants(verb, database, collection)
-        if permit is None or self.within is None:
-            return permit
-        return _intersect_permits(permit, self.within.get_permit(verb, database, collection))
 
     def _permit_from_own_grants(self, verb: Verb, database: str, collection: str) -> Permit:
         filters = []

@@ -65,6 +65,11 @@ def grant_filter_of(request: Request, verb: Verb, database: str, collection: str
     return permit
 
 
+def follows_files(request: Request, verb: Verb, database: str, collection: str) -> bool:
+    """Return whether the caller's permit for a collection of chunks is incomplete without a lookup of their files."""
+    return request.caller is not None and request.caller.rights.follows_files(verb, database, collection)
+
+
 def write_filter_digest(writable: object) -> str:
     """Return a digest of a caller's write filter. `writable` is None if the caller has no filter."""
     return UNRESTRICTED_SCOPE if writable is None else blake2b(encode_json(writable), digest_size=4).hexdigest()
@@ -131,6 +136,10 @@ def restrict_to_readable(request: Request, database: str, collection: str, chang
     """Restrict a change to the documents that the caller may read. The caller's `read` right must have a filter."""
     kind, body, array_filters, guard = change
     readable = grant_filter_of(request, Verb.READ, database, collection)
+    if request.caller is not None and follows_files(request, Verb.READ, database, collection):
+        # The write guards already hide the chunks of the files that the caller may not read.
+        granted = request.caller.rights.get_granted_permit(Verb.READ, database, collection)
+        readable = {} if isinstance(granted, AllDocuments) else granted
     if includes_grant_filter(guard, readable):
         return change
     # The double negation matches the same documents, but does not bind an element to the positional `$`.

@@ -28,6 +28,7 @@ modules that are listed below it.
     default_collations     applies a collection's default collation to a request
     writes                 writes documents by id; operations that the primary shard coordinates
     reads                  read barriers, consistency levels, queries and cursors
+    chunk_access           gives the chunks of a file the rights of that file
     rpcs                   the kinds of RPC, and how each is encoded
     descriptions           values that describe a database, an index or a past request
     dependencies           the platform that a node runs on, and its settings

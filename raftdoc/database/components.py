@@ -175,8 +175,11 @@ class DatabaseComponents:
         placements, dispatcher, janitor = self.placements, self.dispatcher, self.transaction_janitor
         breaker = MemoryCircuitBreaker(platform.resident_bytes, platform.object_count, settings.memory_bytes_max)
         self.intents = WriteIntents(node, dispatcher, leaders)
+        self.writes = writes = CommandWriter(
+            directory, router, placements, self.primary, self.predecessors, dispatcher, node.time_ms
+        )
         self.reads = reads = DocumentReads(
-            node, directory, router, placements, dispatcher, janitor.make_committed_visible
+            node, directory, router, placements, dispatcher, janitor.make_committed_visible, writes.chunk_access
         )
         self.columns = columns = ColumnarLibraryLoader(node, platform.columns, settings)
         self.diagnostics.health.lacks_columns = columns.is_library_missing
@@ -186,7 +189,6 @@ class DatabaseComponents:
             "raftdoc_column_bytes", "Memory of the columns that this node keeps for reports.", columns.byte_count
         )
         self.results = QueryResultStore(node, dispatcher, queries, self.random)
-        self.writes = writes = CommandWriter(directory, router, placements, self.primary, self.predecessors)
         self.shared_puts = PutCoalescer(directory, router, placements, writes, self.predecessors)
         self.collection_writes = CollectionWrites(placements, dispatcher, writes)
         self.default_collations = DefaultCollations(directory, dispatcher)
@@ -210,7 +212,7 @@ class DatabaseComponents:
         placements, dispatcher, primary = self.placements, self.dispatcher, self.primary
         reads, queries, writes, janitor = self.reads, self.queries, self.writes, self.transaction_janitor
         cross_shard = CrossShardTransactions(
-            node, directory, router, placements, primary, janitor, queries, self.random
+            node, directory, router, placements, primary, janitor, queries, self.random, writes.chunk_access
         )
         self.transactions = TransactionCommitter(
             dispatcher, reads, queries, writes, placements, cross_shard, self.predecessors

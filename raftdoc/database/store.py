@@ -105,6 +105,7 @@ class DocumentStore:
         self.access = components.authenticator
         self.results = components.results
         self.collations = components.default_collations
+        self.chunk_access = components.writes.chunk_access
         self.shared_puts = components.shared_puts
         self.history = components.history
         self.intents = components.intents

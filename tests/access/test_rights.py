@@ -157,3 +157,23 @@ def test_token_permit_is_the_intersection_of_its_own_and_its_users_permits() -> 
         assert Rights("bob", of_token, Rights("bob", of_user)).get_permit(*place) == (
             None if None in permits else expected
         )
+
+
+@pytest.mark.parametrize("database", ["shop", "blog", "wiki"])
+def test_token_can_read_in_a_database_only_if_its_user_can(database: str) -> None:
+    def can_read(grants: tuple[Grant, ...]) -> bool:
+        return any(Verb.READ in grant.verbs and grant.database in ("*", database) for grant in grants)
+
+    for own, users in product(CHOICES, repeat=2):
+        assert Rights("bob", own).can_read_in(database) == can_read(own)
+        token = Rights("bob", own, within=Rights("bob", users))
+        assert token.can_read_in(database) == (can_read(own) and can_read(users))
+
+
+def test_token_for_the_chunks_alone_does_not_escape_the_file_filter_of_its_user() -> None:
+    chunks = Grant("shop", "fs.chunks", {Verb.READ: None})
+    user = Rights("bob", [chunks, Grant("shop", "fs.files", {Verb.READ: {"owner": "$user.name"}})])
+    whole = Grant("shop", "*", {Verb.READ: None})
+    for grants in ([chunks], [whole]):
+        assert Rights("bob", grants, within=user).follows_files(Verb.READ, "shop", "fs.chunks")
+    assert not Rights("bob", [whole]).follows_files(Verb.READ, "shop", "fs.chunks")

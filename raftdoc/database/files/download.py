@@ -10,10 +10,11 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from typing import NamedTuple
 
 from raftdoc.access.grants import Verb
-from raftdoc.auth.permissions import can_read_all
+from raftdoc.access.rights import ALL_DOCUMENTS
 from raftdoc.database.files.layout import CHUNKS, StoredFile, chunk_id, extract_chunk_data
 from raftdoc.database.files.rights import check_rights
 from raftdoc.database.store import DocumentStore, find_first_page, get_document_or_none
@@ -96,7 +97,7 @@ class Download:
         if chunk is None:
             self._is_known = False
             chunk = await self._query_chunk(n)
-        if chunk is None and not can_read_all(self._build_chunk_request("stale"), self._database, CHUNKS):
+        if chunk is None and self._has_chunk_filter():
             raise AccessDenied(f"chunk {n} of {self._file.name} is missing, or a filter of your grants hides it")
         if chunk is None or len(chunk.data) != self._file.chunk_length(n):
             raise Unavailable(f"chunk {n} of {self._file.name} is missing: the file was deleted, or never was complete")
@@ -104,9 +105,11 @@ class Download:
 
     async def _get_chunk_by_id(self, n: int, consistency: Consistency) -> _Chunk | None:
         id = chunk_id(self._file.id, n)
-        stored = await get_document_or_none(
-            self._store, self._build_chunk_request(consistency), self._database, CHUNKS, id
-        )
+        request = self._build_chunk_request(consistency)
+        if not self._has_chunk_filter():
+            # The reader was allowed to read the file, which may have been replaced since. No other file has this id.
+            request = replace(self._store.build_internal_request(request), consistency=consistency)
+        stored = await get_document_or_none(self._store, request, self._database, CHUNKS, id)
         data = None if stored is None else extract_chunk_data(self._file.id, n, stored.body)
         return _Chunk(id, data) if data else None
 
@@ -127,6 +130,14 @@ class Download:
             )
         data = extract_chunk_data(self._file.id, n, encode_json(documents[0])) if documents else None
         return _Chunk(id_from_stored_value(documents[0]["_id"]), data) if data else None
+
+    def _has_chunk_filter(self) -> bool:
+        """Return whether the reader's grants have a row filter for the chunks themselves."""
+        caller = self._caller
+        return (
+            caller is not None
+            and caller.rights.get_granted_permit(Verb.READ, self._database, CHUNKS) is not ALL_DOCUMENTS
+        )
 
     def _build_chunk_request(self, consistency: Consistency) -> Request:
         """Build the request for reading one chunk, and check the reader's rights again.

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import orjson
 
+from raftdoc.access.buckets import bucket_of
 from raftdoc.database.files.layout import CHUNKS, FILES, UPKEEP
 from raftdoc.database.files.versions import build_delete, build_deletion_note, find_chunk_ids
 from raftdoc.database.store import DocumentStore, find_first_page, get_document_or_none, suppress_missing_collection
@@ -175,6 +176,9 @@ class ChunkGarbageCollector:
                 await self._delete_chunks(self._build_internal_request(record), database, {"files_id": {"$eq": file}})
             else:
                 await self._delete_old_chunks(record, file, chunk)
+            await self._store.chunk_access.release(
+                self._build_internal_request(record), database, bucket_of(FILES), file
+            )
         await self._store.commit_transaction(
             self._build_internal_request(record),
             database,

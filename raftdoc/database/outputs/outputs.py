@@ -8,6 +8,7 @@ from typing import Final
 
 from raftdoc.access.staging import parse_staging_name
 from raftdoc.auth.permissions import grant_filter_of
+from raftdoc.database.chunk_access import READ_AND_WRITE
 from raftdoc.database.outputs.merging import MergeExecutor, OutputDocument, required_verbs
 from raftdoc.database.outputs.progress import COMPLETED_SORT_KEY, OutputProgress, OutputResult
 from raftdoc.database.outputs.replacing import OutStageExecutor
@@ -152,8 +153,11 @@ class PipelineOutputWriter:
             if output.name == "$merge":
                 # Fix the time now: the pipeline and `whenMatched` must see the same `$$NOW`.
                 request.now_ms = request.now_ms or self._store.wall_ms()
+                permitted = await self._store.chunk_access.for_filter(
+                    request, output.database, output.collection, None, READ_AND_WRITE
+                )
                 await self._execute_merge(
-                    progress, await produce_documents(), MergeExecutor(self._store, request, output, bytes_max)
+                    progress, await produce_documents(), MergeExecutor(self._store, permitted, output, bytes_max)
                 )
             else:
                 await self._execute_out(progress, produce_documents, output, bytes_max)

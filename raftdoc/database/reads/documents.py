@@ -10,10 +10,12 @@ from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import orjson
 
-from raftdoc.auth.permissions import row_filter_of
+from raftdoc.access.grants import Verb
+from raftdoc.auth.permissions import follows_files, row_filter_of
 from raftdoc.cluster.diagnostics.index_uses import IndexUsageTracker
+from raftdoc.database.chunk_access import ChunkAccess
 from raftdoc.database.rpcs import GET
-from raftdoc.document import DocumentId, JsonValue, id_key
+from raftdoc.document import DocumentId, JsonValue, id_key, id_to_json_value
 from raftdoc.errors import (
     TRANSIENT_ERRORS,
     Compacted,
@@ -106,8 +108,8 @@ def _get_current_leader_machine(request: Request, replica: Replica) -> DatabaseM
     return database_machine(replica)
 
 
-def _has_row_filters(request: Request) -> bool:
-    return request.caller is not None and request.caller.rights.has_filters
+def _has_row_filters(request: Request, database: str, collection: str) -> bool:
+    return request.caller is not None and request.caller.rights.may_hide(database, collection)
 
 
 class DocumentReads:
@@ -119,7 +121,9 @@ class DocumentReads:
         placements: PlacementResolver,
         dispatcher: RpcDispatcher,
         see_committed: CommitResolver,
+        chunk_access: ChunkAccess,
     ) -> None:
+        self.chunk_access = chunk_access
         self._node = node
         self._directory = directory
         self._router = router
@@ -144,7 +148,7 @@ class DocumentReads:
         replica = self._directory.database_replica(database) or self._placements.local_replica(
             request, database, collection, id
         )
-        if replica is None or request.consistency != "linearizable" or _has_row_filters(request):
+        if replica is None or request.consistency != "linearizable" or _has_row_filters(request, database, collection):
             return self.get_later(request, database, collection, id)
         machine = _get_current_leader_machine(request, replica)
         if machine is None:
@@ -198,7 +202,7 @@ class DocumentReads:
         replica = self._directory.database_replica(database)
         if (
             replica is None
-            or _has_row_filters(request)
+            or _has_row_filters(request, database, collection)
             or (machine := _get_current_leader_machine(request, replica)) is None
         ):
             return None
@@ -222,6 +226,8 @@ class DocumentReads:
         Return None if the fast path does not apply.
         """
         if request.consistency != "linearizable" or request.at or request.shard is not None:
+            return None
+        if request.caller is not None and follows_files(request, Verb.READ, database, collection):
             return None
         replica = self._directory.database_replica(database)
         if replica is None or (machine := _get_current_leader_machine(request, replica)) is None:
@@ -262,10 +268,15 @@ class DocumentReads:
         replica = await self.read_barrier(request, database, lambda left: left.find_pending_writer(collection, key))
         document = database_machine(replica).get(collection, key)
         self._count_documents(replica.group, request.caller, document is not None)
-        row_filter = None if request.caller is None else row_filter_of(request, database, collection)
+        row_filter = None if request.caller is None else await self.find_row_filter(request, database, collection, id)
         if document is None or row_filter is None or await self.matches_row_filter(row_filter, document):
             return document
         return None
+
+    async def find_row_filter(self, request: Request, database: str, collection: str, id: DocumentId) -> Filter | None:
+        """Return the caller's row filter for one document, or None if the caller may read all documents."""
+        permitted = await self.chunk_access.for_filter(request, database, collection, {"_id": id_to_json_value(id)})
+        return row_filter_of(permitted, database, collection)
 
     async def matches_row_filter(self, row_filter: Filter, document: StoredDocument) -> bool:
         """Return whether a document matches a grant's row filter.

@@ -16,7 +16,7 @@ from functools import partial
 from traceback import clear_frames
 from typing import Any, Final, TypeVar, TypeVarTuple
 
-from raftdoc.auth.permissions import PermittedDocuments, authorize_writes, row_filter_of
+from raftdoc.auth.permissions import PermittedDocuments, row_filter_of
 from raftdoc.cluster.diagnostics.index_uses import IndexUsageTracker
 from raftdoc.database.reads.columns import ColumnarLibraryLoader
 from raftdoc.database.reads.documents import DocumentReads
@@ -137,8 +137,13 @@ class QueryRunner:
         deadline_ns = request.deadline_ns
         if max_time_ms is not None:
             deadline_ns = min(deadline_ns, started_ns + max_time_ms * NS_PER_MS)
-        caller = request.caller
-        row_filter = None if caller is None else row_filter_of(request, database, collection)
+        caller, permitted, row_filter = request.caller, request, None
+        if caller is not None:
+            asked, pending = (
+                (work.value.body, work.value.pending) if isinstance(work, PreparedRead) else ({"filter": body}, None)
+            )
+            permitted = await self._reads.chunk_access.for_query(request, database, collection, asked, [pending])
+            row_filter = row_filter_of(permitted, database, collection)
         is_fast_path = machine is not None
         reader = (
             await self._open_reader(request, database, collection, work) if machine is None else machine.open_reader()
@@ -148,7 +153,7 @@ class QueryRunner:
         context = EvaluationContext(now=now, seed=started_ns, held=[])
         spill = context.budget.spill = RequestSpillFiles(self.spill, request.user)
         try:
-            context.reader = reader if caller is None else PermittedDocuments(reader, request, database)
+            context.reader = reader if caller is None else PermittedDocuments(reader, permitted, database)
             request.work, context.budget.joined_reads = context.budget, request.joined_reads
             context.budget.on_loop = is_fast_path or (
                 work.can_run_inline if isinstance(work, PreparedRead) else can_run_inline(body)
@@ -230,7 +235,7 @@ class QueryRunner:
             return await self.open_snapshot_reader(request, database, wanted, pending, with_synonyms=with_synonyms)
         if pending is None:
             return await self._reads.pin_view(request, database, DatabaseMachine.open_reader)
-        command = authorize_writes(request, database, pending)
+        command = await self._reads.chunk_access.authorize_pending(request, database, pending)
         draft = await self._reads.pin_view(request, database, DatabaseMachine.open_draft)
         return await self.apply_pending_writes(draft, pending, command)
 
@@ -291,7 +296,9 @@ class QueryRunner:
         Raises:
             Compacted: that state can no longer be reconstructed.
         """
-        command = b"" if pending is None else authorize_writes(request, database, pending)
+        command = (
+            b"" if pending is None else await self._reads.chunk_access.authorize_pending(request, database, pending)
+        )
         if pending is not None:
             # Rewind the written collections completely, because any of their documents may have the unique value of a
             # write.

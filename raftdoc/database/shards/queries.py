@@ -15,7 +15,7 @@ from functools import partial
 from traceback import clear_frames
 from typing import Any, Final, TypeVar
 
-from raftdoc.auth.permissions import authorize_writes, row_filter_of
+from raftdoc.auth.permissions import row_filter_of
 from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.reads.documents import DocumentReads
@@ -49,6 +49,7 @@ from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.levels import Feature
 from raftdoc.limits import KIB, NS_PER_MS
 from raftdoc.query.context import EvaluationContext, GatheredByteCounter, QueryBudget
+from raftdoc.query.filters.filter import Filter
 from raftdoc.query.legacy import downgrade_for_cluster_version
 from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.reads.answers import FindResult, ReadSteps
@@ -613,7 +614,7 @@ class ShardedQueries:
                 return share._replace(more=kept[-1])
 
         self._results.evict_if_full()
-        row_filter = None if request.caller is None else row_filter_of(request, database, collection)
+        row_filter = await self._find_row_filter(request, database, collection, shared, shares)
         is_on_loop = can_run_inline(shared.value.body)
         gathered, turn = (
             GatheredByteCounter(is_streamed=self._directory.cluster_version >= Feature.RETAINED_RESULTS),
@@ -632,6 +633,15 @@ class ShardedQueries:
             raise
         finally:
             request.merge_all_metadata(states)
+
+    async def _find_row_filter(
+        self, request: Request, database: str, collection: str, shared: ShardRequest, shares: Sequence[ShardQueryShare]
+    ) -> Filter | None:
+        unapplied = [pending[0] for *_, pending in shares if pending]
+        permitted = await self._reads.chunk_access.for_query(
+            request, database, collection, shared.value.body, unapplied
+        )
+        return row_filter_of(permitted, database, collection)
 
     @asynccontextmanager
     async def _open_pinned_reader(
@@ -658,8 +668,8 @@ class ShardedQueries:
         """Apply a group's pending writes to a draft, and return a reader. Closing the reader closes the draft."""
         writes, numbers = GroupPendingWrites(*share)
         try:
-            command = authorize_writes(request, database, writes)
-        except RaftdocError:
+            command = await self._reads.chunk_access.authorize_pending(request, database, writes)
+        except BaseException:
             draft.close()
             raise
         return await self._queries.apply_pending_writes(draft, writes, command, numbers)

@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -26,6 +27,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from raftdoc.auth.permissions import add_write_guards, redact_outcome
+from raftdoc.database.chunk_access import ChunkAccess, limits_writes
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.transactions.coordinator import (
     CommandSender,
@@ -54,6 +56,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import ParticipantShare
+from raftdoc.statemachine.commands.inspection import DocumentWrite
 from raftdoc.statemachine.documents.update_steps import StepResult, creates_document, encode_results, error_to_reason
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.shards.service import RESHARDED, Distribution, is_claim_outcome
@@ -76,7 +79,9 @@ class CrossShardTransactions:
         janitor: TransactionJanitor,
         queries: QueryRunner,
         random: Random,
+        chunk_access: ChunkAccess,
     ) -> None:
+        self._chunk_access = chunk_access
         self._directory = directory
         self._router = router
         self._placements = placements
@@ -128,9 +133,10 @@ class CrossShardTransactions:
             results: list[Any] = [None] * len(writes)
             if last_refused is not None:
                 results[-1] = encode_results([last_refused])[0]
-            outcome, answers = await self._commit_two_phase(
-                request, database, record.group, participants, results, bytes_max, answer, undecided
-            )
+            async with self._admit_writes(request, database, collections, writes) as permitted:
+                outcome, answers = await self._commit_two_phase(
+                    permitted, database, record.group, participants, results, bytes_max, answer, undecided
+                )
             if outcome.code != Moved.code:
                 for group, vote in answers.items():
                     request.merge_outcome_index(group, vote)
@@ -154,6 +160,14 @@ class CrossShardTransactions:
                 moved = error_from_code(Moved.code, {}, outcome.data)
                 await self._router.back_off(attempt, request.deadline_ns, moved)
             attempt += 1
+
+    def _admit_writes(
+        self, request: Request, database: str, collections: Collection[str], writes: Sequence[TransactionWrite]
+    ) -> AbstractAsyncContextManager[Request]:
+        if not limits_writes(request, database, collections):
+            return nullcontext(request)
+        steps = [DocumentWrite(name, item.step, item.change and item.change[1]) for name, item in writes]
+        return self._chunk_access.writing(request, database, steps)
 
     async def record_rejection(self, request: Request, database: str, error: RaftdocError) -> Outcome:
         """Record a rejection under the request's key. If an earlier attempt was already decided, return its outcome.

@@ -11,7 +11,7 @@ from contextlib import closing
 from typing import Any
 
 from raftdoc.access.grants import Verb
-from raftdoc.auth.permissions import authorize_writes, grant_filter_of
+from raftdoc.auth.permissions import grant_filter_of
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.rpcs import ARE_READS_OUTDATED, UNIQUE_KEY_HOLDERS
@@ -86,7 +86,8 @@ class PrecommitChecks:
         if len(replicas) > 1 or (replica := replicas.pop()) is None or self._directory.is_lagging_read_replica(replica):
             return False
         grant_filter_of(request, Verb.READ, database, collection)
-        command, subrequest = authorize_writes(request, database, pending), request.for_shard(replica.group)
+        command = await self._reads.chunk_access.authorize_pending(request, database, pending)
+        subrequest = request.for_shard(replica.group)
         try:
             draft = await self._reads.pin_view(subrequest, database, DatabaseMachine.open_draft)
         except (NotFound, NotHosted, Resharded):

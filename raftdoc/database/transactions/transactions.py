@@ -11,12 +11,12 @@ import orjson
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import (
     can_see,
+    follows_files,
     grant_filter_of,
     includes_grant_filter,
     may_read_own_writes,
     redact_outcome,
     restrict_to_readable,
-    row_filter_of,
 )
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
@@ -25,11 +25,13 @@ from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionChe
 from raftdoc.database.writes.bulk_writes import BulkResult, encode_items, restrict_items_to_rights
 from raftdoc.database.writes.predecessors import PreSplitAttempt, PreSplitKeyLookup
 from raftdoc.database.writes.writes import CommandWriter, ErrorBuilder
-from raftdoc.document import encode_json, format_id, with_id
+from raftdoc.document import encode_json, format_id, id_to_json_value, with_id
 from raftdoc.document.value import NULL_ID
 from raftdoc.errors import InvalidRequest, NotFound, RaftdocError, TransactionConflict
 from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.levels import Feature
+from raftdoc.limits import FILTERED_FILES_MAX
+from raftdoc.query.filters.named import extract_listed_ids
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import error_for_item, error_from_code
@@ -102,7 +104,8 @@ class TransactionCommitter:
         )
         checks, writes = await beside(self._validate_and_restrict, request, database, checks, writes, limits)
         refusal = partial(_build_rejection_error, request, database, checks, writes)
-        if request.caller is not None and request.caller.rights.has_filters:
+        caller = request.caller
+        if caller is not None and any(caller.rights.may_hide(database, check.collection) for check in checks):
             writes = await beside(_protect_hidden_documents, request, database, checks, writes)
             checks = await self._adapt_checks_to_row_filter(request, database, checks)
 
@@ -186,12 +189,22 @@ class TransactionCommitter:
     async def _adapt_check_to_row_filter(
         self, request: Request, database: str, check: TransactionCheck
     ) -> TransactionCheck:
-        """Rewrite an absence check so that it also holds for a hidden document while that is unchanged."""
+        """Rewrite an absence check so that it also holds for a hidden document while that is unchanged.
+
+        Also restrict a condition on a chunk, which `restrict_check_to_rights` cannot do without a lookup.
+        """
         kind, key, revision = check.check
-        row_filter = row_filter_of(request, database, check.collection)
-        if row_filter is None or kind != CheckKind.REVISION or revision:
+        if kind == CheckKind.SINCE or (kind == CheckKind.REVISION and revision):
             return check
         assert check.id is not None, check.collection
+        if kind == CheckKind.FILTER:
+            named = {"_id": id_to_json_value(check.id)}
+            return _add_row_filter(
+                await self._reads.chunk_access.for_filter(request, database, check.collection, named), database, check
+            )
+        row_filter = await self._reads.find_row_filter(request, database, check.collection, check.id)
+        if row_filter is None:
+            return check
         own = self._own_step(request)
         try:
             found = await self._reads.get_later(own, database, check.collection, check.id)
@@ -220,6 +233,21 @@ class TransactionCommitter:
 
 def restrict_check_to_rights(request: Request, database: str, check: TransactionCheck) -> TransactionCheck:
     """Return a check restricted to the documents that the request's caller can see."""
+    if not follows_files(request, Verb.READ, database, check.collection):
+        return _add_row_filter(request, database, check)
+    kind, condition, since = check.check
+    if kind != CheckKind.SINCE or condition is None:
+        return check
+    # The files that the caller could see at the time of the read are unknown, so check the chunks of all files. Keep
+    # only the conditions on ids, because a conflict must not reveal the contents of a hidden chunk.
+    listed = {
+        name: extract_listed_ids(orjson.loads(condition), name, FILTERED_FILES_MAX) for name in ("_id", "files_id")
+    }
+    kept = {name: {"$in": ids} for name, ids in listed.items() if ids is not None}
+    return check._replace(check=(kind, encode_json(kept), since))
+
+
+def _add_row_filter(request: Request, database: str, check: TransactionCheck) -> TransactionCheck:
     row_filter = grant_filter_of(request, Verb.READ, database, check.collection)
     kind, *rest = check.check
     if row_filter is None or kind == CheckKind.REVISION:

@@ -18,6 +18,7 @@ from itertools import chain
 from typing import Final
 
 from raftdoc.auth.permissions import add_row_filter_if_conditional, restrict_to_writable
+from raftdoc.database.chunk_access import READ_AND_WRITE, limits_writes
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.updates import statement_batch
@@ -99,6 +100,9 @@ class UpdateService:
         plan = await self.build_plan(request, database, collection, spec)
         id = None if request.shard is None else spec.single_target_id
         routing_key = None if id is None else id_key(id)
+        if spec.following and limits_writes(request, database, [collection]):
+            # Each statement needs its own lookup of files.
+            spec = replace(spec, following=())
         if spec.following and routing_key is None and self._writes.level >= Feature.STATEMENT_BATCHES:
             changed = await self._change_as_batch(request, database, collection, plan)
             if changed is not None:
@@ -209,7 +213,11 @@ class UpdateService:
         Raises:
             InvalidQuery: the filter or the update is not valid.
         """
-        spec = _restrict_to_rights(request, database, collection, spec)
+        if request.caller is not None:
+            permitted = await self._reads.chunk_access.for_filter(
+                request, database, collection, spec.filter, READ_AND_WRITE
+            )
+            spec = _restrict_to_rights(permitted, database, collection, spec)
         now_ms, seed = self._time_and_seed(request)
         if _is_large_spec(spec):
             return await self._queries.run_in_thread(UpdatePlan, spec, now_ms, seed, self._writes.level)

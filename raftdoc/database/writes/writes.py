@@ -11,6 +11,7 @@ from functools import partial
 from typing import TypeAlias
 
 from raftdoc.auth.permissions import add_write_guards, redact_outcome
+from raftdoc.database.chunk_access import ChunkAccess, limits_writes
 from raftdoc.database.writes.predecessors import PreSplitAttempt, PreSplitKeyLookup
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, format_id
@@ -18,11 +19,13 @@ from raftdoc.errors import Moved, NotFound, RaftdocError
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
 from raftdoc.levels import Feature
 from raftdoc.routing.directory import ClusterDirectory
+from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.outcomes import check_items_outcome, check_outcome, mark_errors_applied, reject_claim_only_replay
 from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import GroupGoneHandler, Router
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.commands.inspection import list_writes
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 ErrorBuilder: TypeAlias = Callable[[Outcome], RaftdocError]
@@ -41,7 +44,10 @@ class CommandWriter:
         placements: PlacementResolver,
         primary: PrimaryShard,
         predecessors: PreSplitKeyLookup,
+        dispatcher: RpcDispatcher,
+        wall_ms: Callable[[], int],
     ) -> None:
+        self.chunk_access = ChunkAccess(directory, dispatcher, self.write, wall_ms)
         self._directory = directory
         self._router = router
         self._placements = placements
@@ -120,11 +126,27 @@ class CommandWriter:
         after: commands.PreviousChunk | None = None,
     ) -> Awaitable[Outcome]:
         """Send one command to the database's group. The awaitable returns a successful outcome, or raises."""
+        names = (database, collection, document, items, refusal, is_sent_whole)
+        if request.caller is not None and commands.writes_documents(command):
+            collections = (collection,) if collection else commands.bulk_size(command)[0]
+            if limits_writes(request, database, collections):
+                return self._write_in_bucket(request, command, names, after)
         if request.caller is not None or not request.validates:
             command = add_write_guards(request, database, command)
+        return self._route(request, command, names, after)
+
+    async def _write_in_bucket(
+        self, request: Request, command: bytes, names: WriteErrorContext, after: commands.PreviousChunk | None
+    ) -> Outcome:
+        async with self.chunk_access.writing(request, names[0], list_writes(command)) as permitted:
+            return await self._route(request, add_write_guards(permitted, names[0], command), names, after)
+
+    def _route(
+        self, request: Request, command: bytes, names: WriteErrorContext, after: commands.PreviousChunk | None
+    ) -> Awaitable[Outcome]:
+        database, collection, document, _, _, is_sent_whole = names
         if after is not None:
             command = commands.wrap_following(command, after)
-        names = (database, collection, document, items, refusal, is_sent_whole)
         if request.shard is not None:
             if request.is_undivided and commands.is_schema_change(command):
                 command = self._wrap_unsharded_only(request, command)

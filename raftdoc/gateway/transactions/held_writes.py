@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import orjson
 
 from raftdoc.auth.permissions import restrict_to_writable
+from raftdoc.database.chunk_access import READ_AND_WRITE
 from raftdoc.database.database import Database
 from raftdoc.database.reads.queries import rejected_write_position
 from raftdoc.database.transactions.spec import TransactionWrite
@@ -129,8 +130,11 @@ class TransactionWriteBuffer:
             default := await self._pending.default_collation(transaction, command, collection)
         ):
             wanted = replace(wanted, collation=default)
+        permitted = await self._database.chunk_access.for_filter(
+            command.request, command.database, collection, wanted.filter, READ_AND_WRITE
+        )
         filter_ = restrict_to_writable(
-            command.request, command.database, collection, wanted.filter, reveals=wanted.reveals_document
+            permitted, command.database, collection, wanted.filter, reveals=wanted.reveals_document
         )
         parse = partial(
             _build_plan,

@@ -101,7 +101,7 @@ class TransactionReader:
 
         The caller must record the read.
         """
-        if request.caller is not None and request.caller.rights.has_filters:
+        if request.caller is not None and request.caller.rights.may_hide(transaction.database, collection):
             return None
         grant_filter_of(request, Verb.READ, transaction.database, collection)
         written = transaction.written.get(collection)

@@ -25,6 +25,20 @@ def extract_filter_id(filter: JsonValue) -> DocumentId | None:
     return id_from_stored_value(value) if can_be_id(value) else None
 
 
+def extract_listed_ids(filter: JsonValue, field: str, count_max: int) -> list[JsonValue] | None:
+    """Return the ids to which a filter limits a field by equality or `$in`, or None if it allows over `count_max`."""
+    if not isinstance(filter, dict):
+        return None
+    if field in filter:
+        value = filter[field]
+        listed: JsonValue = value.get("$in", [value.get("$eq", value)]) if isinstance(value, dict) else [value]
+        if isinstance(listed, list) and len(listed) <= count_max and all(map(can_be_id, listed)):
+            return listed
+    parts = filter.get("$and")
+    found = (extract_listed_ids(part, field, count_max) for part in (parts if isinstance(parts, list) else ()))
+    return next((ids for ids in found if ids is not None), None)
+
+
 def is_id_only_filter(filter: JsonValue) -> bool:
     """Return whether a filter tests only the id, so that it reveals nothing about a document's content."""
     return isinstance(filter, dict) and len(filter) == 1 and extract_filter_id(filter) is not None

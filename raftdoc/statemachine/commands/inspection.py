@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgpack
 
@@ -19,10 +19,18 @@ from raftdoc.statemachine.commands.ops import (
     TRANSACTION_OPS,
     WRAPPING_OPS,
     WRITING_OPS,
+    Command,
     Op,
     decode,
 )
-from raftdoc.statemachine.documents.update_steps import BulkMode
+from raftdoc.statemachine.documents.update_steps import (
+    BulkMode,
+    StepKind,
+    WriteStep,
+    change_position_of,
+    delete_step,
+    replace_step,
+)
 from raftdoc.statemachine.idempotency.records import DERIVED_KEY_SEPARATOR
 from raftdoc.statemachine.transactions.transaction_limits import limits_for_version
 
@@ -111,6 +119,37 @@ def bulk_size(command: bytes) -> tuple[Sequence[str], int]:
     return (fields.read("collection"),), fields.read_array_length(
         "items"
     ) // 2 if op == Op.CREATE_MANY else fields.read_array_length("steps")
+
+
+class DocumentWrite(NamedTuple):
+    collection: str
+    step: WriteStep
+    update: bytes | None = None
+    """The JSON of the step's update or patch."""
+
+
+def list_writes(command: bytes) -> list[DocumentWrite]:
+    """Return the writes of an unwrapped command that writes documents, each as a step. Conditions may be omitted."""
+    op, fields = command[OP_OFFSET], decode(command)
+    if op in TRANSACTION_OPS:
+        named = [(fields.collections[position], step) for position, step in fields.writes]
+    else:
+        named = [(fields.collection, step) for step in _list_steps(op, fields)]
+    return [
+        DocumentWrite(name, step, None if (at := change_position_of(step)) is None else fields.changes[at][1])
+        for name, step in named
+    ]
+
+
+def _list_steps(op: int, fields: Command) -> Sequence[WriteStep]:
+    if op in (Op.MODIFY, Op.WRITE_MANY):
+        return [fields.step] if op == Op.MODIFY else fields.steps
+    if op == Op.DELETE:
+        return [delete_step(fields.id_key)]
+    if op == Op.CREATE_MANY:
+        return [(StepKind.INSERT, *item) for item in zip(fields.items[::2], fields.items[1::2], strict=True)]
+    puts = [put[2:] for put in fields.puts] if op == Op.PUT_MANY else [(fields.id_key, fields.document)]
+    return [replace_step(key, document, upsert=True) for key, document in puts]
 
 
 def unordered_bulk_key(command: bytes) -> tuple[str, str | None] | None:

@@ -1,0 +1,401 @@
+"""Gives chunks the rights of their file, for a caller that may not access all files of a bucket.
+
+By itself, such a caller's permit for the chunks covers no file (`Rights.follows_files`). Before a read or a write, this
+module looks up the files that the request can reach, and returns a copy of the request whose permit lists those that
+the caller may access. From there on, that is an ordinary row filter. Code that skips the lookup finds no chunks.
+
+A driver writes the chunks before the file document, and deletes them after it. In between, a *claim* in the bucket's
+`upkeep` collection reserves the file id for one user:
+
+    {_id: hash of the file id, files_id, uploader, claimed_ms}
+
+1. Writing a chunk or a file document claims an unused id. Only one user can create the claim.
+2. Deleting a file document claims its id, so that the same user can then delete the chunks.
+3. A claim counts only while the file does not exist. It is released once the file exists, or has no chunks.
+
+Callers with the right to all files make no claims. Their chunks are protected because an id with chunks is not unused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from hashlib import blake2b
+from typing import Any, Final, TypeAlias
+
+import orjson
+
+from raftdoc.access.buckets import (
+    CHUNKS_SUFFIX,
+    DEPENDENT_SUFFIXES,
+    FILES_SUFFIX,
+    UPKEEP_SUFFIX,
+    bucket_of,
+    build_file_filter,
+)
+from raftdoc.access.caller import CLUSTER_USER
+from raftdoc.access.grants import Verb
+from raftdoc.access.rights import AllDocuments, Rights
+from raftdoc.auth.permissions import authorize_writes, follows_files
+from raftdoc.database import rpcs
+from raftdoc.document import JsonValue, can_be_id, check_id, encode_json, id_key
+from raftdoc.document.key import decode_key
+from raftdoc.document.member_search import decode_named_fields
+from raftdoc.errors import AccessDenied, NotFound, PreconditionFailed, RaftdocError
+from raftdoc.levels import Feature
+from raftdoc.limits import FILE_KEPT_MS, FILTERED_FILES_MAX, LIST_LIMIT_MAX
+from raftdoc.query.collections.views import iter_joined_collections
+from raftdoc.query.filters.named import extract_listed_ids
+from raftdoc.query.reads.answers import make_find_work
+from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.requests import parse_find
+from raftdoc.query.values.collation import specification_of
+from raftdoc.routing.directory import ClusterDirectory
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.requests import Request
+from raftdoc.routing.rpc.encoding import RpcKind
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.commands.inspection import DocumentWrite, list_writes
+from raftdoc.statemachine.documents.update_steps import StepKind, creates_document
+from raftdoc.statemachine.outcome import Outcome
+
+FileIds: TypeAlias = dict[bytes, JsonValue]
+"""File ids by their id key."""
+
+CONCURRENT_CLAIMS_MAX: Final = 64
+"""A bulk can name thousands of files, and each claim takes three reads and a write."""
+READ_AND_WRITE: Final = (Verb.READ, Verb.WRITE)
+"""Changing a chunk needs both rights to its file. Otherwise a caller could move a hidden chunk to a file of its own."""
+
+
+def limits_writes(request: Request, database: str, collections: Iterable[str]) -> bool:
+    """Return whether writes to these collections have to run inside `ChunkAccess.writing`."""
+    if request.caller is None:
+        return False
+    rights = request.caller.rights
+    for name in collections:
+        if rights.follows_files(Verb.WRITE, database, name):
+            return True
+        if name.endswith(FILES_SUFFIX) and (
+            _must_claim(rights, database, name) or _chunk_filter_of(rights, database, name)
+        ):
+            return True
+    return False
+
+
+class ChunkAccess:
+    def __init__(
+        self,
+        directory: ClusterDirectory,
+        dispatcher: RpcDispatcher,
+        write: Callable[..., Awaitable[Outcome]],
+        wall_ms: Callable[[], int],
+    ) -> None:
+        """`write` is `CommandWriter.write`."""
+        self.directory, self.dispatcher, self.write, self.wall_ms = directory, dispatcher, write, wall_ms
+
+    async def for_filter(
+        self, request: Request, database: str, collection: str, filter: JsonValue, verbs: Sequence[Verb] = (Verb.READ,)
+    ) -> Request:
+        """Return a request to check permissions with. It permits the caller's chunks among those that may match.
+
+        Raises:
+            AccessDenied: the chunks may belong to too many files.
+        """
+        if not any(follows_files(request, verb, database, collection) for verb in verbs):
+            return request
+        bucket = _Bucket(self, request, database, bucket_of(collection))
+        named = extract_listed_ids(filter, "files_id", FILTERED_FILES_MAX)
+        if named is None and (ids := extract_listed_ids(filter, "_id", FILTERED_FILES_MAX)) is not None:
+            named = await bucket.find_files_of(collection, ids)
+        files = await bucket.find_permitted(verbs, None if named is None else _index_ids(named))
+        if request.at and files:
+            files = await bucket.drop_reused_ids(files)
+        permitted = build_file_filter(collection, [*files.values()])
+        return _add_filters(request, {(verb, database, collection): permitted for verb in verbs})
+
+    async def for_query(
+        self, request: Request, database: str, collection: str, body: Mapping[str, Any], pending: Sequence[bytes | None]
+    ) -> Request:
+        """Like `for_filter`, for the body of a read and the collections that it joins."""
+        if request.caller is None:
+            return request
+        filters = {collection: {"_id": {"$in": body["ids"]}} if "ids" in body else body.get("filter")}
+        if stages := body.get("pipeline"):
+            filters = {collection: stages[0].get("$match")} | dict.fromkeys(iter_joined_collections(stages))
+        for name, condition in filters.items():
+            if follows_files(request, Verb.READ, database, name):
+                for command in filter(None, pending):
+                    # Claim the ids of the pending chunks first, so that the read finds them.
+                    await self.authorize_pending(request, database, command)
+                request = await self.for_filter(request, database, name, condition)
+        return request
+
+    async def authorize_pending(self, request: Request, database: str, pending: bytes) -> bytes:
+        """Return `authorize_writes` for a transaction's pending writes. Their claims last until it commits."""
+        if limits_writes(request, database, commands.bulk_size(pending)[0]):
+            request, _ = await self._admit(request, database, list_writes(pending), is_trial=True)
+        return authorize_writes(request, database, pending)
+
+    @asynccontextmanager
+    async def writing(self, request: Request, database: str, writes: Sequence[DocumentWrite]) -> AsyncIterator[Request]:
+        """Make the claims for some writes, and yield the request to derive their guards from. Then release claims."""
+        permitted, touched = await self._admit(request, database, writes, is_trial=False)
+        try:
+            yield permitted
+        except RaftdocError as error:
+            if error.outcome == "unknown":
+                touched = []
+            raise
+        finally:
+            for bucket, files in touched:
+                # The write's outcome stands. A claim that stays behind expires: see `_Bucket.claim_if_unused`.
+                with suppress(RaftdocError):
+                    await bucket.release(files)
+
+    async def release(self, request: Request, database: str, bucket: str, file: JsonValue) -> None:
+        """Release the claim of a file whose chunks the garbage collector has deleted."""
+        await _Bucket(self, request, database, bucket).release(_index_ids([file]))
+
+    async def _admit(
+        self, request: Request, database: str, writes: Sequence[DocumentWrite], *, is_trial: bool
+    ) -> tuple[Request, list[tuple[_Bucket, FileIds]]]:
+        """Return the request that permits the writes, and the files whose claims they may make unnecessary."""
+        filters, touched = dict[tuple[Verb, str, str], Any](), list[tuple[_Bucket, FileIds]]()
+        collections = dict.fromkeys(write.collection for write in writes)
+        for name in collections:
+            if not limits_writes(request, database, [name]):
+                continue
+            bucket = _Bucket(self, request, database, bucket_of(name))
+            own = [write for write in writes if write.collection == name]
+            created = _index_ids(_id_of(write) for write in own if creates_document(write.step))
+            deleted = _index_ids(_id_of(write) for write in own if write.step[0] == StepKind.DELETE)
+            if name.endswith(DEPENDENT_SUFFIXES):
+                changed = [_id_of(write) for write in own if write.step[0] != StepKind.INSERT]
+                old = _index_ids(await bucket.find_files_of(name, changed))
+                files = await bucket.find_or_claim(READ_AND_WRITE, _index_ids(_iter_named_files(own)), old)
+                filters[Verb.WRITE, database, name] = build_file_filter(name, [*files.values()])
+                touched.append((bucket, old if deleted else {}))
+                continue
+            await bucket.check_chunks_deletable(deleted)
+            if (created or deleted) and await bucket.can_claim():
+                files = await bucket.find_or_claim((Verb.WRITE,), created, {})
+                if denied := [id for key, id in created.items() if key not in files]:
+                    filters[Verb.WRITE, database, name] = {"_id": {"$nin": denied}}
+                # If the writes include a deletion note, the garbage collector deletes the chunks.
+                if not is_trial and bucket.upkeep not in collections:
+                    await _run_for_each(bucket.take_over, await bucket.find_permitted(READ_AND_WRITE, deleted))
+                touched.append((bucket, created | deleted))
+        return _add_filters(request, filters), touched
+
+
+class _Bucket:
+    """The files and claims of one bucket, read with the node's own rights on behalf of one request."""
+
+    def __init__(self, access: ChunkAccess, request: Request, database: str, name: str) -> None:
+        self._access, self._request, self._database = access, request, database
+        self.files, self.chunks, self.upkeep = name + FILES_SUFFIX, name + CHUNKS_SUFFIX, name + UPKEEP_SUFFIX
+        self._has_claims = access.directory.cluster_version >= Feature.UPLOAD_CLAIMS
+
+    async def find_files_of(self, collection: str, ids: Sequence[JsonValue]) -> list[JsonValue]:
+        """Return the `files_id` of the stored documents with these ids."""
+        found = await self._find(collection, {"_id": {"$in": ids}}, "files_id", len(ids)) if ids else []
+        return [each["files_id"] for each in found if "files_id" in each]
+
+    async def find_permitted(self, verbs: Sequence[Verb], among: FileIds | None, *, is_past: bool = False) -> FileIds:
+        """Return the files for which the caller has all of the verbs, or a claim. `among` is None for all files."""
+        if among == {}:
+            return {}
+        if among is not None and len(among) > FILTERED_FILES_MAX:
+            raise self._too_many_files_error()
+        permits = [_rights_of(self._request).get_permit(verb, self._database, self.files) for verb in verbs]
+        # The caller's filter, or one that matches nothing.
+        granted: Any = {"$and": [{} if isinstance(each, AllDocuments) else each or {"$nor": [{}]} for each in permits]}
+        find = partial(self._find_ids, is_past=is_past)
+        # Below the cluster version for claims, chunks without a file belong to everybody.
+        files = await self._find_claimed(among, is_past=is_past) if self._has_claims else dict(among or {})
+        # Read the files last: an upload writes its file before it releases its claim.
+        for key in await find(self.files, {"$nor": [granted]}, files):
+            del files[key]
+        files |= await find(self.files, granted, among)
+        if len(files) <= FILTERED_FILES_MAX:
+            return files
+        if among is None and not await self._find(self.chunks, {"files_id": {"$exists": True}}, "_id", 1):
+            return {}
+        raise self._too_many_files_error()
+
+    def _too_many_files_error(self) -> AccessDenied:
+        return AccessDenied(
+            f"your rights to {self.chunks} depend on {self.files}, so one request can cover the chunks of at most "
+            f"{FILTERED_FILES_MAX} files: select fewer by files_id"
+        )
+
+    async def drop_reused_ids(self, files: FileIds) -> FileIds:
+        """Return the files without those whose id had another user's chunks in the request's snapshot."""
+        then = await self.find_permitted((Verb.READ,), files, is_past=True)
+        return {key: id for key, id in files.items() if key in then or not await self._has_chunks(id, is_past=True)}
+
+    async def find_or_claim(self, verbs: Sequence[Verb], new: FileIds, old: FileIds) -> FileIds:
+        """Return the permitted files among `new` and `old`, after claiming the unused ids in `new`."""
+        files = await self.find_permitted(verbs, new | old)
+        missing = {key: id for key, id in new.items() if key not in files}
+        if self._has_claims:
+            await _run_for_each(self.claim_if_unused, missing)
+            files |= await self.find_permitted(verbs, missing)
+        return files
+
+    async def can_claim(self) -> bool:
+        """Return whether writing a file document needs a claim. Without a collection of chunks, it does not."""
+        if self._has_claims and _must_claim(_rights_of(self._request), self._database, self.files):
+            with suppress(NotFound):
+                return bool(await self._dispatch(rpcs.COLLECTION, self.chunks))
+        return False
+
+    async def check_chunks_deletable(self, files: FileIds) -> None:
+        """Raise AccessDenied if one of the caller's files has a chunk that a write filter on the chunks protects."""
+        if writable := _chunk_filter_of(_rights_of(self._request), self._database, self.files):
+            ids = [*(await self.find_permitted((Verb.WRITE,), files)).values()]
+            if ids and await self._find(self.chunks, {"files_id": {"$in": ids}, "$nor": [writable]}, "_id", 1):
+                raise AccessDenied(f"you may not delete this file: your right write in {self.chunks} does not cover it")
+
+    async def claim_if_unused(self, file: JsonValue) -> None:
+        """Claim an id that has no file and no chunks. An old claim of such an id was abandoned, and is replaced."""
+        if await self._has_file(file) or await self._has_chunks(file):
+            return
+        stored = None
+        with suppress(NotFound):
+            stored = await self._dispatch(rpcs.GET, self.upkeep, _claim_id(file))
+        claimed_ms = None if stored is None else orjson.loads(stored.body).get("claimed_ms")
+        if not isinstance(claimed_ms, int) or abs(self._access.wall_ms() - claimed_ms) > FILE_KEPT_MS:
+            with suppress(PreconditionFailed):
+                await self._put_claim(file, if_match=stored and stored.revision, if_none_match=stored is None)
+
+    async def take_over(self, file: JsonValue) -> None:
+        if await self._has_chunks(file):
+            await self._put_claim(file, if_match=None, if_none_match=False)
+
+    async def release(self, files: FileIds) -> None:
+        """Delete the claims of those files that exist, or that have no chunks."""
+        await _run_for_each(self._release_one, files if self._has_claims else {})
+
+    async def _release_one(self, file: JsonValue) -> None:
+        id = _claim_id(file)
+        with suppress(NotFound, PreconditionFailed):
+            stored = await self._dispatch(rpcs.GET, self.upkeep, id)
+            # Safety: another user's claim may precede a write that is still under way.
+            user = CLUSTER_USER if self._request.caller is None else self._request.caller.name
+            if stored is None or user not in (CLUSTER_USER, orjson.loads(stored.body).get("uploader")):
+                return
+            if await self._has_file(file) or not await self._has_chunks(file):
+                await self._write(id, commands.delete(self.upkeep, id, if_match=stored.revision))
+
+    async def _find_claimed(self, among: FileIds | None, *, is_past: bool) -> FileIds:
+        filter_: dict[str, Any] = {"uploader": _rights_of(self._request).name}
+        if among is not None:
+            filter_["_id"] = {"$in": [*map(_claim_id, among.values())]}
+        claims = await self._find(self.upkeep, filter_, "files_id", FILTERED_FILES_MAX + 1, is_past=is_past)
+        # Safety: users can write to this collection, but only documents whose `files_id` they already have rights to.
+        named = [(claim["_id"], claim["files_id"]) for claim in claims if "files_id" in claim]
+        return _index_ids(file for id, file in named if can_be_id(file) and id == _claim_id(file))
+
+    async def _put_claim(self, file: JsonValue, *, if_match: int | None, if_none_match: bool) -> None:
+        id, user = _claim_id(file), _rights_of(self._request).name
+        claim = encode_json({"_id": id, "files_id": file, "uploader": user, "claimed_ms": self._access.wall_ms()})
+        await self._write(id, commands.put(self.upkeep, id, claim, if_match=if_match, if_none_match=if_none_match))
+
+    async def _write(self, id: str, command: bytes) -> None:
+        own = self._access.dispatcher.internal_subrequest(self._request)
+        await self._access.write(own, self._database, command, collection=self.upkeep, document=id)
+
+    async def _has_file(self, file: JsonValue) -> bool:
+        return bool(await self._find(self.files, {"_id": {"$eq": file}}, "_id", 1))
+
+    async def _has_chunks(self, file: JsonValue, *, is_past: bool = False) -> bool:
+        return bool(await self._find(self.chunks, {"files_id": {"$eq": file}}, "_id", 1, is_past=is_past))
+
+    async def _find_ids(self, collection: str, filter: JsonValue, among: FileIds | None, *, is_past: bool) -> FileIds:
+        if among is not None:
+            filter = {"$and": [{"_id": {"$in": [*among.values()]}}, filter]}
+        limit = FILTERED_FILES_MAX + 1 if among is None else len(among)
+        found = await self._find(collection, filter, "_id", limit, is_past=is_past) if limit else []
+        return _index_ids(each["_id"] for each in found)
+
+    async def _find(
+        self, collection: str, filter: Any, field: str, limit: int, *, is_past: bool = False
+    ) -> list[dict[str, Any]]:
+        """Return the id and one field of the matching documents, now or in the request's snapshot."""
+        body = {"filter": filter, "projection": {field: 1}, "limit": min(limit, LIST_LIMIT_MAX)}
+        if self._access.directory.cluster_version >= Feature.COLLATIONS:
+            body["collation"] = specification_of(None)
+        query = PreparedRead.from_request(parse_find(body), make_find_work)
+        try:
+            page = await self._dispatch(rpcs.QUERY, collection, query, None, is_past=is_past)
+        except NotFound as error:
+            if error.what != "collection":
+                raise
+            return []
+        return [orjson.loads(text) for text in page.documents]
+
+    async def _dispatch(self, kind: RpcKind[Any], *arguments: Any, is_past: bool = False) -> Any:
+        own = self._access.dispatcher.internal_subrequest(self._request)
+        own.at = self._request.at if is_past else ()
+        if self._request.consistency == "stale":
+            own.consistency, own.min_index = "stale", self._request.min_index
+        return await self._access.dispatcher.dispatch(kind, own, self._database, *arguments)
+
+
+def _must_claim(rights: Rights, database: str, files: str) -> bool:
+    """Return whether the caller may write file documents, and could gain rights to chunks by creating one."""
+    writable = rights.get_permit(Verb.WRITE, database, files)
+    if isinstance(writable, AllDocuments):
+        return rights.follows_files(Verb.READ, database, bucket_of(files) + CHUNKS_SUFFIX)
+    return writable is not None
+
+
+def _chunk_filter_of(rights: Rights, database: str, files: str) -> dict[str, Any] | None:
+    """Return the write filter that the caller's grants put on the chunks themselves, if any."""
+    writable = rights.get_granted_permit(Verb.WRITE, database, bucket_of(files) + CHUNKS_SUFFIX)
+    return None if isinstance(writable, AllDocuments) else writable
+
+
+def _rights_of(request: Request) -> Rights:
+    assert request.caller is not None
+    return request.caller.rights
+
+
+def _add_filters(request: Request, filters: Mapping[tuple[Verb, str, str], Any]) -> Request:
+    assert request.caller is not None
+    return replace(request, caller=replace(request.caller, rights=request.caller.rights.with_file_filters(filters)))
+
+
+def _claim_id(file: JsonValue) -> str:
+    """Return the id of a file's claim. It is a hash, because the file's id may already have the maximum length."""
+    return "claim-" + blake2b(id_key(check_id(file)), digest_size=16).hexdigest()
+
+
+def _index_ids(values: Iterable[JsonValue]) -> FileIds:
+    return {id_key(check_id(value)): value for value in values if can_be_id(value)}
+
+
+def _id_of(write: DocumentWrite) -> JsonValue:
+    return decode_key(write.step[1])[0]
+
+
+def _iter_named_files(writes: Iterable[DocumentWrite]) -> Iterator[JsonValue]:
+    """Yield each `files_id` that the writes store. The guards reject a value that an update computes in another way."""
+    for write in writes:
+        for text in (*write.step[2:], write.update):
+            if isinstance(text, bytes) and text.startswith(b"{"):
+                fields = decode_named_fields(text, {"files_id", "$set", "$setOnInsert"})
+                for each in (fields, fields.get("$set"), fields.get("$setOnInsert")):
+                    if isinstance(each, dict) and "files_id" in each:
+                        yield each["files_id"]
+
+
+async def _run_for_each(act: Callable[[JsonValue], Awaitable[None]], files: FileIds) -> None:
+    ids = [*files.values()]
+    for start in range(0, len(ids), CONCURRENT_CLAIMS_MAX):
+        await fan_out(map(act, ids[start : start + CONCURRENT_CLAIMS_MAX]))
