@@ -304,3 +304,5 @@ class Feature:
     """The pending writes of a read can say where their documents are in the insertion order."""
     UPLOAD_CLAIMS: Final = 5
     """A claim reserves the id of a file for one user while its chunks have no file document."""
+    REQUIRED_COLLECTIONS: Final = 5
+    """A write can require that its collection exists, instead of creating it."""

@@ -47,7 +47,7 @@ from raftdoc.api.protocol.exchange import (
 from raftdoc.api.protocol.idempotency import attach_idempotency_key
 from raftdoc.api.protocol.known_header import CachedHeader, RequestOptions
 from raftdoc.api.protocol.longs import apply_long_preference
-from raftdoc.api.protocol.names import validate_database_name
+from raftdoc.api.protocol.names import validate_collection_name, validate_database_name
 from raftdoc.api.protocol.origin_checks import OriginChecks
 from raftdoc.api.protocol.packing import compress_reply, should_compress
 from raftdoc.api.protocol.pretty import PRETTY_PARAMETER, extract_pretty_flag, prettify_reply
@@ -543,6 +543,11 @@ class Dispatcher:
             call.request.attempt = parse_restore_attempt(restore, route.id)
         if not route.has_database:
             return route.handler(call)
+        if b"raftdoc-collection" in call.fields:
+            if call.fields[b"raftdoc-collection"] != b"existing":
+                raise InvalidRequest("the only value of Raftdoc-Collection is existing")
+            UpgradeUnfinished.check(Feature.REQUIRED_COLLECTIONS, self._database.level)
+            call.request.required_collection = validate_collection_name(call.parameters[1])
         if restore is None and self._may_be_unfinished(call.parameters[0]):
             return self._handle_unless_restoring(call, route)
         return self._forwarding.forward(call) or route.handler(call)

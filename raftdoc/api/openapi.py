@@ -86,6 +86,7 @@ REQUEST_HEADERS: Final[dict[str, tuple[str, Schema]]] = {
         "a restore name the `attempt` that the note of the database must have.",
         {"type": "string", "pattern": f"^(yes|{ATTEMPT_ID_PATTERN.pattern})$"},
     ),
+    "Raftdoc-Collection": ("The write is only done if the collection exists.", {"const": "existing"}),
     "If-Match": ("The write is only done if the document has this entity tag.", {"type": "string"}),
     "If-None-Match": (
         "On a read: the response is 304 if the document still has this tag. On a PUT, `*` means: only create.",
@@ -326,7 +327,8 @@ def _request_header_names(operation: Operation) -> list[str]:
         names += ["Range", "If-Range"]
     if operation.has_database or operation.id in FENCED_OPERATIONS:
         names.append("Raftdoc-Restore")
-    return names + [name for name in ("If-Match", "If-None-Match") if _accepts_conditional_header(operation, name)]
+    conditions = ("If-Match", "If-None-Match", "Raftdoc-Collection")
+    return names + [name for name in conditions if _accepts_conditional_header(operation, name)]
 
 
 def _accepts_conditional_header(operation: Operation, name: str) -> bool:

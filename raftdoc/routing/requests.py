@@ -112,6 +112,8 @@ class Request:
     """If set, writes succeed only while this restore attempt owns the database: see `statemachine.fencing`."""
     lease: tuple[str, int] | None = None
     """If set, documents are written only while this collection's lease has this epoch: see `statemachine.fencing`."""
+    required_collection: str | None = None
+    """If set, commands fail while this collection is missing, instead of creating it."""
     snapshot: ConsistentSnapshot | None = None
     """The consistent snapshot to read from, or None to read the current state."""
     asks_once: bool = False

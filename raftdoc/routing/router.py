@@ -57,6 +57,7 @@ from raftdoc.statemachine.commands import (
     look_up_archived_outcome,
     request_of,
     require_version,
+    wrap_existing_only,
     wrap_with_fence,
     wrap_with_lease,
     writes_documents,
@@ -86,6 +87,15 @@ SlowPathReason: TypeAlias = RaftdocError | Outcome | list[WantedUniqueKey]
 def can_retry_write(error: RaftdocError, *, has_key: bool) -> bool:
     """Return whether to retry a write after this error: it certainly had no effect, or its key makes a retry safe."""
     return isinstance(error, RETRYABLE_ERRORS) or (has_key and isinstance(error, OutcomeUnknown))
+
+
+def _add_fences(request: Request, group: GroupId, command: bytes) -> bytes:
+    """Wrap a command in the conditions that apply checks for its request: see `statemachine.fencing`."""
+    if request.attempt is not None and group != CATALOG_GROUP:
+        command = wrap_with_fence(command, request.attempt)
+    elif request.lease is not None:
+        command = wrap_with_lease(command, *request.lease)
+    return command if request.required_collection is None else wrap_existing_only(command, request.required_collection)
 
 
 async def _claim_unique_keys(claimer: UniqueKeyClaimer, group: GroupId, lack: Outcome | list[WantedUniqueKey]) -> None:
@@ -606,10 +616,7 @@ class Router:
             self._callers.check_rights_unchanged(request)
             if request.bound_to is not None or request.layout is not None:
                 self._directory.check_target(request, "" if request.bound_to is None else request.bound_to.name, group)
-            if request.attempt is not None and group != CATALOG_GROUP:
-                command = wrap_with_fence(command, request.attempt)
-            elif request.lease is not None:
-                command = wrap_with_lease(command, *request.lease)
+            command = _add_fences(request, group, command)
         if group in self._directory.archived and (key := request_of(command)) is not None:
             primary, layout, end = self._directory.archived[group]
             command = look_up_archived_outcome(layout, group, *key[:2])

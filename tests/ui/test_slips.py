@@ -46,6 +46,19 @@ def test_a_repeated_deletion_leaves_what_was_written_since(look: BrowserTab, raf
     assert goods.find().to_list() == [{"_id": "later"}]
 
 
+def test_write_that_races_with_a_rename_does_not_recreate_the_collection(
+    look: BrowserTab, raftdoc_database: Any, goods: Any
+) -> None:
+    page = look.open_page(f"data/{raftdoc_database.name}/goods")
+    press(page, "New document")
+    page.get_by_label("Document as JSON").fill("{n: 1}")
+    request = press_and_hold(page, "Create", "POST", "**/docs")
+    goods.rename("wares")
+    with page.expect_response("**/docs") as response:
+        request.continue_()
+    assert (response.value.status, raftdoc_database.list_collection_names()) == (404, ["wares"])
+
+
 def test_repeated_rename_request_is_reported_as_successful(look: BrowserTab, raftdoc_database: Any) -> None:
     page = look.open_page(f"data/{raftdoc_database.name}/goods")
     choose_menu_item(page, "Rename the collection")

@@ -43,6 +43,7 @@ _RECOGNIZED_HEADERS: Final = frozenset(
         b"if-unmodified-since",
         b"last-event-id",
         b"origin",
+        b"raftdoc-collection",
         b"raftdoc-consistency",
         b"raftdoc-max-staleness",
         b"raftdoc-min-index",

@@ -80,6 +80,7 @@ class InsertRoutes:
         access=AccessKind.WRITE,
         needs=WRITE,
         query=("atomic",),
+        preconditions=(b"raftdoc-collection",),
         body=BodyKind.DOCUMENTS,
         responses=(
             ResponseSpec(

@@ -109,6 +109,7 @@ class BulkWriteRoutes:
         access=AccessKind.WRITE,
         needs=WRITE,
         query=("ordered", "atomic", "past_missing"),
+        preconditions=(b"raftdoc-collection",),
         body=BodyKind.LINES,
         request="BulkLine",
         responses=(

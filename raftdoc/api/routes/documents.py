@@ -138,7 +138,7 @@ class DocumentRoutes:
         access=AccessKind.WRITE,
         needs=WRITE,
         query=("id_type",),
-        preconditions=(b"if-match", b"if-none-match"),
+        preconditions=(b"if-match", b"if-none-match", b"raftdoc-collection"),
         body=BodyKind.DOCUMENT,
         responses=(
             ResponseSpec(201, "It was created.", "Written", headers=("Location", "ETag", *REPLAY_HEADERS)),

@@ -160,6 +160,7 @@ class IndexRoutes:
         summary="Create an index. It is built in the background, and used when it is ready.",
         access=AccessKind.WRITE,
         needs=SCHEMA,
+        preconditions=(b"raftdoc-collection",),
         body=BodyKind.OPTIONS,
         request="IndexRequest",
         responses=(

@@ -431,6 +431,9 @@ class PrimaryShard:
         record = await self._placements.fetch_record(database, deadline_ns=deadline_ns)
         command = commands.create_collection(collection)
         outcome = await self._router.write(record.group, command, deadline_ns, has_key=True, request=request)
+        if outcome.code == COLLECTION_NOT_FOUND and has_succeeded(await self._get_key_status(request, database)):
+            # The request requires its collection. An earlier attempt was applied, so a 404 would be untrue.
+            raise KeyExpired(KEY_REUSED_MESSAGE)
         if outcome.code != "conflict":
             # A conflict is fine: it means that another request has created the collection with other options.
             check_outcome(outcome, {"database": database, "collection": collection})

@@ -106,6 +106,8 @@ def encode_call(
     # Nodes at cluster version 2 accept no additional terms, and no request has any at that version.
     asks = request.joined_reads is not None, not request.validates, request.written is not None, request.at
     later = (*asks, is_divided, parent) if parent else (*asks, True) if is_divided else asks if any(asks) else ()
+    if request.required_collection is not None:
+        later = (*asks, is_divided, parent, request.required_collection)
     arguments = kind.encode_arguments(arguments)
     return _pack((kind.name, database, arguments, (*terms, request.attempt, request.now_ms, *later)))
 
@@ -126,7 +128,7 @@ def _decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: in
     name, database, arguments, terms = msgpack.unpackb(data, strict_map_key=False)
     consistency, max_staleness_ms, min_index, idempotency, sender, pin, attempt, now_ms, *later = terms
     notes_joins, is_unvalidated, notes_time, at, *rest = later or (False, False, False, ())
-    is_divided, parent = rest if len(rest) > 1 else (bool(rest), b"")
+    is_divided, parent, *required = rest if len(rest) > 1 else (bool(rest), b"")
     kind = kinds[name]
     request = Request(
         deadline_ns,
@@ -136,6 +138,7 @@ def _decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: in
         idempotency=None if idempotency is None else Idempotency(*idempotency),
         is_forwarded=True,
         attempt=attempt,
+        required_collection=required[0] if required else None,
         now_ms=now_ms,
         joined_reads=JoinedReads() if notes_joins else None,
         validates=not is_unvalidated,

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import msgpack
 
-from raftdoc.statemachine.commands.envelope import encode
+from raftdoc.levels import Feature
+from raftdoc.statemachine.commands.envelope import encode, require_version
 from raftdoc.statemachine.commands.inspection import op_of, request_of, writes_documents
 from raftdoc.statemachine.commands.ops import LEVEL_OFFSET, TRANSACTION_ENDING_OPS, Op
 
@@ -37,7 +38,17 @@ def wrap_unsharded_only(command: bytes) -> bytes:
     return _wrap_with_token(command, True)
 
 
-def _wrap_with_token(command: bytes, token: str | tuple[str, int] | bool) -> bytes:
+def wrap_existing_only(command: bytes, collection: str) -> bytes:
+    """Wrap a command so that it applies only if a collection exists, and so cannot create it.
+
+    The outcome is the inner command's outcome, or collection_not_found.
+    """
+    if op_of(command) in TRANSACTION_ENDING_OPS:
+        return command
+    return require_version(Feature.REQUIRED_COLLECTIONS, _wrap_with_token(command, collection.encode()))
+
+
+def _wrap_with_token(command: bytes, token: str | bytes | tuple[str, int] | bool) -> bytes:
     level, request = command[LEVEL_OFFSET], request_of(command)
     encoded: bytes = msgpack.packb((Op.FENCED.number, max(level, Op.FENCED.level), request, token, command))
     return encoded

@@ -301,8 +301,8 @@ class Op(IntEnum):
     SET_FENCE = OpSpec(51, "attempt time_ms position", Feature.RESTORES)
     """`time_ms` and `position` identify the attempt's NOTE_RESTORE in the catalog's log."""
     FENCED = OpSpec(52, "token inner", Feature.RESTORES)
-    """`token` is a restore attempt, [collection, lease epoch], or true (only if unsharded). `inner` is an encoded
-    command. See `fencing`.
+    """`token` is a restore attempt, [collection, lease epoch], true (only if unsharded), or in bytes the name of a
+    collection that must exist. `inner` is an encoded command. See `fencing`.
     """
     TAKE_LEASE = OpSpec(53, "collection owner attempt lease_ms stale_version", Feature.OUTPUT_LEASES)
     RENEW_LEASE = OpSpec(54, "collection owner attempt lease_ms epoch", Feature.OUTPUT_LEASES)

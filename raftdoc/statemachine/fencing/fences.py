@@ -6,7 +6,7 @@ long the write was in flight or how stale its node was. To any other attempt, th
 
 FENCED also wraps the writes of `$out`, with a different token (see `output_leases`). It also wraps changes to
 collections and leases in an unsharded database: if one arrived after the first split, its sender would not propagate it
-to the new shards.
+to the new shards. And it wraps the writes that must not create their collection.
 """
 
 from __future__ import annotations
@@ -43,6 +43,11 @@ def apply_fenced(target: DatabaseSlice, command: Command) -> Outcome:
     token = command.token
     if isinstance(token, tuple):
         check_epoch(target, *token)
+    elif isinstance(token, bytes):
+        # A shard creates no collection, and may not have received it yet. It refers the write to the primary shard.
+        is_shard = target.service is not None and target.service.span is not None
+        if not is_shard and target.collection(token.decode()) is None:
+            return Outcome("collection_not_found", time_ms=target.staged.time_ms)
     elif token is True:
         if target.service is not None:
             raise RetryableConflict(Outcome(MOVED, data=RESHARDED, time_ms=target.staged.time_ms))

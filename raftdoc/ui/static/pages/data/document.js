@@ -227,11 +227,11 @@ export class DocumentPanel {
 
   /** @param {Map<string, any>} document */
   async insert(document) {
-    await checkCollectionExists(this.namespace);
+    const headers = await checkCollectionExists(this.namespace);
     const path = api.collectionPath(this.namespace.database, this.namespace.name, "docs");
     const body = write(document);
     const key = this.pendingInsert?.body === body ? this.pendingInsert.key : api.newIdempotencyKey();
-    const response = await api.send("POST", path, { body, once: true, key, onWait: this.showRetryStatus, signal: this.signal }).catch((error) => {
+    const response = await api.send("POST", path, { body, headers, once: true, key, onWait: this.showRetryStatus, signal: this.signal }).catch((error) => {
       if (error instanceof api.Problem && error.outcome === "unknown") this.pendingInsert = { body, key };
       // Drop the key: the cluster would replay the same error for it, even after the cause is gone.
       else if (error instanceof api.Problem && api.isStoredError(error)) this.pendingInsert = null;
@@ -320,8 +320,7 @@ export class DocumentPanel {
     if (now) this.display(now);
     this.sent = this.field.text = pretty(choice.document);
     this.status.textContent = "Saving…";
-    if (!now) await checkCollectionExists(this.namespace);
-    await this.replace(choice.document, now ? { "If-Match": now.etag } : { "If-None-Match": "*" });
+    await this.replace(choice.document, now ? { "If-Match": now.etag } : { ...(await checkCollectionExists(this.namespace)), "If-None-Match": "*" });
   }
 
   async delete() {

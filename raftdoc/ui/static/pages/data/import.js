@@ -209,10 +209,10 @@ async function sendDocuments(namespace, lines, replaces, signal, onProgress) {
   while (begin < lines.length && !signal.aborted) {
     const chunk = nextChunk(lines, begin, replaces);
     try {
-      await checkCollectionExists(namespace);
+      const headers = await checkCollectionExists(namespace);
       const response = replaces
-        ? await api.send("POST", `${api.collectionPath(namespace.database, namespace.name, "bulk")}?ordered=false`, { body: chunk.map((line, index) => toUpsertLine(line, begin + index + 1)).join("\n"), type: "application/x-ndjson", once: true, isPartial, signal })
-        : await api.send("POST", api.collectionPath(namespace.database, namespace.name, "docs"), { body: chunk.join("\n"), type: "application/x-ndjson", once: true, isPartial, signal });
+        ? await api.send("POST", `${api.collectionPath(namespace.database, namespace.name, "bulk")}?ordered=false`, { body: chunk.map((line, index) => toUpsertLine(line, begin + index + 1)).join("\n"), type: "application/x-ndjson", headers, once: true, isPartial, signal })
+        : await api.send("POST", api.collectionPath(namespace.database, namespace.name, "docs"), { body: chunk.join("\n"), type: "application/x-ndjson", headers, once: true, isPartial, signal });
       const statusLine = parseResults(await response.text());
       for (const line of statusLine) tally(result, line);
       if (result.unknown) {

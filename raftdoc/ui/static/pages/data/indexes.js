@@ -159,8 +159,8 @@ function openNewIndexForm(namespace, done) {
       const body = kind.value
         ? { fields: each(kind.value), vectors: kind.value === "vector" ? each({ dimensions: Number(dimensions.value), similarity: similarity.value }) : undefined }
         : { fields: names, unique: unique.checked || undefined, expire_after_s: expire.value ? Number(expire.value) : undefined };
-      await checkCollectionExists(namespace);
-      await api.change("POST", api.collectionPath(namespace.database, namespace.name, "indexes"), body);
+      const headers = await checkCollectionExists(namespace);
+      await api.change("POST", api.collectionPath(namespace.database, namespace.name, "indexes"), body, { headers });
       done();
     },
   });

@@ -4,22 +4,29 @@
  */
 
 import * as api from "../../core/api.js";
+import * as store from "../../core/store.js";
 
 /** The timeout for the check. The check needs all shards of the database, whereas the write may need only one. */
 const CHECK_TIMEOUT_MS = 2_000;
+/** `Feature.REQUIRED_COLLECTIONS` of the node. */
+const REQUIRED_COLLECTIONS_LEVEL = 5;
 
 /**
- * Throw if a collection that existed when the page opened it has been renamed or deleted.
+ * Throw if a collection that existed when the page opened it has been renamed or deleted. Otherwise return the headers
+ * for the write, which make the cluster reject it if that happens after this check.
  *
  * @param {{database: string, name: string, wasMissing?: boolean}} namespace
+ * @returns {Promise<Record<string, string>>}
  */
 export async function checkCollectionExists({ database, name, wasMissing }) {
-  if (wasMissing) return;
+  if (wasMissing) return {};
   try {
     await api.get(api.collectionPath(database, name), { signal: AbortSignal.timeout(CHECK_TIMEOUT_MS) });
   } catch (error) {
     // Ignore other errors: the write reports them itself, and retries while the cluster is unavailable.
-    if (!(error instanceof api.Problem) || error.code !== "collection_not_found") return;
-    throw new Error(`The collection ${name} was renamed or deleted. To write under this name, create the collection again.`);
+    if (error instanceof api.Problem && error.code === "collection_not_found") {
+      throw new Error(`The collection ${name} was renamed or deleted. To write under this name, create the collection again.`);
+    }
   }
+  return store.get().cluster?.level >= REQUIRED_COLLECTIONS_LEVEL ? { "Raftdoc-Collection": "existing" } : {};
 }

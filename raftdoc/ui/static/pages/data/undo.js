@@ -35,9 +35,9 @@ export function followRename(database, collection, to) {
 /** Restore a deleted document, unless another document has taken its id. @param {store.Deleted} deleted */
 export async function undoDelete(deleted) {
   const path = api.documentPath(deleted.database, deleted.collection, deleted.id);
-  await checkCollectionExists({ database: deleted.database, name: deleted.collection });
+  const headers = await checkCollectionExists({ database: deleted.database, name: deleted.collection });
   try {
-    await api.send("PUT", path, { body: deleted.text, headers: { "If-None-Match": "*" }, once: true });
+    await api.send("PUT", path, { body: deleted.text, headers: { ...headers, "If-None-Match": "*" }, once: true });
   } catch (error) {
     if (error instanceof api.Problem && error.status === 412) throw new Error("There is a new document with this id. It stays as it is.");
     throw error;
