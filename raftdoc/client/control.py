@@ -219,12 +219,12 @@ class AdminClient:
         failure: NodeUnreachable | None = None
         refusal: AdminResponse | None = None
         data = None if body is None else json.dumps(body).encode()
-        key = {"idempotency_key": new_key()} if has_key else {}
+        key = new_key() if has_key else None
         for url in self._urls_in_try_order():
             try:
                 send = partial(self.call, method, url + path, data, content_type="application/json")
-                response = send(**key)
-                if key and _rejects_key_header(response):
+                response = send() if key is None else send(idempotency_key=key)
+                if key is not None and _rejects_key_header(response):
                     response = send()
             except NodeUnreachable as error:
                 if is_dry:

@@ -105,6 +105,7 @@ def encode_call(
     terms = request.consistency, request.max_staleness_ms, request.min_index, fields, sender, pin
     # Nodes at cluster version 2 accept no additional terms, and no request has any at that version.
     asks = request.joined_reads is not None, not request.validates, request.written is not None, request.at
+    later: tuple[object, ...]
     later = (*asks, is_divided, parent) if parent else (*asks, True) if is_divided else asks if any(asks) else ()
     if request.required_collection is not None:
         later = (*asks, is_divided, parent, request.required_collection)
