@@ -306,3 +306,5 @@ class Feature:
     """A claim reserves the id of a file for one user while its chunks have no file document."""
     REQUIRED_COLLECTIONS: Final = 5
     """A write can require that its collection exists, instead of creating it."""
+    CURSOR_TIMES: Final = 5
+    """The cursor of a query with `$$NOW` has the time of its first page."""

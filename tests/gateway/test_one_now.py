@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from itertools import count
 from typing import Any
 
 import pytest
 import pytest_asyncio
+from aiohttp import ClientSession
+from pymongo import DeleteOne, UpdateMany, UpdateOne
 
+from raftdoc.api.server import HttpServer
+from raftdoc.api.settings import HttpSettings
 from raftdoc.database.rpcs import GET
 from raftdoc.node.node import Node
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.encoding import decode_call, encode_call
+from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
 
 STAMP = {"$set": {"at": "$$NOW"}}
@@ -46,6 +52,43 @@ async def test_merge_uses_the_same_now_for_new_and_matched_documents(orders: Any
     await orders.aggregate([{"$set": {"_id": {"$add": ["$_id", 6]}}}, STAMP, merge])
     assert await orders.count_documents({"at": {"$exists": True}}) == 12
     assert len(await orders.distinct("at")) == 1
+
+
+@pytest.mark.parametrize("is_in_transaction", [False, True])
+async def test_all_statements_of_a_command_use_the_same_now(client: Any, orders: Any, is_in_transaction: bool) -> None:
+    is_now = {"$expr": {"$eq": ["$at", "$$NOW"]}}
+    namespace = orders.full_name
+    operations = [
+        UpdateOne({"_id": 0}, [STAMP], namespace=namespace),
+        UpdateOne({"at": None}, [STAMP], namespace=namespace),
+        DeleteOne(is_now, namespace=namespace),
+        UpdateMany({"at": None, "$expr": {"$eq": ["$$t", "$$NOW"]}}, [STAMP], namespace=namespace),
+    ]
+    async with (
+        client.start_session() as session,
+        await session.start_transaction() if is_in_transaction else nullcontext(),
+    ):
+        await client.bulk_write(operations, let={"t": "$$NOW"}, session=session)
+    assert await orders.count_documents({"at": {"$ne": None}}) == await orders.count_documents({}) == 11
+    assert len(await orders.distinct("at")) == 1
+    await orders.bulk_write([UpdateOne({"_id": id}, [STAMP]) for id in range(12)])
+    assert len(await orders.distinct("at")) == 1
+
+
+@pytest.mark.parametrize("sort", [None, {"n": 1}])
+async def test_all_pages_of_an_http_query_use_the_same_now(world: InProcessCluster, sort: Any) -> None:
+    server = HttpServer(world.database("n1"), HttpSettings(), Registry(), world.members["n1"].fatal.append)
+    await server.start("127.0.0.1", 0)
+    url = f"http://127.0.0.1:{server.port}/v1/dbs/shop/collections/orders/query"
+    body, times = {"projection": {"at": "$$NOW"}, "sort": sort, "limit": 4}, []
+    async with ClientSession() as http:
+        for _ in range(3):
+            async with http.post(url, json=body) as response:
+                page = await response.json()
+            times += [each["at"] for each in page["documents"]]
+            body["cursor"] = page["cursor"]
+    await server.close(drain_s=5)
+    assert times == times[:1] * 12
 
 
 def test_request_time_is_forwarded_to_other_nodes() -> None:

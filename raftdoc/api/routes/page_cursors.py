@@ -19,6 +19,8 @@ from raftdoc.query.reads.paging import NO_LIMIT, PageBookmark
 
 STORED_RESULT_PREFIX: Final = b"k"
 """The prefix of a cursor that refers to a stored result. No encoded position starts with it."""
+TIME_PREFIX: Final = b"t"
+"""The prefix of a cursor that begins with its `$$NOW`, in 8 bytes. No other cursor starts with it."""
 PAGES_AHEAD: Final = 1000
 """How many pages are sorted ahead when a client requests a second page.
 
@@ -31,16 +33,19 @@ _READ_AHEAD_PATTERN: Final = re.compile(rb"(?:^|,)\s*read-ahead=(all|[0-9]{1,15}
 class Continuation(NamedTuple):
     after: CursorPosition | None = None
     bookmark: PageBookmark | None = None
+    now_ms: int | None = None
+    """The `$$NOW` of the first page, if the query uses it."""
 
     @classmethod
-    def from_page(cls, page: FindResult) -> Continuation:
+    def from_page(cls, page: FindResult, now_ms: int | None = None) -> Continuation:
         assert page.rest is None or isinstance(page.rest, PageBookmark), page.rest
-        return cls(page.after, page.rest)
+        return cls(page.after, page.rest, now_ms)
 
     def encode(self) -> bytes | None:
         """Return the content of the cursor, or None if the result has ended."""
         position = None if self.after is None else self.after.encode()
-        return position if self.bookmark is None else STORED_RESULT_PREFIX + msgpack.packb((*self.bookmark, position))
+        data = position if self.bookmark is None else STORED_RESULT_PREFIX + msgpack.packb((*self.bookmark, position))
+        return data if data is None or self.now_ms is None else TIME_PREFIX + self.now_ms.to_bytes(8, "big") + data
 
 
 def decode_continuation(data: bytes) -> Continuation:
@@ -49,6 +54,8 @@ def decode_continuation(data: bytes) -> Continuation:
     Raises:
         InvalidCursor: the cursor has a format that this release does not know.
     """
+    if data.startswith(TIME_PREFIX):
+        return decode_continuation(data[9:])._replace(now_ms=int.from_bytes(data[1:9], "big"))
     if not data.startswith(STORED_RESULT_PREFIX):
         return Continuation(decode_position(data))
     try:

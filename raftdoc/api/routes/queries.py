@@ -359,6 +359,7 @@ class QueryRoutes:
             requested_read_ahead(call.message.header.fields.get(b"prefer", b""), request.query.limit) is not None
         )
         is_first_json_page = request.cursor is None and not reads_ahead and result_media(call) == JSON
+        is_first_json_page = is_first_json_page and not _uses_now(request)
         page = self._try_fast_path(call, request, answers.make_find_work) if is_first_json_page else None
         return (
             self._find(call, request)
@@ -591,13 +592,17 @@ class QueryRoutes:
         scope = self._cursor_scope(call, request.body, request.pending)
         query = requests.with_page_bytes(request.query, self._database.page_bytes_max)
         begin = Continuation() if request.cursor is None else self._open_cursor(scope, request.cursor)
+        has_time = _uses_now(request) and self._database.level >= Feature.CURSOR_TIMES
+        now_ms = call.request.now_ms = (begin.now_ms or self._database.wall_ms()) if has_time else None
         media = result_media(call)
         page = await self._fetch_page(call, request, query, begin, query.limit)
         if media == ARROW:
-            return await self._build_documents_reply(call, page, self._seal_cursor(scope, page))
+            return await self._build_documents_reply(call, page, self._seal_cursor(scope, page, now_ms))
         if media == NDJSON:
-            return StreamedResponse(200, NDJSON_HEADER, self._stream_find_ndjson(call, request, query, scope, page))
-        return self._build_page_response(call, page, self._seal_cursor(scope, page))
+            return StreamedResponse(
+                200, NDJSON_HEADER, self._stream_find_ndjson(call, request, query, scope, page, now_ms)
+            )
+        return self._build_page_response(call, page, self._seal_cursor(scope, page, now_ms))
 
     async def _fetch_page(
         self, call: Call, request: ReadRequest[Any], query: FindQuery, begin: Continuation, limit: int
@@ -626,7 +631,13 @@ class QueryRoutes:
         return await self._run_query(call, request, answers.make_find_work)
 
     async def _stream_find_ndjson(
-        self, call: Call, request: ReadRequest[Any], query: FindQuery, scope: tuple[str, ...], page: FindResult
+        self,
+        call: Call,
+        request: ReadRequest[Any],
+        query: FindQuery,
+        scope: tuple[str, ...],
+        page: FindResult,
+        now_ms: int | None,
     ) -> AsyncIterator[bytes]:
         """Yield one document per line, page after page up to the limit, and then the trailer.
 
@@ -654,7 +665,7 @@ class QueryRoutes:
                 yield orjson.dumps({"$error": describe_error(error)}) + b"\n"
                 return
         stats = ReadStats(documents_examined, keys_examined, page.stats.index_name)
-        yield self._format_trailer(call, count, self._seal_cursor(scope, page), stats)
+        yield self._format_trailer(call, count, self._seal_cursor(scope, page, now_ms), stats)
 
     async def _build_documents_reply(self, call: Call, answer: FindResult, cursor: str | None = None) -> Reply:
         media = result_media(call)
@@ -780,8 +791,8 @@ class QueryRoutes:
         given = body if output is None else {**body, "pipeline": pipeline}
         return self._parse_with_pending(requests.parse_aggregate, given), output, limit, cursor
 
-    def _seal_cursor(self, scope: tuple[str, ...], page: FindResult) -> str | None:
-        content = Continuation.from_page(page).encode()
+    def _seal_cursor(self, scope: tuple[str, ...], page: FindResult, now_ms: int | None = None) -> str | None:
+        content = Continuation.from_page(page, now_ms).encode()
         return None if content is None else self._database.cursor_key().encode_cursor(scope, content)
 
     def _open_cursor(self, scope: tuple[str, ...], cursor: str) -> Continuation:
@@ -800,6 +811,11 @@ class QueryRoutes:
         asked = encode_json(deciding)
         digest = hashlib.sha256(asked + (pending or b""))
         return validate_database_name(database), validate_collection_name(collection), digest.hexdigest()
+
+
+def _uses_now(request: ReadRequest[FindQuery]) -> bool:
+    query = request.query
+    return (query.filter.uses_expressions or query.projection is not None) and b'"$$NOW' in encode_json(request.body)
 
 
 def _read_body(read: Callable[[JsonObject], T], body: bytes) -> T:

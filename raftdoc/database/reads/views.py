@@ -95,6 +95,8 @@ class ViewReader:
             )
         reject_text_on_view(kind, read.query)
         if kind == "find":
+            # Safety: ignore the `$$NOW` of a cursor, which would show documents that the view has hidden since.
+            request.now_ms = None
             # Request one extra document to detect whether there is another page.
             stages = find_to_pipeline(body, _offset_of(read.query), read.query.limit + 1)
         else:

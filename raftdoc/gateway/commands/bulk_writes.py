@@ -98,6 +98,7 @@ class BulkWriteCommands:
                 command.request.caller.rights.require(Verb.WRITE, *names)
             await self._database.check_not_restoring(command.request, names[0])
         made = {each.database for each in operations if each.kind == "insert" or each.asked.get("upsert")}
+        now_ms = self._database.wall_ms()
         results: list[tuple[BulkWriteOperation, StatementResult]] = []
         for _, group in groupby(operations, lambda each: (each.kind, each.database, each.collection)):
             together = [*group]
@@ -105,7 +106,7 @@ class BulkWriteCommands:
                 within = command.with_database(together[0].database)
                 within.makes_database = within.database in made
                 within.size = _estimate_size(command.size, len(together), len(operations))
-                done = await self._run_operations(within, together, is_ordered=is_ordered)
+                done = await self._run_operations(within, together, now_ms, is_ordered=is_ordered)
             except RaftdocError as error:
                 done = repeat_error_for_each_write(command, error, len(together), has_others=bool(results))
             results += zip(together, done, strict=False)
@@ -114,7 +115,7 @@ class BulkWriteCommands:
         return await self._build_response(command, results, size, errors_only=errors_only)
 
     async def _run_operations(
-        self, command: MongoCommand, operations: list[BulkWriteOperation], *, is_ordered: bool
+        self, command: MongoCommand, operations: list[BulkWriteOperation], now_ms: int, *, is_ordered: bool
     ) -> list[StatementResult]:
         """Run operations that have the same kind and the same collection."""
         first, given = operations[0], [each.asked for each in operations]
@@ -123,10 +124,10 @@ class BulkWriteCommands:
                 command, first.collection, given, is_ordered=is_ordered, first=first.position
             )
             return [error or FilterUpdateResult(modified=1) for error in errors]
-        variables = command.evaluate_variables(self._database.wall_ms())
-        want = partial(parse_delete_statement, variables)
+        variables = command.evaluate_variables(now_ms)
+        want = partial(parse_delete_statement, variables, now_ms=now_ms)
         if first.kind == "update":
-            want = partial(parse_update_statement, command, self._bytes_max, variables, now_ms=self._database.wall_ms())
+            want = partial(parse_update_statement, command, self._bytes_max, variables, now_ms=now_ms)
         return await self._statements.run(
             command, first.collection, given, want, is_ordered=is_ordered, first=first.position
         )

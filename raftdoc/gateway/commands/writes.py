@@ -109,7 +109,8 @@ class WriteCommands:
         )
 
     async def delete(self, command: MongoCommand) -> Body:
-        want = partial(parse_delete_statement, command.evaluate_variables(self._database.wall_ms()))
+        now_ms = self._database.wall_ms()
+        want = partial(parse_delete_statement, command.evaluate_variables(now_ms), now_ms=now_ms)
         results = await self._run_statements(command, "deletes", want)
         count = sum(result.modified for result in results if isinstance(result, FilterUpdateResult))
         return _build_write_response({"n": count}, await _collect_write_errors(command, results))
@@ -164,7 +165,7 @@ class WriteCommands:
             collation=command.collation(),
         )
         _check_upsert(wanted)
-        return asked, _substitute_variables(wanted, command.evaluate_variables(now_ms))
+        return asked, _substitute_variables(wanted, command.evaluate_variables(now_ms), now_ms)
 
 
 def extract_modify_fields(command: MongoCommand) -> Body:
@@ -181,10 +182,11 @@ def _check_upsert(wanted: UpdateSpec) -> None:
         raise CommandRefused("$expr is not allowed in the filter of an upsert", FEATURE_NOT_ALLOWED_CODE)
 
 
-def _substitute_variables(wanted: UpdateSpec, variables: LetVariables) -> UpdateSpec:
-    """Return the update spec with the command's variables substituted."""
-    if variables is NO_VARIABLES:
+def _substitute_variables(wanted: UpdateSpec, variables: LetVariables, now_ms: int) -> UpdateSpec:
+    """Return the update spec with the command's variables substituted, and with one `$$NOW` for all statements."""
+    if variables is NO_VARIABLES and not isinstance(wanted.update, list) and not has_expr_operator(wanted.filter):
         return wanted
+    variables = variables.with_now(now_ms)
     return replace(
         wanted,
         filter=variables.substitute_in_filter(wanted.filter),
@@ -220,10 +222,10 @@ def parse_update_statement(
     _check_upsert(wanted)
     if asked.get("c") is not None and not isinstance(wanted.update, list):
         raise CommandRefused("constants can only be used with an update that is a pipeline", CONSTANTS_WITHOUT_PIPELINE)
-    return _substitute_variables(wanted, variables.with_constants(asked.get("c")))
+    return _substitute_variables(wanted, variables.with_constants(asked.get("c")), now_ms)
 
 
-def parse_delete_statement(variables: LetVariables, asked: Body, _: int) -> UpdateSpec:
+def parse_delete_statement(variables: LetVariables, asked: Body, _: int, *, now_ms: int) -> UpdateSpec:
     """Parse one statement of a `delete` command.
 
     Raises:
@@ -242,7 +244,7 @@ def parse_delete_statement(variables: LetVariables, asked: Body, _: int) -> Upda
     wanted = UpdateSpec(
         filter=asked["q"], is_delete=True, multi=limit == 0, sort=sort, is_refusal_final=limit == 1, collation=collation
     )
-    return _substitute_variables(wanted, variables)
+    return _substitute_variables(wanted, variables, now_ms)
 
 
 def check_statement_fields(parent: str, asked: Body, known: Collection[str], needed: Sequence[str]) -> None:

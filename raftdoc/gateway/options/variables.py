@@ -18,6 +18,7 @@ from raftdoc.errors import escape_pointer_token
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.query.context import EvaluationContext
+from raftdoc.query.expressions.calendar import tagged_now
 from raftdoc.query.expressions.compile import check_outer_variable_name
 from raftdoc.query.expressions.expression import compile_in_scope, evaluate, new_scope
 from raftdoc.query.values.regex import PATTERN_TAG
@@ -60,6 +61,12 @@ class LetVariables:
         merged._values = self._values | {
             check_outer_variable_name(name, f"/c/{escape_pointer_token(name)}"): constants[name] for name in constants
         }
+        return merged
+
+    def with_now(self, now_ms: int) -> LetVariables:
+        """Return these variables extended with `$$NOW`."""
+        merged = copy(self)
+        merged._values = self._values | {"NOW": tagged_now(now_ms)}
         return merged
 
     def substitute_in_filter(self, filter: Any) -> Any:
