@@ -159,6 +159,16 @@ async def test_a_cursor_continues_only_with_the_same_pending_writes(stock: Api) 
     assert (await stock("POST", query, {"limit": 1, "cursor": cursor})).json()["code"] == "invalid_cursor"
 
 
+async def test_pending_inserts_keep_their_position_when_another_client_inserts(shop: Api) -> None:
+    jobs = "/v1/dbs/shop/collections/jobs"
+    await shop("PUT", jobs, {"insertion_order": True})
+    body = {"limit": 1, "pending": [{"collection": "jobs", "insert": {"_id": id}} for id in "ba"]}
+    first = (await shop("POST", f"{jobs}/query", body)).json()
+    await shop("PUT", f"{jobs}/docs/other", {})
+    second = (await shop("POST", f"{jobs}/query", body | {"cursor": first["cursor"]})).json()
+    assert first["documents"] + second["documents"] == [{"_id": "b"}, {"_id": "a"}]
+
+
 async def test_a_read_check_keeps_the_part_of_its_filter_that_apply_can_evaluate(
     stock: Api, database: ObservedDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:

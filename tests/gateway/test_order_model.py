@@ -136,10 +136,11 @@ class Model:
         """The number of input documents decides whether a join looks them up separately, in batches or in a table."""
         by_kind, above = {"localField": "kind", "foreignField": "kind"}, {"_id": {"$gt": 20}}
         let = {"let": {"kind": "$kind", "ids": "$ids"}}
-        graph = {"startWith": "$kind", "connectFromField": "none", "connectToField": "kind"}
+        graph = {"startWith": ["$kind", "$_id"], "connectFromField": "none", "connectToField": "kind"}
         same_kind = {"$expr": {"$eq": ["$kind", "$$kind"]}}
         joins: list[tuple[str, Document, list[int]]] = [
             ("$lookup", by_kind, self.ids({"kind": 1})),
+            ("$lookup", {"localField": "none", "foreignField": "none"}, self.ids({})),
             ("$lookup", {"localField": "ids", "foreignField": "_id"}, sorted(self.ids({}))),
             ("$lookup", by_kind | {"pipeline": [{"$match": above}]}, self.ids(above | {"kind": 1})),
             ("$lookup", let | {"pipeline": [{"$match": same_kind}, {"$limit": 2}]}, self.ids({"kind": 1})[:2]),
@@ -156,8 +157,8 @@ class Model:
 
     async def run(self) -> None:
         writes = [self.update, self.replace, self.delete, self.find_and_update, self.requeue, self.bulk]
-        writes += [self.pass_on_unique_value, self.write_during_find, self.insert]
-        for write in [self.insert, self.insert, *self.random.sample(writes, len(writes))]:
+        writes += [self.write_during_find, self.insert]
+        for write in [self.insert, self.insert, self.pass_on_unique_value, *self.random.sample(writes, len(writes))]:
             await write(self.random.choice(FILTERS))
             assert await self.jobs.find(session=self.session).to_list() == self.documents, write.__name__
         for filter in FILTERS:
@@ -191,7 +192,7 @@ async def test_operations_without_a_sort_follow_the_model(
     shard_count: int,
 ) -> None:
     """`isolation` is None outside a transaction."""
-    monkeypatch.setattr("raftdoc.query.stages.join_source.FIRST_BATCH_SIZE", 2)
+    monkeypatch.setattr("raftdoc.query.reads.by_index.IndexedJoinFinder.values_max", 4)
     await world.database("n1").create_database(
         world.request(), "shop", {"parts": shard_count} if shard_count > 1 else {}
     )
