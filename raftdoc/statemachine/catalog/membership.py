@@ -150,9 +150,9 @@ def is_removed(target: CatalogSlice, node: NodeId) -> bool:
 def _build_node_record(target: CatalogSlice, command: Command, state: NodeState) -> NodeRecord:
     # A node that has not yet learned of the upgrade to REGIONS sends no labels. That must not erase them.
     known = target.nodes.get(command.node)
-    labels = command.labels or (("", "") if known is None else (known.region, known.zone))
-    mongo = "" if known is None else known.mongo
-    return NodeRecord(command.node, command.store_id, command.http, command.peer, command.host, state, *labels, mongo)
+    region, zone = command.labels or (("", "") if known is None else (known.region, known.zone))
+    addresses, mongo = (command.http, command.peer, command.host), "" if known is None else known.mongo
+    return NodeRecord(command.node, command.store_id, *addresses, state, region, zone, mongo)
 
 
 def _update_addresses(target: CatalogSlice, known: NodeRecord, record: NodeRecord) -> None:
