@@ -308,3 +308,7 @@ class Feature:
     """A write can require that its collection exists, instead of creating it."""
     CURSOR_TIMES: Final = 5
     """The cursor of a query with `$$NOW` has the time of its first page."""
+    SEARCH_CHECKS: Final = 5
+    """Apply validates the search of an upsert or a sorted write, and a leader can hold the writes to a collection."""
+    STOPPING_UPDATES: Final = 5
+    """A multi-document update can stop at the first document that rejects it (`BulkMode.UNTIL_REJECTED`)."""

@@ -60,6 +60,7 @@ from raftdoc.database.transactions.precommit_checks import PrecommitChecks
 from raftdoc.database.transactions.transactions import TransactionCommitter
 from raftdoc.database.updates.holds import DocumentHolds
 from raftdoc.database.updates.reservation import DocumentHoldClient
+from raftdoc.database.updates.shard_search import ShardedSearch
 from raftdoc.database.updates.updates import UpdateService
 from raftdoc.database.writes.collections import CollectionWrites
 from raftdoc.database.writes.group_bulks import GroupBulks
@@ -237,6 +238,7 @@ class DatabaseComponents:
             directory, router, placements, dispatcher, primary, snapshots, reads, queries, self.results
         )
         self.sharded_feeds = ShardedFeeds(placements, dispatcher, primary, snapshots, now_ns)
+        self.sharded_search = ShardedSearch(dispatcher, self.updates, reads, queries)
         self.found_changes = ShardedSingleUpdates(
             dispatcher,
             router,
@@ -244,6 +246,7 @@ class DatabaseComponents:
             primary,
             cross_shard,
             self.updates,
+            self.sharded_search,
             reads,
             queries,
             self.sharded.change,

@@ -15,7 +15,13 @@ from raftdoc.database.changes.rpcs import DRAIN, FOLLOW
 from raftdoc.database.components import DatabaseComponents
 from raftdoc.database.quotas.rpcs import GROUP_SIZE, REPORT_TRAFFIC
 from raftdoc.database.resharding.rpcs import EXPORT, INVENTORY, MOVING_COUNT, RECORDS_PAGE, STORED_BYTES, SURVEY
-from raftdoc.database.updates.rpcs import ADMIT_HOLDER_COMMAND, CHANGE_BY_FILTER, RELEASE_DOCUMENTS, RESERVE_DOCUMENTS
+from raftdoc.database.updates.rpcs import (
+    ADMIT_HOLDER_COMMAND,
+    CHANGE_BY_FILTER,
+    RELEASE_DOCUMENTS,
+    RESERVE_DOCUMENTS,
+    SEARCH_SHARD,
+)
 from raftdoc.routing.dispatcher import RpcHandlers
 from raftdoc.routing.rpc.encoding import RpcKind
 from raftdoc.statemachine import commands
@@ -61,6 +67,7 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         rpcs.PIN_STATE: RpcHandlers(the.snapshots.holds.pin),
         rpcs.RELEASE_PINS: RpcHandlers(the.snapshots.holds.release_pins),
         GROUP_SIZE: RpcHandlers(the.size_quotas.get_group_size),
+        SEARCH_SHARD: RpcHandlers(the.sharded_search.search_here),
         RESERVE_DOCUMENTS: RpcHandlers(the.document_holds.acquire),
         ADMIT_HOLDER_COMMAND: RpcHandlers(the.document_holds.admit_next_command),
         RELEASE_DOCUMENTS: RpcHandlers(the.document_holds.release),

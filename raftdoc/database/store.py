@@ -270,6 +270,8 @@ class DocumentStore:
     ) -> FilterUpdateResult:
         if spec.sort is not None and self.level < Feature.COLLECTION_KINDS:
             spec = replace(spec, sort=replace_natural_sort(spec.sort))
+        if spec.stops_at_rejection and self.level < Feature.STOPPING_UPDATES:
+            spec = replace(spec, stops_at_rejection=False)
         if spec.collation is not None and self._should_omit_collation(spec.collation, database):
             spec = replace(spec, collation=None)
         if not spec.uses_default_collation:

@@ -196,7 +196,9 @@ class ProposalQueue:
             weigh = partial(self._weigh_isolating_large, weigh)
         for hold in self.document_holds:
             waits = [hold.should_block(proposal.command) for proposal in queued]
-            held += compress(queued, waits)
+            blocked = [*compress(queued, waits)]
+            # The chunks of a bulk that wait for a large command come after those that are blocked here.
+            held[:0] = self._reject_prepares(blocked) if hold.covers_collection else blocked
             queued = [*compress(queued, map(not_, waits))]
         if estimate is not None:
             queued = self._throttle_long_commands(queued, estimate)
@@ -225,11 +227,7 @@ class ProposalQueue:
         self.is_due = bool(self.queued)
 
     def _partition_by_holds(self, queued: list[Proposal]) -> tuple[list[Proposal], list[Proposal]]:
-        """Return the proposals that may enter the log despite a hold, and those that must wait for its release.
-
-        A PREPARE is answered with BUSY instead of waiting, because its sender may hold locks elsewhere, and must
-        release them.
-        """
+        """Return the proposals that may enter the log despite a hold, and those that must wait for its release."""
         taken, held = [], []
         for proposal in queued:
             op = op_of(proposal.command)
@@ -237,13 +235,24 @@ class ProposalQueue:
             # overtakes the writes that its split holds back, so that those writes need not be copied.
             if op in TRANSACTION_ENDING_OPS or op in CLAIMING_OPS or op == Op.FREEZE:
                 taken.append(proposal)
-            elif op != Op.PREPARE:
+            else:
+                held.append(proposal)
+        return taken, self._reject_prepares(held)
+
+    def _reject_prepares(self, proposals: list[Proposal]) -> list[Proposal]:
+        """Answer the PREPAREs among held proposals with BUSY, and return the others.
+
+        The sender of a PREPARE may have locks in other groups, for whose release the hold's owner is waiting.
+        """
+        held = []
+        for proposal in proposals:
+            if op_of(proposal.command) != Op.PREPARE:
                 held.append(proposal)
             else:
                 self.waiting_count -= 1
                 if not proposal.waiter.done():
                     proposal.waiter.set_result(Outcome(BUSY))
-        return taken, held
+        return held
 
     def _partition_by_large_command(
         self, queued: list[Proposal], sending: LargeCommandTransfer, estimate: Callable[[bytes], int]

@@ -89,6 +89,11 @@ class DocumentReader(PlannerStatistics, Protocol):
         ...
 
     @property
+    def version(self) -> tuple[int, int, int]:
+        """The collection's id and the digest of its documents, and the log time of the snapshot."""
+        ...
+
+    @property
     def row_filter(self) -> Filter | None:
         """The filter that limits which documents this request can see, or None if it sees all."""
         ...

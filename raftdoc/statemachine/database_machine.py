@@ -298,7 +298,13 @@ class DatabaseMachine:
         """
         state = self._state
         state.check_serving()
-        return DatabaseReader(state.engine, state.collections, service=state.service, estimates=self._estimates)
+        return DatabaseReader(
+            state.engine,
+            state.collections,
+            service=state.service,
+            estimates=self._estimates,
+            time_ms=state.progress.log_time_ms,
+        )
 
     @property
     def change_log(self) -> ChangeLog | None:

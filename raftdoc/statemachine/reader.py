@@ -62,7 +62,7 @@ def collection_epoch(id: int, created_ms: int) -> int:
 class DatabaseReader:
     """Reads all collections of one database. The code that created the reader must close it."""
 
-    __slots__ = ("_collections", "_engine", "_estimates", "_service", "_snapshot")
+    __slots__ = ("_collections", "_engine", "_estimates", "_service", "_snapshot", "_time_ms")
 
     def __init__(
         self,
@@ -72,15 +72,18 @@ class DatabaseReader:
         *,
         service: ShardRole | None = None,
         estimates: EstimateCache | None = None,
+        time_ms: int = 0,
     ) -> None:
         """Create a reader for the current state, or for `snapshot` if given.
 
-        Estimates always come from the engine. `service` is the group's role in a sharded database.
+        Estimates always come from the engine. `service` is the group's role in a sharded database, and
+        `time_ms` is the log time of the state.
         """
         self._engine = engine
         self._snapshot = snapshot or engine.snapshot()
         self._collections = dict(collections)
         self._service = service
+        self._time_ms = time_ms
         self._estimates = estimates
 
     def collection(
@@ -104,7 +107,7 @@ class DatabaseReader:
             distribution = distribution_of(collection.options)
             if distribution.is_whole != (self._service.span is None) or distribution != (taken_for or distribution):
                 raise Moved(distribution.near, is_whole=distribution.is_whole)
-        return CollectionReader(self._engine, self._snapshot, collection, row_filter, self._estimates)
+        return CollectionReader(self._engine, self._snapshot, collection, row_filter, self._estimates, self._time_ms)
 
     @property
     def is_settled(self) -> bool:
@@ -211,6 +214,7 @@ class CollectionReader:
         "_estimates",
         "_fetched_mean_bytes",
         "_snapshot",
+        "_time_ms",
         "_usable",
         "indexes",
         "insertion_order",
@@ -224,7 +228,9 @@ class CollectionReader:
         collection: Collection,
         row_filter: Filter | None = None,
         estimates: EstimateCache | None = None,
+        time_ms: int = 0,
     ) -> None:
+        self._time_ms = time_ms
         self._engine = engine
         self._snapshot = snapshot
         self._collection = collection
@@ -255,6 +261,10 @@ class CollectionReader:
             # A draft's uncommitted writes may create the collection again for each page, so there is no stable epoch.
             return 0
         return collection_epoch(self._collection.id, self._collection.created_ms)
+
+    @property
+    def version(self) -> tuple[int, int, int]:
+        return self._collection.id, self._collection.digest, self._time_ms
 
     @property
     def rules(self) -> CollectionRules | None:

@@ -707,12 +707,12 @@ async def test_writes_to_a_database_being_restored_are_rejected(client: Any, wor
 
 async def test_an_update_many_that_fails_on_one_document_reports_what_it_changed(client: Any, orders: Any) -> None:
     await orders.insert_many([{"_id": 1, "qty": 0}, {"_id": 2, "qty": "none"}, {"_id": 3, "qty": 0}])
-    more, told = {"$inc": {"qty": 1}}, "1 documents did not take the update, 2 were changed"
+    more, told = {"$inc": {"qty": 1}}, "1 documents did not take the update, 1 were changed"
     with pytest.raises(WriteError, match=told):
         await orders.update_many({}, more)
     with pytest.raises(ClientBulkWriteException) as failed:
         await client.bulk_write([UpdateMany({}, more, namespace="shop.orders")])
     (error,) = failed.value.write_errors
-    assert (error["code"], error["n"], error["nModified"]) == (14, 3, 2)
+    assert (error["code"], error["n"], error["nModified"]) == (14, 2, 1)
     assert told in error["errmsg"]
-    assert [document["qty"] async for document in orders.find({})] == [2, "none", 2]
+    assert [document["qty"] async for document in orders.find({})] == [2, "none", 0]

@@ -3,14 +3,15 @@
 The document may be in any group, and a retry may find a different document in another group. So the primary shard
 records under the request's key which document was changed, or that none matched, as it does for a transaction. This
 node first searches for the document. If another write changes it before the commit, nothing is recorded, and the search
-is repeated. If that keeps happening, the document is reserved.
+is repeated. If that keeps happening, the document is reserved. The commit also validates the search if the write
+depends on more than that document (`updates.shard_search`), and then the whole collection is reserved.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, TypeAlias
 
@@ -24,11 +25,12 @@ from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.request_status import INTERNAL_RESULT_PREFIX
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
-from raftdoc.database.transactions.spec import TransactionWrite
+from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
 from raftdoc.database.updates.contention import ContentionQueues, add_contention_cause
 from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan, UpdateSpec
 from raftdoc.database.updates.reservation import DocumentReservation
 from raftdoc.database.updates.results import DOCUMENT_EVICTED_FIELD, FilterUpdateResult, build_single_result
+from raftdoc.database.updates.shard_search import ShardedMatch, ShardedSearch
 from raftdoc.database.updates.updates import UpdateService
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.database.writes.primary_shard import PrimaryShard
@@ -40,6 +42,7 @@ from raftdoc.errors import (
     DeadlineExceeded,
     DuplicateKey,
     InvalidRequest,
+    Moved,
     NotFound,
     OnePartOnly,
     PreconditionFailed,
@@ -58,6 +61,9 @@ from raftdoc.statemachine.documents.guards import parse_grant_filter
 from raftdoc.statemachine.documents.update_steps import STALE_MATCH_CODES, ReturnDocument
 from raftdoc.statemachine.idempotency.records import DERIVED_KEY_SEPARATOR
 from raftdoc.statemachine.outcome import OK, Outcome, StoredDocument
+from raftdoc.statemachine.refusal import LOCKED
+from raftdoc.statemachine.transactions.checks import search_check
+from raftdoc.statemachine.transactions.handlers import CONFLICT
 
 UpdateRunner: TypeAlias = Callable[[Request, str, str, UpdateSpec], Awaitable[FilterUpdateResult]]
 
@@ -70,6 +76,21 @@ the meantime.
 """
 
 
+SEARCH_AGAIN_CODES: Final = STALE_MATCH_CODES | {CONFLICT, LOCKED}
+"""The outcomes of an attempt that decide nothing. A search does not wait for locks, because it could starve."""
+
+
+@dataclass(slots=True)
+class _Attempts:
+    """What the attempts at one change have in common."""
+
+    reservation: DocumentReservation
+    failed_count: int = 0
+    duplicate_count: int = 0
+    """How often a unique index has rejected the upsert. It is retried, because the filter may match that document."""
+    ticket: str = ""
+
+
 class ShardedSingleUpdates:
     def __init__(
         self,
@@ -79,6 +100,7 @@ class ShardedSingleUpdates:
         primary: PrimaryShard,
         transactions: CrossShardTransactions,
         updates: UpdateService,
+        search: ShardedSearch,
         reads: DocumentReads,
         queries: QueryRunner,
         change_elsewhere: UpdateRunner,
@@ -91,6 +113,7 @@ class ShardedSingleUpdates:
         self._primary = primary
         self._transactions = transactions
         self._updates = updates
+        self._search = search
         self._reads = reads
         self._queries = queries
         self._change_elsewhere = change_elsewhere
@@ -110,8 +133,7 @@ class ShardedSingleUpdates:
                 return await self._change_many_or_insert(request, database, collection, spec)
         plan: UpdatePlan | None = None
         is_elsewhere = spec.multi or spec.single_target_id is not None
-        attempt, forestalled = 0, list[Outcome]()
-        reservation = self._updates.create_reservation(request, database, collection)
+        attempts, has_turn = _Attempts(self._updates.create_reservation(request, database, collection)), False
         async with AsyncExitStack() as turn:
             while True:
                 if is_elsewhere or len(self._placements.shard_placements(database, collection)) < 2:
@@ -123,14 +145,16 @@ class ShardedSingleUpdates:
                             raise
                 plan = plan or await self._updates.build_plan(request, database, collection, spec)
                 with self._mark_unknown_on_interrupt(request, database):
-                    if attempt == 1:
+                    attempt = attempts.failed_count
+                    # A sorted write would probably want the same document as the writers in the queue.
+                    is_late = plan.has_sort and self._contention.is_busy((database, collection, b""))
+                    if not has_turn and (attempt or is_late):
+                        has_turn = True
                         await turn.enter_async_context(
                             self._contention.take_turn(database, collection, request.deadline_ns)
                         )
                     try:
-                        outcome = await self._attempt_change(
-                            request, database, collection, plan, reservation, forestalled
-                        )
+                        outcome = await self._attempt_change(request, database, collection, plan, attempts)
                     except REJECTION_ERRORS as error:
                         # An earlier attempt may have succeeded on another document, or before the collection was
                         # dropped.
@@ -140,12 +164,12 @@ class ShardedSingleUpdates:
                             add_contention_cause(error)
                         raise
                     finally:
-                        reservation.release()
-                    if outcome.code not in STALE_MATCH_CODES:
+                        attempts.reservation.release()
+                    if outcome.code not in SEARCH_AGAIN_CODES:
                         redacted = redact_outcome(request, database, collection, outcome)
                         return await _outcome_to_result(self._queries, redacted, collection, plan)
                     await self._sleep_backoff(request, attempt)
-                attempt += 1
+                attempts.failed_count += 1
 
     async def _change_many_or_insert(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
@@ -212,31 +236,34 @@ class ShardedSingleUpdates:
             raise
 
     async def _attempt_change(
-        self,
-        request: Request,
-        database: str,
-        collection: str,
-        plan: UpdatePlan,
-        reservation: DocumentReservation,
-        forestalled: list[Outcome],
+        self, request: Request, database: str, collection: str, plan: UpdatePlan, attempts: _Attempts
     ) -> Outcome:
-        """Try to change the currently matching document. If the outcome's code is in MISSED, nothing was recorded.
-
-        `forestalled` collects the upserts that a unique index has rejected. These are retried, because the filter may
-        match the conflicting document.
-        """
-        spec, commit = plan.spec, partial(self._transactions.commit, request, database, [])
+        """Try to change the currently matching document. With a code in SEARCH_AGAIN_CODES, nothing was recorded."""
+        spec, reservation = plan.spec, attempts.reservation
         spec.check_not_rejected()
-        found = await self._find_first_match(request, database, collection, plan, reservation)
+        if plan.can_check_search:
+            match = await self._search_shards(request, database, collection, plan, attempts)
+        else:
+            match = ShardedMatch(await self._query_first_match(request, database, collection, plan, reservation), {})
+        if match is None:
+            return Outcome(PreconditionFailed.code)
+        found, read_sets = match
+        checks, undecided = list[TransactionCheck](), STALE_MATCH_CODES
+        if read_sets:
+            check = search_check(plan.build_search_condition(found), read_sets)
+            checks, undecided = [TransactionCheck(collection, None, check)], SEARCH_AGAIN_CODES
+        commit = partial(self._transactions.commit, request, database, checks, bytes_max=spec.bytes_max)
         if found is None and not spec.upsert:
-            if request.idempotency is None:
+            if request.idempotency is None and not checks:
                 return Outcome(OK, data={"results": ()})
-            return await commit([], bytes_max=spec.bytes_max, answer=None)
+            await reservation.admit_search(read_sets)
+            return await commit([], answer=None, undecided=undecided if checks else ())
         size = plan.estimated_growth_bytes + (0 if found is None else found.size)
         step, id, after = await self._queries.run_in_thread_if_large(
             size, plan.compute_replacement, found, is_brief=plan.is_entirely_cheap
         )
-        if found is None:
+        # An id is rarely taken, and the commit would find out. So look only if an attempt has failed.
+        if found is None and attempts.failed_count:
             await self._check_upsert_id_free(request, database, collection, plan, id)
         answer, remembered = await self._queries.run_in_thread_if_large(
             max(size, len(after)), _build_responses, plan, found, id, after, is_brief=plan.is_entirely_cheap
@@ -247,21 +274,45 @@ class ShardedSingleUpdates:
             # document or took a unique value first.
             return Outcome(PreconditionFailed.code)
         write = TransactionWrite(collection, BulkItem(id, step, None, len(after)))
-        await reservation.admit([step])
-        looks_again = found is None and len(forestalled) < UPSERT_RETRIES_MAX
-        undecided = {*STALE_MATCH_CODES, DuplicateKey.code} if looks_again else STALE_MATCH_CODES
-        outcome = await commit([write], bytes_max=spec.bytes_max, answer=remembered, undecided=undecided)
+        await (reservation.admit_search(read_sets) if checks else reservation.admit([step]))
+        looks_again = found is None and attempts.duplicate_count < UPSERT_RETRIES_MAX
+        outcome = await commit(
+            [write], answer=remembered, undecided={*undecided, DuplicateKey.code} if looks_again else undecided
+        )
         if looks_again and outcome.code == DuplicateKey.code and not outcome.replayed:
-            forestalled.append(outcome)
+            attempts.duplicate_count += 1
             return Outcome(PreconditionFailed.code)
         if not outcome.is_ok or outcome.replayed:
             return outcome
         return outcome._replace(data={**outcome.data, "answer": answer})
 
-    async def _find_first_match(
+    async def _search_shards(
+        self, request: Request, database: str, collection: str, plan: UpdatePlan, attempts: _Attempts
+    ) -> ShardedMatch | None:
+        """Search, and reserve what the earlier attempts have lost a race for. Return None to start over."""
+        groups = [placement.group for placement in self._placements.shard_placements(database, collection)]
+        attempts.ticket = attempts.ticket or self._router.new_idempotency_key(groups[0]).key
+        search = partial(self._search.find_first, request, database, collection, plan, groups, attempts.ticket)
+        try:
+            match = await search()
+            if match is None or not attempts.failed_count:
+                return match
+            if match.read_sets and (attempts.failed_count > 1 or match.needs_unchanged_collection):
+                await attempts.reservation.reserve_collection(groups)
+                return await search()
+            if match.found is not None:
+                group = self._placements.build_locator(database, collection)(check_id(match.found.document["_id"]))
+                if await attempts.reservation.reserve_if_contended(group, match.found.key):
+                    return await search()
+            return match
+        except Moved as moved:
+            self._placements.update_distribution(database, collection, moved)
+            return None
+
+    async def _query_first_match(
         self, request: Request, database: str, collection: str, plan: UpdatePlan, reservation: DocumentReservation
     ) -> MatchedDocument | None:
-        """Return the first matching document with its revision, or None."""
+        """Return the first matching document with its revision, or None. Used below `Feature.SEARCH_CHECKS`."""
         body = {**plan.spec.to_find_body(), "limit": 1}
         subrequest = PreparedRead.from_request(
             await self._queries.run_in_thread_if_large(0, parse_find, body, is_brief=plan.is_filter_cheap),

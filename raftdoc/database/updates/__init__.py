@@ -3,11 +3,13 @@
     updates           the operations
     plan              decides what to do with a document; no I/O
     search            finds the documents
+    first_match       the search for one document in one snapshot, and its read set; no I/O
+    shard_search      that search in all shards of a collection
     task              sends the commands, and searches again for documents that have changed
     results           the result of an update, and how it is derived from outcomes
     progress          the progress that each chunk records for a retry
     contention        queues the writers that compete for the same document
-    reservation       has the leader hold back other writes to a contended document
+    reservation       has the leader hold back other writes to a contended document or collection
     holds             the leader's side of a reservation
     long_changes      computes an expensive change before proposing it, so that it does not block the state machine
     statement_batch   combines several single-document statements in one command; no I/O
@@ -17,8 +19,8 @@ Where to find the logic for:
 
 - whether an update is computed by the state machine or before it is proposed:
   `plan.UpdatePlan.runs_in_state_machine`, `build_step`
-- which writer gets a contended document: `task.UpdateTask._build_step`,
-  `reservation.DocumentReservation.reserve_if_contended`
+- which writer gets a contended document: `task.UpdateTask._build_step`, `task.UpdateTask._reserve`
+- whether a search is still valid when its write is applied: `statemachine.documents.searches.is_search_valid`
 - whether an upsert retries after a duplicate key: `task.UpdateTask._is_blocked_by_match`
 - which chunks a retry does not send again: `task.UpdateTask._send_chunk`
 - which statements of a driver's bulk share a command: `statement_batch.evaluate_batch`

@@ -47,7 +47,9 @@ class DocumentHolds:
         self._count = 0
 
     async def acquire(self, request: Request, _: str, collection: str, id_keys: Sequence[bytes]) -> HoldTicket | None:
-        """Hold documents, and wait for their in-flight writes. Return None if this node is not the leader.
+        """Hold documents, or else the whole collection, and wait for their in-flight writes.
+
+        Return None if this node is not the leader.
 
         Raises:
             DeadlineExceeded: the deadline passed while waiting for earlier holders.
@@ -96,9 +98,7 @@ class DocumentHolds:
         end_ns = min(deadline_ns, self._node.clock.now_ns() + HOLD_NS_MAX)
         await self._node.wait_applied(replica, replica.core.last_index, end_ns)
         machine = database_machine(replica)
-        while self._node.is_hosting(replica) and any(
-            machine.transactions.find_pending_writer(collection, key) for key in id_keys
-        ):
+        while self._node.is_hosting(replica) and machine.transactions.has_pending_writer(collection, id_keys):
             await self._node.wait_applied(replica, Index(machine.applied_index + 1), end_ns)
 
     def _end_hold(self, number: int) -> None:

@@ -23,6 +23,7 @@ from raftdoc.errors import NotFound, PreconditionFailed, RaftdocError
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.searches import SearchCheck
 from raftdoc.statemachine.documents.update_changes import ParsedChange
 from raftdoc.statemachine.documents.update_steps import (
     DocumentSelection,
@@ -54,6 +55,7 @@ class DocumentModification(NamedTuple):
     answer: ReturnDocument
     bytes_max: int
     aim: DocumentSelection
+    search: SearchCheck | None = None
 
     def encode_command(self, request: Request, level: int) -> bytes:
         """Return the command for this change, encoded for a cluster version."""
@@ -64,6 +66,7 @@ class DocumentModification(NamedTuple):
             answer=self.answer,
             bytes_max=self.bytes_max,
             aim=self.aim,
+            search=self.search,
             idempotency=request.idempotency,
         )
 

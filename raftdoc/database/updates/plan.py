@@ -30,29 +30,32 @@ from raftdoc.document.member_search import decode_named_fields
 from raftdoc.document.members import decode_fields
 from raftdoc.document.path import is_object
 from raftdoc.document.pieces import decode_json
+from raftdoc.document.strict_json import is_too_deep
 from raftdoc.errors import InvalidQuery, RaftdocError, UpgradeUnfinished
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE
 from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
-from raftdoc.limits import DOCUMENT_BYTES_MAX, MIB
+from raftdoc.limits import BODY_DEPTH_MAX, DOCUMENT_BYTES_MAX, MIB
 from raftdoc.query.context import STEPS_PER_PAUSE, EvaluationContext, QueryBudget
 from raftdoc.query.expressions.calendar import tagged_now
 from raftdoc.query.expressions.scope import SpecParseState
 from raftdoc.query.filters.ast import And, Compare, FilterNode
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.filters.named import extract_filter_id, is_id_only_filter
-from raftdoc.query.filters.portable import is_portable
+from raftdoc.query.filters.portable import extract_portable_conditions, is_portable
 from raftdoc.query.filters.shapes import try_parse_by_shape
 from raftdoc.query.filters.text import TEXT_METADATA
 from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.projections.projection import Projection, parse_projection
 from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.prefixes import ResultPrefix
 from raftdoc.query.reads.text_search import prepare_text_filter
 from raftdoc.query.sort import SORT_BY_DISTANCE, Sort, exact_id_first_sort, parse_sort
-from raftdoc.query.spec_size import PORTABLE_QUERY_LIMITS, is_within_size_limits
+from raftdoc.query.spec_size import PORTABLE_QUERY_LIMITS, SHORT_QUERY_LIMITS, is_within_size_limits
 from raftdoc.query.updates.tree import DOLLAR_PREFIXED_FIELD_CODE
 from raftdoc.query.updates.update import Update, parse_encoded_update, parse_update
 from raftdoc.query.updates.upsert import build_upsert_document
 from raftdoc.query.values.collation import Collation, contains_string, is_simple, parse_collation
+from raftdoc.read_sets.collations import drop_string_conditions
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange, ReturnDocument, WriteStep
 from raftdoc.statemachine.effort import count_change_parts, effort_of_change, effort_of_splice
@@ -117,6 +120,8 @@ class UpdateSpec:
     """None means the collection's default collation."""
     covered: tuple[ProcessedRange, ...] = ()
     """For a multi-document change: the documents to skip, because they were processed before a split."""
+    stops_at_rejection: bool = False
+    """For a multi-document change: whether the documents after one that rejects it stay unchanged, as in MongoDB."""
 
     @property
     def is_collated(self) -> bool:
@@ -207,6 +212,7 @@ class UpdatePlan:
             InvalidQuery: the filter, the update, the array filters or the sort is not valid.
         """
         self.spec = spec
+        self.now_ms = now_ms
         self._level = level
         self._is_any_size = is_any_size
         self.context = EvaluationContext(now=tagged_now(now_ms), seed=seed)
@@ -225,11 +231,11 @@ class UpdatePlan:
         if self.filter.text is not None:
             reading.metadata = TEXT_METADATA
         self.sort: Sort | None = None if spec.sort is None else parse_sort(spec.sort, "/sort", collation, reading)
-        self._sorts_by_metadata = bool(reading.metadata_read_count)
-        if self._sorts_by_metadata:
+        self.sorts_by_metadata = bool(reading.metadata_read_count)
+        if self.sorts_by_metadata:
             self.filter = self.filter.with_score_output()
         elif self.sort is None and self.filter.near_node is not None and not spec.multi:
-            self.sort, self.filter, self._sorts_by_metadata = SORT_BY_DISTANCE, self.filter.with_distance_output(), True
+            self.sort, self.filter, self.sorts_by_metadata = SORT_BY_DISTANCE, self.filter.with_distance_output(), True
         if collation is not None and not (self.sort and self.sort.fields):
             self.sort = exact_id_first_sort(spec.filter if own is None else spec.own_filter, collation)
         self._projection: Projection | None = None
@@ -373,7 +379,7 @@ class UpdatePlan:
 
     def may_sort_later(self, document: dict[str, JsonValue], queried: bytes) -> bool:
         """Return whether a document may now sort after `queried`, the version that a query found first."""
-        if self._sorts_by_metadata:
+        if self.sorts_by_metadata:
             return True
         return self.sort is not None and self.sort.key(document) > self.sort.key(decode_json(queried))
 
@@ -435,6 +441,27 @@ class UpdatePlan:
         """Whether the state machine can change a found document at any revision that still matches."""
         is_by_filter_alone = self.sort is None and self.spec.if_match is None and not self.must_project_before_write
         return is_by_filter_alone and self.runs_in_state_machine and self._has_portable_filter
+
+    @property
+    def has_sort(self) -> bool:
+        return self.sort is not None and (bool(self.sort.fields) or self.sort.first_id is not None)
+
+    @property
+    def can_check_search(self) -> bool:
+        """Whether apply can validate the search, and the filter does not name the only document that may match."""
+        return self._level >= Feature.SEARCH_CHECKS and self.spec.single_target_id is None
+
+    def build_search_condition(self, found: MatchedDocument | None) -> bytes | None:
+        """Return the `SearchCheck.condition` of a search with this result."""
+        condition: Any = drop_string_conditions(self.spec.filter) if self.spec.is_collated else self.spec.filter
+        if not self._has_portable_filter:
+            condition = extract_portable_conditions(condition) or {}
+        is_by_fields = not (self.spec.is_collated or self.sorts_by_metadata)
+        if found is not None and self.sort is not None and is_by_fields and not self.sort.is_natural:
+            prefix = ResultPrefix(condition, self.sort, 0, 1, shows_order=True).build_filter_up_to(found.document)
+            condition = prefix if is_within_size_limits(prefix, SHORT_QUERY_LIMITS) else condition
+        text = encode_json(condition)
+        return None if not condition or is_too_deep(condition, text, depth_max=BODY_DEPTH_MAX) else text
 
     def build_guarded_step(self, key: bytes) -> WriteStep:
         """Return a filter-guarded step for a contended document. Requires `can_be_guarded`."""

@@ -105,7 +105,7 @@ def resume_state_of(outcome: Outcome) -> ResumeState:
 
 def find_keys_to_reread(resume: ResumeState, results: list[StepResult]) -> list[bytes]:
     """Return the id keys of the documents that changed concurrently, and have to be read again."""
-    return [key for key, result in zip(resume.keys, results, strict=True) if result.code in STALE_MATCH_CODES]
+    return [key for key, result in zip(resume.keys, results, strict=False) if result.code in STALE_MATCH_CODES]
 
 
 def operation_id(group: GroupId, key: str) -> str:

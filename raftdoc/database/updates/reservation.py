@@ -5,14 +5,16 @@ run in the state machine and never lose a race, so under a steady stream of them
 leader therefore holds back other writes to the document, and waits for those already in the log (`holds`). Only then is
 the document read.
 
-    await reservation.take(group, id_keys)      then read the documents
+    await reservation.reserve(group, id_keys)   then read the documents
     await reservation.admit(steps)              then send the command
     reservation.release()
+
+A write whose search keeps being invalidated reserves the whole collection in the same way (`first_match`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
@@ -24,9 +26,10 @@ from raftdoc.levels import Feature
 from raftdoc.node.node import Node
 from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.fan_out import SpawnTask
+from raftdoc.routing.fan_out import SpawnTask, fan_out
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.encoding import RpcKind
+from raftdoc.statemachine.documents.searches import SearchReadSet
 from raftdoc.statemachine.documents.update_steps import WriteStep
 
 WAIT_NS_MAX: Final = 4 * HOLD_NS_MAX
@@ -101,7 +104,7 @@ class DocumentReservation:
         self._request = request
         self._database = database
         self._collection = collection
-        self._reserved: HoldHandle | None = None
+        self._reserved: list[HoldHandle] = []
         self._tried_key: bytes | None = None
 
     async def reserve(self, group: GroupId, id_keys: Sequence[bytes]) -> None:
@@ -110,24 +113,44 @@ class DocumentReservation:
         Call `release` later.
         """
         self.release()
-        self._reserved = await self._rpcs.acquire(
-            self._request, self._database, group, self._collection, id_keys[:HELD_DOCUMENTS_MAX]
-        )
+        await self._acquire(group, id_keys[:HELD_DOCUMENTS_MAX])
 
-    async def reserve_if_contended(self, group: GroupId, id_key: bytes) -> None:
-        """Reserve a document if the previous attempt found the same one, and so has lost a race for it."""
+    async def reserve_collection(self, groups: Sequence[GroupId]) -> None:
+        """Like `reserve`, for all documents of the collection in these groups."""
         self.release()
-        if id_key == self._tried_key:
+        # Competing writers queue for the first group. Otherwise each could get some groups, and wait for the others.
+        await self._acquire(groups[0], ())
+        await fan_out(self._acquire(group, ()) for group in groups[1:])
+
+    async def _acquire(self, group: GroupId, id_keys: Sequence[bytes]) -> None:
+        if handle := await self._rpcs.acquire(self._request, self._database, group, self._collection, id_keys):
+            self._reserved.append(handle)
+
+    async def reserve_if_contended(self, group: GroupId, id_key: bytes) -> bool:
+        """Reserve a document if the previous attempt found it too, and so lost a race for it. Return whether it did."""
+        self.release()
+        is_contended, self._tried_key = id_key == self._tried_key, id_key
+        if is_contended:
             await self.reserve(group, [id_key])
-        self._tried_key = id_key
+        return is_contended
 
     async def admit(self, steps: Sequence[WriteStep]) -> None:
-        """Let the command with these steps pass the hold."""
-        if self._reserved is not None and steps and steps[0][2] is not None:
-            await self._rpcs.admit(self._request, self._reserved, steps[0][1], steps[0][2])
+        """Let the command with these steps pass the hold on its documents."""
+        if self._reserved and steps and steps[0][2] is not None:
+            await self._rpcs.admit(self._request, self._reserved[0], steps[0][1], steps[0][2])
+
+    async def admit_search(self, read_sets: Mapping[GroupId, SearchReadSet] | SearchReadSet) -> None:
+        """Let the commands with these read sets pass the holds on the collection."""
+
+        async def admit(handle: HoldHandle) -> None:
+            read_set = read_sets if isinstance(read_sets, SearchReadSet) else read_sets.get(handle.group)
+            if read_set is not None:
+                await self._rpcs.admit(self._request, handle, read_set.digest, read_set.document_count)
+
+        if self._reserved:
+            await fan_out(map(admit, self._reserved))
 
     def release(self) -> None:
         """Let the other writes continue."""
-        if self._reserved is not None:
-            reserved, self._reserved = self._reserved, None
-            self._rpcs.release(reserved)
+        while self._reserved:
+            self._rpcs.release(self._reserved.pop())

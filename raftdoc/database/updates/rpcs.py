@@ -1,10 +1,10 @@
-"""The RPC that updates or deletes documents by filter, and the RPCs that reserve a contended document."""
+"""The RPCs that update or delete documents by filter, search a shard for one, and reserve contended documents."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import fields
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftdoc.database.updates.holds import HoldTicket
 from raftdoc.database.updates.plan import UpdateSpec
@@ -18,7 +18,18 @@ from raftdoc.routing.rpc.encoding import (
     tuples_to_lists,
 )
 from raftdoc.routing.rpc.errors import decode_error, encode_error
+from raftdoc.statemachine.documents.searches import SearchReadSet
 from raftdoc.statemachine.documents.update_steps import ReturnDocument
+
+
+class ShardMatch(NamedTuple):
+    """A shard's first match, as in `first_match.FirstMatch`. The id key is empty if nothing matches there."""
+
+    read_set: SearchReadSet
+    id_key: bytes = b""
+    revision: int = 0
+    body: bytes = b""
+    rank: bytes = b""
 
 
 def _encode_update_result(changed: FilterUpdateResult) -> MsgpackValue:
@@ -44,8 +55,8 @@ def _decode_update_result(value: MsgpackValue) -> FilterUpdateResult:
 
 
 def _encode_spec(arguments: Sequence[Any]) -> MsgpackValue:
-    collection, spec = arguments
-    return collection, _spec_to_fields(spec)
+    collection, spec, *rest = arguments
+    return collection, _spec_to_fields(spec), *rest
 
 
 def _spec_to_fields(spec: UpdateSpec) -> MsgpackValue:
@@ -54,6 +65,8 @@ def _spec_to_fields(spec: UpdateSpec) -> MsgpackValue:
     following, is_ordered = members.pop("following"), members.pop("is_ordered")
     if not spec.covered:
         del members["covered"]
+    if not spec.stops_at_rejection:
+        del members["stops_at_rejection"]
     if spec.collation is None:
         del members["collation"]
     if spec.named is NULL_ID:
@@ -64,8 +77,8 @@ def _spec_to_fields(spec: UpdateSpec) -> MsgpackValue:
 
 
 def _decode_spec(arguments: Sequence[Any]) -> Sequence[Any]:
-    collection, members = arguments
-    return collection, _spec_from_fields(members)
+    collection, members, *rest = arguments
+    return collection, _spec_from_fields(members), *rest
 
 
 def _spec_from_fields(members: MsgpackValue) -> UpdateSpec:
@@ -81,6 +94,13 @@ CHANGE_BY_FILTER: Final[RpcKind[FilterUpdateResult]] = RpcKind(
     _encode_update_result,
     _decode_update_result,
     is_write=True,
+    encode_arguments=_encode_spec,
+    decode_arguments=_decode_spec,
+)
+SEARCH_SHARD: Final[RpcKind[ShardMatch]] = RpcKind(
+    "search_shard",
+    passthrough,
+    lambda fields: ShardMatch(SearchReadSet(*fields[0]), *fields[1:]),
     encode_arguments=_encode_spec,
     decode_arguments=_decode_spec,
 )

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Generator, Sequence
+from functools import partial
 from heapq import merge
 from itertools import islice
 from typing import Final, NamedTuple
 
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
+from raftdoc.database.updates.first_match import FirstMatch, find_first_match
 from raftdoc.database.updates.plan import STEP_EFFORT_MAX, MatchedDocument, UpdatePlan
 from raftdoc.document import DocumentId
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
@@ -31,11 +33,11 @@ from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.sorted_ids import IDS_PER_SORT_STEP
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import ReadWork, ResultT
-from raftdoc.query.reads.find import FindQuery, choose_find_plans, ordered_rows
 from raftdoc.query.reads.selection import Selection, select_unordered_rows
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.pacing import BYTES_PER_YIELD, ITEMS_PER_YIELD
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.documents.searches import SearchCheck
 from raftdoc.statemachine.documents.update_steps import StepKind, WriteStep
 from raftdoc.statemachine.effort import UPDATE_BYTES_PER_US
 from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument
@@ -80,12 +82,6 @@ class CollectionReplaced(NotFound):
     """Another collection has taken over the name since the search began."""
 
 
-class _FirstMatch(NamedTuple):
-    key: bytes | None
-    """None if no document matches."""
-    body: bytes
-
-
 class _IdLookupResult(NamedTuple):
     keys: list[bytes] | None
     """The sorted id keys, or None if the documents from `start` to `stop` have to be scanned."""
@@ -115,6 +111,9 @@ class UpdateTargetSearch:
         self._collection = collection
         self._plan = plan
         self.routing_key = routing_key
+        self._first: FirstMatch | None = None
+        self.check: SearchCheck | None = None
+        """What apply has to validate about the last `find_first`, if anything."""
         self._ids: _IdLookupResult | None = None
         self._counters = QueryCounters()
         """The costs of the id query and of the subsequent scan, for the slow query log."""
@@ -126,25 +125,36 @@ class UpdateTargetSearch:
         """The estimated number of documents to process. Known after the first batch."""
 
     async def find_first(
-        self, before_reading: Callable[[bytes], Awaitable[None]] | None = None
+        self, reserve: Callable[[FirstMatch], Awaitable[bool]] | None = None
     ) -> MatchedDocument | None:
-        """Return the document to change: the first in the plan's sort order, or any match. Return None if none matches.
+        """Return the document to change, or None if none matches. The command that uses it must carry `check`.
 
-        `before_reading` is called with the id key that the query found, before the current version is read.
+        `reserve` is called with the result of the query. If it returns True, the query is repeated.
 
         Raises:
             NotFound: there is no such collection.
             Moved: see `_read_barrier`.
             PreconditionFailed: the document does not have the required revision.
-            Overtaken: the caller has to search again.
+            FirstMatchChanged: the caller has to search again.
         """
-        key, queried = await self._run_query(self._find_first_in_steps)
-        if key is None:
-            if self.routing_key is not None:
-                await self._read_barrier()
-            return None
-        if before_reading is not None:
-            await before_reading(key)
+        self.check = None
+        first = await self._query_first()
+        if reserve is not None and await reserve(first):
+            first = await self._query_first()
+        found = None
+        if first.key is not None:
+            found = await self._reread_first(first.key, first.body)
+        elif self.routing_key is not None:
+            await self._read_barrier()
+        if first.read_set is not None:
+            self.check = SearchCheck(self._plan.build_search_condition(found), first.read_set)
+        return found
+
+    async def _query_first(self) -> FirstMatch:
+        self._first = await self._run_query(partial(find_first_match, self._plan, self._first, is_share=False))
+        return self._first
+
+    async def _reread_first(self, key: bytes, queried: bytes) -> MatchedDocument:
         stored = self._read_documents(await self._read_barrier(), [key])
         for found in await self._filter_matches(stored, queried):
             if stored[0].body == queried or not await self._queries.run_in_thread_if_large(
@@ -164,26 +174,6 @@ class UpdateTargetSearch:
             body=self._plan.spec.filter,
             takes_default=self._plan.spec.uses_default_collation,
         )
-
-    def _find_first_in_steps(
-        self, reader: DocumentReader, context: EvaluationContext
-    ) -> Generator[_FirstMatch | None, None, None]:
-        """Yield None at pause points, then the first match. Unlike a paged find, this reads nothing after the match."""
-        # Use the plan's time, because the plan matches the result again. A document that matches only at a later time
-        # would otherwise be found and discarded forever.
-        context.now = self._plan.context.now
-        yield from self._plan.bind_text_index(reader, context.budget)
-        query = FindQuery(filter=self._plan.filter, sort=self._plan.sort, limit=1)
-        _, rows = ordered_rows(
-            choose_find_plans(query, reader), query, reader, context, QueryCounters(budget=context.budget)
-        )
-        for row in rows:
-            yield (
-                None
-                if row is None
-                else _FirstMatch(row.position.id_key, row.body or reader.get(row.position.id_key) or b"")
-            )
-        yield _FirstMatch(None, b"")
 
     async def next_batch(
         self, after: bytes | None, bounds: CommandLimits

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 
 import orjson
 
+from raftdoc.database.updates.first_match import describe_read_set
 from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan
 from raftdoc.database.updates.progress import ResumeState
 from raftdoc.document import JsonValue, encode_json
@@ -38,6 +39,7 @@ from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader, InsertionOrder
 from raftdoc.query.reads.selection import Selection, select_unordered_rows
 from raftdoc.query.values.order import flood_resistant_key
+from raftdoc.statemachine.documents.searches import SearchReadSet
 from raftdoc.statemachine.documents.update_steps import WriteStep
 from raftdoc.statemachine.outcome import StoredDocument
 
@@ -68,6 +70,12 @@ class StatementEffect(NamedTuple):
     """The JSON of the id of the document that the step creates, if any."""
     byte_count: int = 0
     """The size of the new document."""
+
+
+class EvaluatedBatch(NamedTuple):
+    effects: list[StatementEffect]
+    read_set: SearchReadSet | None = None
+    """What the query has read, if a statement depends on documents that it does not change: see `first_match`."""
 
 
 class _CandidateDocuments:
@@ -124,7 +132,7 @@ class _CandidateDocuments:
 
 def evaluate_batch(
     offered: Iterable[UpdatePlan], reader: DocumentReader, context: EvaluationContext
-) -> Generator[list[StatementEffect] | None, None, None]:
+) -> Generator[EvaluatedBatch | None, None, None]:
     """Yield None at pause points, then the effects of the first statements, as many as fit in one command."""
     # Move to a thread: parsing each statement and changing its document is too slow for the event loop.
     context.budget.on_loop = False
@@ -139,13 +147,15 @@ def evaluate_batch(
             plans.append(plan)
             yield None
     decided: list[StatementEffect] = []
+    counters = QueryCounters(budget=context.budget)
     with suppress(InvalidRequest):
-        stored = (yield from _find_candidates(plans, reader, context)) if len(plans) > 1 else None
+        stored = (yield from _find_candidates(plans, reader, context, counters)) if len(plans) > 1 else None
         if stored is not None:
             for one in evaluate_statements(plans, stored, reader.insertion_order):
                 decided.append(one)
                 yield None
-    yield decided
+    is_checked = bool(decided) and (reader.insertion_order is not None or any(each.upserted for each in decided))
+    yield EvaluatedBatch(decided, describe_read_set(reader, counters.plan, counters) if is_checked else None)
 
 
 def evaluate_statements(
@@ -170,16 +180,16 @@ def evaluate_statements(
 
 
 def _find_candidates(
-    plans: Sequence[UpdatePlan], reader: DocumentReader, context: EvaluationContext
+    plans: Sequence[UpdatePlan], reader: DocumentReader, context: EvaluationContext, counters: QueryCounters
 ) -> Generator[None, None, dict[bytes, bytes] | None]:
     """Return the JSON of all documents that any plan matches, by id key, or None if there are too many.
 
     Yields pauses.
     """
-    counters = QueryCounters(budget=context.budget)
     filter = Filter(_build_disjunction([plan.filter.root for plan in plans]))
     found, byte_count = {}, 0
-    for row in select_unordered_rows(Selection(filter=filter), reader, context, counters)[1]:
+    counters.plan, rows = select_unordered_rows(Selection(filter=filter), reader, context, counters)
+    for row in rows:
         if row is None:
             yield None
         elif (body := row.body or reader.get(row.position.id_key)) is not None:

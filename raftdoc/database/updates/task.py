@@ -15,6 +15,7 @@ import orjson
 from raftdoc.auth.permissions import redact_reason
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.updates.contention import ContentionQueues
+from raftdoc.database.updates.first_match import FirstMatch
 from raftdoc.database.updates.long_changes import DocumentModification, ExpensiveUpdates
 from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan
 from raftdoc.database.updates.progress import (
@@ -61,6 +62,7 @@ from raftdoc.routing.outcomes import error_from_code
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.searches import SearchCheck, SearchReadSet
 from raftdoc.statemachine.documents.update_steps import (
     ATOMIC_STEPS_MAX,
     STALE_MATCH_CODES,
@@ -134,6 +136,8 @@ class UpdateTask:
         self.is_overtaken = False
         """True while the task is retrying because another write has changed a document that it found."""
         self._has_turn = self._has_lost_guard = False
+        self._keeps_losing = False
+        """True once a search was invalidated although no other writer in the queue can have been the cause."""
 
     # One document ---------------------------------------------------------------------------------
 
@@ -164,7 +168,7 @@ class UpdateTask:
         ):
             self._has_turn = True
             while (changed := await self._change_first()) is None:
-                pass
+                self._keeps_losing = True
             return changed
 
     def _competes_for(self, document: dict[str, Any]) -> bool:
@@ -183,6 +187,7 @@ class UpdateTask:
         except FirstMatchChanged:
             return None
         except RaftdocError as error:
+            self._reservation.release()
             if _is_collection_not_found(error) and self._request.idempotency is not None:
                 return await self._record_no_collection()
             if isinstance(error, InvalidRequest) and self._should_record_rejections:
@@ -192,14 +197,15 @@ class UpdateTask:
         try:
             if step is not None:
                 return await self._modify_found(step)
-            self._reservation.release()
             if made is not None:
                 return await self._insert_upserted(*made)
+            self._reservation.release()
             named = self._plan.spec.named
             return await (self._record_no_match() if named is None else self._record_document_missing(named))
         except DuplicateKey as error:
             if made is None or error.replayed or not self._should_record_rejections:
                 raise
+            self._reservation.release()
             reason = None if error.index is None else {**error_to_reason(error), "index": error.index}
             return await self._record_rejection(error, reason)
         except PreconditionFailed:
@@ -211,8 +217,7 @@ class UpdateTask:
         subject = self._database, self._collection, step[1]
         self._contention.writing.add(subject)
         try:
-            await self._reservation.admit([step])
-            return await self._modify(step, aim=DocumentSelection.FOUND)
+            return await self._modify(step, aim=DocumentSelection.FOUND, search=await self._admit(step))
         except NotFound as error:
             if error.what != "document" or error.replayed:
                 raise
@@ -221,8 +226,27 @@ class UpdateTask:
         finally:
             self._contention.writing.discard(subject)
 
-    async def _reserve_if_contended(self, key: bytes) -> None:
-        await self._reservation.reserve_if_contended(await self._search.find_group(), key)
+    async def _reserve(self, first: FirstMatch) -> bool:
+        """Have the leader hold back the writes that would probably defeat this attempt. Return whether it does."""
+        group = await self._search.find_group()
+        if first.read_set is not None and (self._keeps_losing or first.read_set.searched is None):
+            await self._reservation.reserve_collection([group])
+            return True
+        if first.key is None or self._plan.can_be_guarded:
+            return False
+        return await self._reservation.reserve_if_contended(group, first.key)
+
+    async def _admit(self, step: WriteStep) -> SearchCheck | None:
+        """Let the command with a step pass this task's reservation, and return the check that it has to carry."""
+        check = self._search.check
+        if check is not None:
+            await self._reservation.admit_search(check.read_set)
+        elif step[2] is None:
+            # The leader could not recognize a step without a revision, and no other write can defeat it.
+            self._reservation.release()
+        else:
+            await self._reservation.admit([step])
+        return check
 
     async def _insert_upserted(self, step: WriteStep, id_: DocumentId) -> FilterUpdateResult | None:
         """Create the document of an upsert whose filter matched nothing.
@@ -230,19 +254,21 @@ class UpdateTask:
         Return None if another write created it first.
         """
         try:
-            return await self._modify(step, aim=DocumentSelection.FOUND)
+            return await self._modify(step, aim=DocumentSelection.FOUND, search=await self._admit(step))
         except (PreconditionFailed, DuplicateKey) as error:
             if error.replayed or not await self._is_blocked_by_match(error, id_):
                 raise
             return None
 
     async def _find_first(self) -> MatchedDocument | None:
+        self._reservation.release()
         try:
-            is_by_revision = self._has_turn and not self._plan.can_be_guarded
-            return await self._search.find_first(self._reserve_if_contended if is_by_revision else None)
+            return await self._search.find_first(self._reserve if self._has_turn or self._keeps_losing else None)
         except NotFound as error:
             if not self._should_create_collection(error):
                 raise
+            if self._plan.can_check_search:
+                self._search.check = SearchCheck(None, SearchReadSet())
             return None
 
     def _should_create_collection(self, error: NotFound) -> bool:
@@ -253,13 +279,15 @@ class UpdateTask:
         """
         return self._plan.spec.upsert and _is_collection_not_found(error) and not isinstance(error, CollectionReplaced)
 
-    async def _modify(self, step: WriteStep, *, aim: DocumentSelection) -> FilterUpdateResult:
+    async def _modify(
+        self, step: WriteStep, *, aim: DocumentSelection, search: SearchCheck | None = None
+    ) -> FilterUpdateResult:
         spec = self._plan.spec
         document = spec.named
         if spec.upsert:
             document = check_id(decode_key(step[1])[0])
         modification = DocumentModification(
-            self._collection, document, step, self._changes_used_by([step]), spec.answer, spec.bytes_max, aim
+            self._collection, document, step, self._changes_used_by([step]), spec.answer, spec.bytes_max, aim, search
         )
         outcome = await self._long_changes.modify(self._request, self._database, modification)
         return await build_single_result(self._queries, outcome, self._plan)
@@ -403,7 +431,8 @@ class UpdateTask:
                 found, unread = await self._search.reread_matches(left, CHUNK_RESULT_BYTES)
                 after, is_last = before.after, before.is_last
             else:
-                found, after = await self._find_next_batch(before.after)
+                is_stopped = self._plan.spec.stops_at_rejection and self._changed.refused
+                found, after = ([], None) if is_stopped else await self._find_next_batch(before.after)
                 is_last = after is None
             if is_guarded:
                 steps, kept, refused = (
@@ -434,7 +463,8 @@ class UpdateTask:
         self, steps: list[WriteStep], resume: ResumeState, key: Idempotency | None, refused: list[RejectedUpdate]
     ) -> tuple[ResumeState, list[bytes]]:
         await self._reservation.admit(steps)
-        outcome = await self._write_command(self._build_chunk_command(steps, resume, key, BulkMode.UNORDERED))
+        mode = BulkMode.UNTIL_REJECTED if self._plan.spec.stops_at_rejection else BulkMode.UNORDERED
+        outcome = await self._write_command(self._build_chunk_command(steps, resume, key, mode))
         reached = self._count_chunk_results(outcome, refused)
         # Read the recorded chunks locally. A retry that searched and sent each one again would run out of time before
         # it reached new chunks.
@@ -460,7 +490,12 @@ class UpdateTask:
         return None if resume_state_of(outcome).matched is None else outcome
 
     def _build_chunk_command(
-        self, steps: list[WriteStep], resume: ResumeState, key: Idempotency | None, mode: BulkMode
+        self,
+        steps: list[WriteStep],
+        resume: ResumeState,
+        key: Idempotency | None,
+        mode: BulkMode,
+        search: SearchCheck | None = None,
     ) -> bytes:
         level = self._writes.level
         command = commands.write_many(
@@ -470,6 +505,7 @@ class UpdateTask:
             mode=mode,
             resume=resume.encode(level),
             bytes_max=self._plan.spec.bytes_max,
+            search=search,
             idempotency=key,
         )
         return commands.require_version(min(level, Feature.BULK_PROGRESS), command)
@@ -514,6 +550,8 @@ class UpdateTask:
         for each, step in zip(found, made, strict=True):
             if isinstance(step, RaftdocError):
                 refused.append(RejectedUpdate(check_id(each.document["_id"]), step))
+                if self._plan.spec.stops_at_rejection:
+                    break
             else:
                 steps.append(step)
                 kept.append(each)
@@ -535,7 +573,8 @@ class UpdateTask:
         results = decode_results(outcome.data["results"])
         # Plain integers are ten times as fast as the flags.
         created, modified = int(StepFlag.CREATED), int(StepFlag.MODIFIED)
-        for key, result in zip(resume.keys, results, strict=True):
+        # The steps after a rejected one may have no results.
+        for key, result in zip(resume.keys, results, strict=False):
             if result.code in STALE_MATCH_CODES:
                 continue
             if result.code != "ok":
@@ -582,6 +621,9 @@ class UpdateTask:
 
         If its id exists, that is a rejection, unless the filter matches that document.
         """
+        if not await self._is_still_unmatched():
+            self._search.restart()
+            return ResumeState(), []
         number, key = self._number, self._next_chunk_key()
         try:
             step, id_ = await self._search.build_upsert_step()
@@ -600,8 +642,10 @@ class UpdateTask:
         resume = resume._replace(upserted=encode_json(id_), upserts=False)
         if self._writes.level >= Feature.UPSERT_RETRIES:
             try:
-                outcome = await self._write_command(self._build_chunk_command([step], resume, key, BulkMode.ATOMIC))
+                command = self._build_chunk_command([step], resume, key, BulkMode.ATOMIC, await self._admit(step))
+                outcome = await self._write_command(command)
             except (PreconditionFailed, DuplicateKey) as error:
+                self._reservation.release()
                 try:
                     is_in_the_way = await self._is_blocked_by_match(error, id_)
                 except DuplicateKey as taken:
@@ -614,7 +658,7 @@ class UpdateTask:
                     )
                 if is_in_the_way:
                     # Nothing was recorded under the key, so reuse it for whatever the new search finds.
-                    self._number = number
+                    self._number, self._keeps_losing = number, True
                     self._search.restart()
                     return ResumeState(), []
             else:
@@ -623,6 +667,21 @@ class UpdateTask:
         if left:
             await self._check_upsert_retryable(id_)
         return resume, left
+
+    async def _is_still_unmatched(self) -> bool:
+        """Return whether a multi-document upsert may insert. Its chunks were not read from one snapshot."""
+        if not self._plan.can_check_search or self._plan.spec.covered:
+            return True
+        try:
+            is_unmatched = await self._find_first() is None
+        except FirstMatchChanged:
+            is_unmatched = False
+        except RaftdocError as error:
+            await self._raise_unless_decided(error)
+            return True
+        if not is_unmatched:
+            self._reservation.release()
+        return is_unmatched
 
     async def _is_blocked_by_match(self, error: PreconditionFailed | DuplicateKey, id_: DocumentId) -> bool:
         """Return whether an upsert failed because of a document that the filter matches, or matched earlier.
@@ -655,12 +714,16 @@ class UpdateTask:
         busy: list[bytes] = []
         while True:
             new_id: DocumentId | None = None
+            self._search.check = None
             revisions = {step[1]: step[2] for step in steps}
             try:
                 if busy:
                     await self._reservation.reserve(await self._search.find_group(), busy)
                 steps = await self._build_atomic_steps()
                 if not steps and self._plan.spec.upsert:
+                    if not await self._is_still_unmatched():
+                        self._search.restart()
+                        continue
                     step, new_id = await self._search.build_upsert_step()
                     steps = [step]
             except CollectionReplaced:
@@ -671,9 +734,9 @@ class UpdateTask:
                 steps = []
             changed = [step[1] for step in steps if revisions.get(step[1], step[2]) != step[2]]
             busy = [*dict.fromkeys(changed + busy)]
-            await self._reservation.admit(steps)
+            search = await self._admit(steps[0]) if steps else None
             resume = ResumeState(None, True, (), None if new_id is None else encode_json(new_id))
-            command = self._build_chunk_command(steps, resume, self._request.idempotency, BulkMode.ATOMIC)
+            command = self._build_chunk_command(steps, resume, self._request.idempotency, BulkMode.ATOMIC, search)
             try:
                 outcome = await self._write_command(command)
             except NotFound as error:
@@ -686,7 +749,7 @@ class UpdateTask:
             else:
                 return self._count_atomic_results(outcome)
             # A concurrent write intervened. Nothing was applied or recorded, so retry.
-            self.is_overtaken = True
+            self.is_overtaken = self._keeps_losing = True
             self._reservation.release()
             self._search.restart()
 

@@ -2,7 +2,8 @@
 
 A change to one document by id is a single command, whose operators and remaining filter run in the state machine. In
 all other cases, this node finds the documents and sends chunks of (id, revision). The state machine checks each
-revision, and documents that have changed are searched again. The documents of a chunk are independent, unless the
+revision, and documents that have changed are searched again. For one document it also checks the search
+(`first_match`). The documents of a chunk are independent, unless the
 request is atomic, in which case it is a single command.
 
 With an idempotency key, each chunk uses a key derived from it. A retry may find different documents, so the recorded
@@ -12,6 +13,7 @@ outcomes determine how far the first attempt got: where to continue, and which d
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import chain
@@ -41,11 +43,16 @@ from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.attempts import should_try_next_node
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.searches import SearchCheck
 from raftdoc.statemachine.documents.update_steps import BulkMode, ChangeKind, DocumentSelection, ReturnDocument
 from raftdoc.statemachine.outcome import Outcome
 
 INLINE_PARSE_VALUES_MAX: Final = 500
 """The maximum number of values in a filter and an update that are parsed on the event loop. That takes about 3 ms."""
+
+
+class _BatchInvalidated(Exception):
+    """A concurrent write may have changed what the query of a batch would find."""
 
 
 class UpdateService:
@@ -146,6 +153,22 @@ class UpdateService:
         self, request: Request, database: str, collection: str, first: UpdatePlan
     ) -> FilterUpdateResult | None:
         """Execute a statement and some following ones in one command. Return None if it has to be executed alone."""
+        reservation = self.create_reservation(request, database, collection)
+        attempt = partial(self._attempt_batch, request, database, collection, first, reservation)
+        with suppress(_BatchInvalidated):
+            return await attempt()
+        # One statement at a time would search once for each. So try once more, without competition.
+        try:
+            await reservation.reserve_collection([(await self._reads.find_replica(request, database)).group])
+            return await attempt()
+        except _BatchInvalidated:
+            return None
+        finally:
+            reservation.release()
+
+    async def _attempt_batch(
+        self, request: Request, database: str, collection: str, first: UpdatePlan, reservation: DocumentReservation
+    ) -> FilterUpdateResult | None:
         now_ms, seed = self._time_and_seed(request)
         following = (
             UpdatePlan(
@@ -155,7 +178,7 @@ class UpdateService:
         )
         work = partial(statement_batch.evaluate_batch, chain([first], following))
         try:
-            decided = await self._queries.run(
+            decided, read_set = await self._queries.run(
                 request, database, collection, work, max_time_ms=None, takes_default=first.spec.uses_default_collation
             )
         except (NotFound, DeadlineExceeded, Cancelled, Unavailable):
@@ -166,16 +189,25 @@ class UpdateService:
         )
         if len(decided) < 2:
             return None
+        search = None
+        if read_set is not None and self._writes.level >= Feature.SEARCH_CHECKS:
+            search = SearchCheck(None, read_set)
+            await reservation.admit_search(read_set)
+        else:
+            reservation.release()
         command = commands.write_many(
             collection,
             [one.step for one in decided if one.step is not None],
             mode=BulkMode.PREFIX,
             resume=statement_batch.build_batch_resume_state(decided).encode(Feature.STATEMENT_BATCHES),
+            search=search,
             idempotency=request.idempotency,
         )
         try:
             outcome = await self._writes.write(request, database, command, collection=collection)
         except RaftdocError as error:
+            if search is not None and isinstance(error, PreconditionFailed) and not error.replayed:
+                raise _BatchInvalidated from None
             # A recorded rejection belongs to the first statement. Executed alone, it reports the error with the right
             # names.
             if isinstance(error, PreconditionFailed) or error.replayed:

@@ -174,10 +174,7 @@ def extract_modify_fields(command: MongoCommand) -> Body:
 
 
 def _check_upsert(wanted: UpdateSpec) -> None:
-    """Reject `$expr` in the filter of an upsert, as MongoDB does.
-
-    The inserted document takes no field from `$expr`, so each repeated upsert would insert another document.
-    """
+    """Reject `$expr` in the filter of an upsert, as MongoDB does."""
     if wanted.upsert and has_expr_operator(wanted.filter):
         raise CommandRefused("$expr is not allowed in the filter of an upsert", FEATURE_NOT_ALLOWED_CODE)
 
@@ -216,6 +213,7 @@ def parse_update_statement(
         multi=is_multi,
         new_id="" if not is_upsert else derive_object_id(command, position) if is_multi else generate_time_based_id(),
         is_refusal_final=not is_multi,
+        stops_at_rejection=is_multi,
         bytes_max=bytes_max,
         collation=parse_driver_collation(asked["collation"]) if "collation" in asked else None,
     )

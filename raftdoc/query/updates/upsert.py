@@ -12,7 +12,7 @@ from raftdoc.document.order import sort_key
 from raftdoc.document.path import Path
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
-from raftdoc.query.filters.ast import All, And, CollatedComparison, Compare, FilterNode, In, Or
+from raftdoc.query.filters.ast import All, And, CollatedComparison, Compare, ExprMatch, FilterNode, In, Or
 from raftdoc.query.updates.tree import DOLLAR_PREFIXED_FIELD_CODE
 
 NOT_SINGLE_VALUE_CODE: Final = 54
@@ -53,6 +53,8 @@ def _collect_equalities(node: FilterNode) -> list[tuple[Path, JsonValue]]:
         return [(node.path, node.values[0])] if len(set(map(sort_key, node.values))) == 1 else []
     if isinstance(node, And | All):
         return [pair for child in node.children for pair in _collect_equalities(child)]
+    if isinstance(node, ExprMatch):
+        return [pair for child in node.implied for pair in _collect_equalities(child)]
     if isinstance(node, Or) and len(node.children) == 1:
         return _collect_equalities(node.children[0])
     return []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
@@ -39,6 +39,7 @@ applied in a single step.
 _MODE_FEATURES: Final = {
     BulkMode.ORDERED_PAST_MISSING: Feature.SKIPPED_MISSING,
     BulkMode.PREFIX: Feature.STATEMENT_BATCHES,
+    BulkMode.UNTIL_REJECTED: Feature.STOPPING_UPDATES,
 }
 
 
@@ -132,17 +133,21 @@ def modify(
     answer: ReturnDocument = ReturnDocument.NONE,
     bytes_max: int = DOCUMENT_BYTES_MAX,
     aim: DocumentSelection = DocumentSelection.NAMED,
+    search: tuple[Any, ...] | None = None,
     idempotency: Idempotency | None = None,
 ) -> bytes:
     """Modify one document in place. `bytes_max` limits its new size. For steps and changes, see `update_steps`.
 
-    With Aim.FOUND, the step expects the revision that the preceding query found.
+    With Aim.FOUND, the step expects the revision that the preceding query found. If the `SearchCheck` in
+    `search` fails, the outcome is precondition_failed, and is not recorded.
 
     Outcome: ok with revision and created, data = {"modified", "document": bytes or None, "id": JSON, if created}; with
     Aim.FILTERED, if nothing matched: ok with the data of a WRITE_MANY without steps; collection_not_found;
     document_not_found; precondition_failed; duplicate_key; or another error code, with its reason.
     """
     fields = collection, tuple(changes), step, int(answer), bytes_max, int(aim)
+    if search is not None:
+        return encode(Op.MODIFY, idempotency, *fields, search, needs=Feature.SEARCH_CHECKS)
     return encode(Op.MODIFY, idempotency, *fields, needs=_version_for_step(step))
 
 
@@ -154,11 +159,13 @@ def write_many(
     mode: BulkMode,
     resume: bytes | None = None,
     bytes_max: int = DOCUMENT_BYTES_MAX,
+    search: tuple[Any, ...] | None = None,
     idempotency: Idempotency | None = None,
 ) -> bytes:
     """Apply several write steps. The outcome echoes `resume`, so that a retry can continue from there.
 
-    In an atomic command, `resume` indicates that the documents were found by a filter, as in `modify`.
+    In an atomic command, `resume` indicates that the documents were found by a filter. For that and for
+    `search`, see `modify`.
 
     Outcome: ok, data = {"results": see `decode_results`, "resume"}. An ordered command that stopped early has fewer
     results than steps. A failed atomic command has no effect, and returns the code of the rejected step, with its
@@ -171,6 +178,8 @@ def write_many(
     if len(steps) > steps_max:
         raise TooLarge("one command", limit=steps_max, unit="documents", came=len(steps))
     fields = collection, tuple(changes), tuple(steps), int(mode), resume, bytes_max
+    if search is not None:
+        return encode(Op.WRITE_MANY, idempotency, *fields, search, needs=Feature.SEARCH_CHECKS)
     needs = _MODE_FEATURES.get(mode) or max(map(_version_for_step, steps), default=CLUSTER_VERSION_MIN)
     return encode(Op.WRITE_MANY, idempotency, *fields, needs=needs)
 

@@ -198,18 +198,22 @@ class Op(IntEnum):
     """`expected_revision` is nil if the delete is unconditional."""
     MODIFY = OpSpec(
         6,
-        "collection changes step answer bytes_max aim",
+        "collection changes step answer bytes_max aim search",
         CLUSTER_VERSION_MIN,
         _WRITE_TRAITS,
         documents=_document_in_step,
+        defaults=(None,),
     )
-    """`bytes_max` limits the new size of the document. See `documents.update_steps` for the other fields."""
+    """`bytes_max` limits the new size of the document, and `search` is a `documents.searches.SearchCheck`. See
+    `documents.update_steps` for the other fields.
+    """
     WRITE_MANY = OpSpec(
         7,
-        "collection changes steps mode resume bytes_max",
+        "collection changes steps mode resume bytes_max search",
         CLUSTER_VERSION_MIN,
         _WRITE_TRAITS | OpTrait.BULK | OpTrait.OWN_ENTRY,
         documents=_documents_in_steps,
+        defaults=(None,),
     )
     TRANSACTION = OpSpec(
         8,

@@ -16,7 +16,7 @@ from raftdoc.statemachine.documents.update_steps import (
     WriteStep,
 )
 from raftdoc.statemachine.outcome import Idempotency
-from raftdoc.statemachine.transactions.checks import Check
+from raftdoc.statemachine.transactions.checks import Check, has_read_set
 from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS, SMALL_LIMITS
 
 
@@ -32,6 +32,11 @@ class ParticipantShare(NamedTuple):
     """Whether a write that finds no document just reports that in its result, instead of failing the transaction."""
     session: bytes = b""
     """See `LoggedChange.session`."""
+
+    @property
+    def validates_search(self) -> bool:
+        """Whether the share belongs to a write by filter, whose only check is its search."""
+        return len(self.checks) == 1 and has_read_set(self.checks[0][1])
 
 
 def transaction(
@@ -159,6 +164,8 @@ def _version_for_size(check_count: int, write_count: int) -> int:
 
 
 def _version_for_share(share: ParticipantShare, result_count: int = 0) -> int:
+    if share.validates_search:
+        return Feature.SEARCH_CHECKS
     if share.session:
         return Feature.TRANSACTION_SESSIONS
     return _version_for_size(len(share.checks), max(len(share.writes), result_count))

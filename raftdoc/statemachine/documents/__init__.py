@@ -5,6 +5,7 @@
     updates          MODIFY and WRITE_MANY
     chained_chunks   FOLLOWING
     update_steps     the steps of MODIFY, WRITE_MANY and transactions, and their results
+    searches         validates the search of an upsert or a sorted write
     update_changes   applies one update or patch to one stored document
     writes           stores or removes a document, with its indexes, revision and logged change
     batches          fast paths that insert, update or delete many documents together

@@ -98,6 +98,10 @@ class BulkMode(IntEnum):
     """The later steps are skipped, and the failed step has no result. If the first step fails, the outcome is not final
     and is not recorded under the idempotency key. From cluster version 3 on.
     """
+    UNTIL_REJECTED = 5
+    """The later steps are skipped, unless the step failed because its document has changed since the search. From
+    cluster version 5 on.
+    """
 
     @property
     def is_ordered(self) -> bool:
@@ -105,6 +109,8 @@ class BulkMode(IntEnum):
 
     def should_continue(self, code: str) -> bool:
         """Return whether an ordered command continues after a step with this result."""
+        if self == BulkMode.UNTIL_REJECTED and code in STALE_MATCH_CODES:
+            return True
         return code == "ok" or (self == BulkMode.ORDERED_PAST_MISSING and code == NOT_FOUND_CODE)
 
 

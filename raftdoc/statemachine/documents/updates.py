@@ -22,6 +22,7 @@ from raftdoc.statemachine.documents.atomic_limit import (
     build_keys_limit_result,
 )
 from raftdoc.statemachine.documents.batches import try_apply_batch
+from raftdoc.statemachine.documents.searches import is_search_valid
 from raftdoc.statemachine.documents.update_changes import ParsedChange
 from raftdoc.statemachine.documents.update_steps import (
     DEFERRED,
@@ -281,6 +282,8 @@ def modify(target: DatabaseSlice, command: Command) -> Outcome:
         # The proposer did not know about the collection's collation. It must search again using the collation.
         reason = {"detail": DefaultCollation.for_name(collection.name).detail}
         raise RetryableConflict(Outcome(DefaultCollation.code, data=reason, time_ms=time_ms))
+    if command.search is not None:
+        _check_search(target, command)
     run = StepApplier(
         target,
         command.collection,
@@ -314,6 +317,12 @@ def modify(target: DatabaseSlice, command: Command) -> Outcome:
     return Outcome(OK, result.revision, is_created, data=data, time_ms=time_ms)
 
 
+def _check_search(target: DatabaseSlice, command: Command) -> None:
+    """Raise RetryableConflict if a concurrent write may have changed the result of the command's search."""
+    if not is_search_valid(target, command.collection, *command.search):
+        raise RetryableConflict(Outcome(STALE.code, time_ms=target.staged.time_ms))
+
+
 def _created_id(target: DatabaseSlice, command: Command) -> bytes:
     """Return the id of the created document, as JSON."""
     collection = target.collection(command.collection)
@@ -328,6 +337,8 @@ def write_many(target: DatabaseSlice, command: Command) -> Outcome:
         effort_of_updates(len(command.changes), b"".join([body for _, body, _, _ in command.changes]))
     )
     time_ms = target.staged.time_ms
+    if command.search is not None:
+        _check_search(target, command)
     run = StepApplier(target, command.collection, command.changes, bytes_max=command.bytes_max)
     steps = [(run, step) for step in command.steps]
     if command.mode == BulkMode.PREFIX:

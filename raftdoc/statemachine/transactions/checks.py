@@ -5,7 +5,8 @@
     SINCE    [2, filter (JSON), indexes]   no matching document in the collection was created, deleted or changed
                                            after the read at these log indexes, [[group, index], ...]. A nil filter
                                            matches every document. An earlier database with the same name had other
-                                           groups, so reads from it always fail the check
+                                           groups, so reads from it always fail the check. The search of a write by
+                                           filter has its read set in place of the index: see `documents.searches`
 
 A filter that names ids is checked only in the shards that own those ids. If the proposer used the collection's `near`
 option to choose the shards, that option is appended to the SINCE check. A group that has a different `near` rejects the
@@ -17,7 +18,7 @@ operators, which every replica evaluates identically. See `query.filters.portabl
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from enum import IntEnum
 from typing import Any, Final
 
@@ -50,6 +51,14 @@ def filter_check(key: bytes, filter: JsonValue) -> Check:
 
 def unchanged_check(filter: JsonValue, indexes: Iterable[tuple[GroupId, Index]]) -> Check:
     return int(CheckKind.SINCE), None if filter is None else encode_for_apply(filter, encode_json), tuple(indexes)
+
+
+def search_check(condition: bytes | None, read_sets: Mapping[GroupId, tuple[Any, ...]]) -> Check:
+    return int(CheckKind.SINCE), condition, tuple(read_sets.items())
+
+
+def has_read_set(check: Check) -> bool:
+    return check[0] == CheckKind.SINCE and any(isinstance(read, tuple) for _, read in check[2])
 
 
 def with_near_option(check: Check, near: str | None) -> Check:

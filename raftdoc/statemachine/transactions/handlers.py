@@ -20,6 +20,7 @@ from raftdoc.statemachine.changes.since import build_read_to_validate, find_outd
 from raftdoc.statemachine.collection import decode_stored_document
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.documents.searches import is_search_valid
 from raftdoc.statemachine.documents.update_steps import deterministic_reason
 from raftdoc.statemachine.documents.updates import StepApplier, apply_all_or_none
 from raftdoc.statemachine.documents.writes import check_work_budget
@@ -93,7 +94,11 @@ def validate_checks(target: DatabaseSlice, command: Command) -> Outcome | None:
                     # Safety: check the whole collection. A read cut short by a limit is described as a range of ids,
                     # but a capped collection is read in insertion order.
                     condition = None
-                queries.append(build_read_to_validate(position, name, condition, dict(argument).get(staged.keys.group)))
+                read = dict(argument).get(staged.keys.group)
+                if not isinstance(read, tuple):
+                    queries.append(build_read_to_validate(position, name, condition, read))
+                elif not is_search_valid(target, name, condition, read):
+                    failed.add(position)
             elif not _is_check_satisfied(target, name, check):
                 failed.add(position)
             if staged.work_bytes > stop_bytes:

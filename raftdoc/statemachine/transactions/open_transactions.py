@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgpack
@@ -50,6 +50,15 @@ class OpenTransactions(NamedTuple):
         if ended is not None:
             return bool(msgpack.unpackb(ended))
         return False if self.progress.log_time_ms > deadline_ms(id) else None
+
+    def has_pending_writer(self, collection: str, id_keys: Sequence[bytes]) -> bool:
+        """Return whether one of these documents is about to change. Without ids, any lock in the collection counts."""
+        if id_keys:
+            return any(self.find_pending_writer(collection, id_key) for id_key in id_keys)
+        return any(
+            collection in locked.conditions or any(name == collection for name, _ in locked.documents)
+            for locked in self.locked.values()
+        )
 
     def find_pending_writer(self, collection: str, id_key: bytes) -> tuple[bytes, ...]:
         """Return the transaction that is about to change a document, if there is one."""

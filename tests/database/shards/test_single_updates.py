@@ -30,9 +30,14 @@ TAKE = {"$set": {"state": "taken"}}
 FREE = {"state": "free"}
 
 
+at_version_4 = pytest.mark.parametrize("world", [4], indirect=True)
+"""Runs a test in a cluster that queries the shards like a read, and does not validate the search."""
+
+
 @pytest_asyncio.fixture
-async def world() -> AsyncIterator[InProcessCluster]:
-    async with InProcessCluster(3) as world:
+async def world(request: pytest.FixtureRequest) -> AsyncIterator[InProcessCluster]:
+    level = getattr(request, "param", None)
+    async with InProcessCluster(3) if level is None else InProcessCluster(3, old=["n3"], old_level=level) as world:
         await world.database("n1").create_database(world.request(), "work", {"parts": 3})
         items = [(id, orjson.dumps({"_id": id, "state": "free", "n": n})) for n, id in enumerate(JOBS)]
         await world.database("n1").create_documents(world.request(), "work", "jobs", items, atomic=False)
@@ -53,6 +58,7 @@ async def job_states(world: InProcessCluster) -> list[str]:
     return found
 
 
+@pytest.mark.parametrize("world", [4, None], indirect=True)
 async def test_the_first_document_in_sort_order_is_changed_in_any_shard(world: InProcessCluster) -> None:
     for n in reversed(range(len(JOBS))):
         taken = await change(
@@ -132,7 +138,7 @@ async def test_a_retry_that_times_out_reports_an_unknown_outcome(
     await change(world, "n1", "k", filter=FREE, update=TAKE)
     # After this, the node's own replica has the outcome.
     await world.database("n1").get_request_status(world.request(), "work", "k")
-    monkeypatch.setattr(ShardedSingleUpdates, "_find_first_match", time_out)
+    monkeypatch.setattr(ShardedSingleUpdates, "_search_shards", time_out)
     for key, outcome in (("k", "unknown"), ("another", "not_applied")):
         with pytest.raises(DeadlineExceeded) as late:
             await change(world, "n1", key, filter=FREE, update=TAKE)
@@ -253,25 +259,26 @@ async def test_a_writer_that_loses_a_race_while_learning_the_whole_option_takes_
     await database.create_collection(world.request(), "work", "jobs", {"whole": True})
     for id in JOBS[:2]:
         await database.create_document(world.request(), "work", "jobs", id, orjson.dumps({"_id": id, **FREE}))
-    find = ShardedSingleUpdates._find_first_match
+    find = ShardedSingleUpdates._search_shards
 
     async def find_then_lose_race(*arguments: Any) -> Any:
         found = await find(*arguments)
         await change(world, "n1", filter={"_id": JOBS[0]}, **rival)
         return found
 
-    monkeypatch.setattr(ShardedSingleUpdates, "_find_first_match", find_then_lose_race)
+    monkeypatch.setattr(ShardedSingleUpdates, "_search_shards", find_then_lose_race)
     taken = await change(world, "n2", "k", filter=FREE, update=TAKE, sort={"_id": 1}, answer=ReturnDocument.AFTER)
     assert orjson.loads(taken.document or b"") == {"_id": JOBS[1], "state": "taken"}
 
 
+@at_version_4
 async def test_a_document_that_became_due_after_the_request_began_is_changed(
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The write must recheck the filter with a time no earlier than the query's, or it would retry forever."""
 
     async def plan_with_earlier_time(_: UpdateService, __: Any, ___: str, ____: str, wanted: UpdateSpec) -> UpdatePlan:
-        return UpdatePlan(wanted, 1000)
+        return UpdatePlan(wanted, 1000, level=4)
 
     await change(world, "n1", filter={"_id": JOBS[4]}, update={"$set": {"due": {"$date": "1970-01-01T00:00:02Z"}}})
     monkeypatch.setattr(UpdateService, "build_plan", plan_with_earlier_time)

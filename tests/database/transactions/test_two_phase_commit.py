@@ -477,6 +477,7 @@ def test_the_coordinator_handles_every_rejection_the_state_machine_does_not_reco
             if getattr(definition, "name", None) not in (
                 "modify",
                 "write_many",
+                "_check_search",
                 "_apply_until_failure",
                 "apply_following",
             ):

@@ -25,7 +25,6 @@ from raftdoc.document import id_key
 from raftdoc.errors import DeadlineExceeded, DuplicateKey
 from raftdoc.ids import NodeId
 from raftdoc.limits import MIB
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.statemachine.documents.update_steps import BulkMode, ReturnDocument, replace_step
 from tests.database.world import InProcessCluster
 from tests.database.writing_outputs import write
@@ -93,8 +92,7 @@ async def test_a_document_that_no_longer_sorts_first_is_not_chosen(shop: RaceHar
     if parts == 1:
         shop.run_before_calls(UpdateTargetSearch, "_read_barrier", rival)
     else:
-        # The three calls are the request itself, its query, and the read of the document.
-        shop.run_before_calls(RpcDispatcher, "dispatch", None, None, rival)
+        shop.run_before_calls(CrossShardTransactions, "commit", rival)
     taken = await shop.change(filter={}, sort={"n": 1}, is_delete=True, answer=ReturnDocument.BEFORE)
     assert (taken.document, await shop.numbers()) == (b'{"_id":"d","n":2}', {"a": 9})
 

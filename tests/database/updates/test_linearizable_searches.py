@@ -1,0 +1,183 @@
+"""A single-document write by filter takes effect at one instant together with its search, and always finishes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from functools import partial
+from itertools import count
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+
+from raftdoc.database.store import find_first_page
+from raftdoc.database.transactions.cross_shard import CrossShardTransactions
+from raftdoc.database.updates import first_match
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.updates.shard_search import ShardedSearch
+from raftdoc.database.updates.task import UpdateTask
+from raftdoc.errors import InvalidRequest
+from raftdoc.routing.directory import database_machine
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.statemachine.documents.update_steps import ReturnDocument
+from tests.database.updates.test_concurrent_searches import ADD, RaceHarness
+from tests.database.world import InProcessCluster
+
+CASELESS = {"locale": "en", "strength": 2}
+
+
+@pytest_asyncio.fixture
+async def shop(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RaceHarness]:
+    async with InProcessCluster(3) as world:
+        yield RaceHarness(world, monkeypatch)
+        for process in world.processes.values():
+            groups = process.directory.database_record("shop").groups
+            assert [database_machine(process.node.replicas[group]).change_log for group in groups] == [None] * len(
+                groups
+            )
+
+
+async def list_documents(shop: RaceHarness, filter: Any) -> list[dict[str, Any]]:
+    return (await find_first_page(shop.world.database("n1"), shop.world.request(), "shop", "jobs", {"filter": filter}))[
+        0
+    ]
+
+
+@pytest.mark.parametrize("parts", [1, 3])
+@pytest.mark.parametrize(
+    "case",
+    ["no collection", "scan", "long scan", "index", "collation", "expression", "pipeline", "multi", "atomic", "batch"],
+)
+async def test_concurrent_upserts_of_one_key_create_one_document(
+    shop: RaceHarness, monkeypatch: pytest.MonkeyPatch, parts: int, case: str
+) -> None:
+    await shop.create(*[{"_id": number, "n": 0} for number in range(30)], parts=parts)
+    if case == "no collection":
+        await shop.world.database("n1").drop_collection(shop.world.request(), "shop", "jobs")
+    elif case == "index":
+        await shop.world.database("n1").create_index(shop.world.request(), "shop", "jobs", {"fields": {"user": 1}})
+    elif case == "long scan":
+        monkeypatch.setattr(first_match, "VALIDATED_KEYS_MAX", 0)
+    ids, users, nodes = count(100), ["ada", "bob", "cy"], shop.world.ids * 2
+
+    async def upsert(node: str, user: str) -> None:
+        wanted = {"filter": {"user": user}, "update": ADD, "upsert": True, "new_id": next(ids)}
+        wanted |= {
+            "collation": {"filter": {"user": user.upper() if node == "n1" else user}, "collation": CASELESS},
+            "expression": {"filter": {"$expr": {"$eq": ["$user", user]}}},
+            "pipeline": {"update": [{"$set": {"n": {"$add": [{"$ifNull": ["$n", 0]}, 1]}}}]},
+            "multi": {"multi": True},
+            "atomic": {"multi": True, "atomic": parts == 1},
+            "batch": {"following": (UpdateSpec(filter={"n": 0}, update={"$set": {"seen": True}}),)},
+        }.get(case, {})
+        await shop.change(node, **wanted)
+
+    await asyncio.gather(*[upsert(node, user) for user in users for node in nodes])
+    found = await list_documents(shop, {"user": {"$exists": True}})
+    assert sorted((each["user"].lower(), each["n"]) for each in found) == [(user, len(nodes)) for user in users]
+
+
+@pytest.mark.parametrize("parts", [1, 3])
+async def test_a_document_that_moves_to_the_front_after_the_search_is_taken(shop: RaceHarness, parts: int) -> None:
+    await shop.create(*[{"_id": id, "n": n} for n, id in enumerate("abcdef", 1)], parts=parts)
+    for id in "bcdef":
+        owner, name = (UpdateTask, "_modify") if parts == 1 else (CrossShardTransactions, "commit")
+        shop.run_before_calls(owner, name, partial(shop.put, {"_id": id, "n": 0}))
+        taken = await shop.change(filter={}, sort={"n": 1}, is_delete=True, answer=ReturnDocument.BEFORE)
+        assert orjson.loads(taken.document) == {"_id": id, "n": 0}
+
+
+async def test_an_older_document_that_starts_to_match_after_the_search_is_taken(shop: RaceHarness) -> None:
+    await shop.world.create()
+    await shop.world.database("n1").create_collection(shop.world.request(), "shop", "jobs", {"insertion_order": True})
+    await shop.put({"_id": "old", "n": 5}, {"_id": "new", "n": 0})
+    shop.run_before_calls(UpdateTask, "_modify", partial(shop.put, {"_id": "old", "n": 0}))
+    await shop.change(filter={"n": 0}, update=ADD)
+    assert await shop.numbers() == {"old": 1, "new": 0}
+
+
+@pytest.mark.parametrize("is_upsert", [False, True])
+async def test_a_match_that_moves_between_shards_during_every_search_is_found(
+    shop: RaceHarness, monkeypatch: pytest.MonkeyPatch, is_upsert: bool
+) -> None:
+    """Each shard is searched just after a transaction has moved the token out of it."""
+    await shop.create(*[{"_id": id, "n": 0, "token": id == 0} for id in range(8)], parts=2)
+    locate = shop.world.database("n1").components.placements.build_locator("shop", "jobs")
+    search, holder, searched = ShardedSearch.search_here, [0], []
+
+    async def move_then_search(self: ShardedSearch, request: Any, *arguments: Any) -> Any:
+        searched.append(request.shard)
+        if len(searched) <= 2 and locate(holder[0]) == request.shard:
+            other = next(id for id in range(8) if locate(id) != request.shard)
+            await shop.put({"_id": holder[0], "n": 0}, {"_id": other, "n": 0, "token": True})
+            holder[0] = other
+        return await search(self, request, *arguments)
+
+    async def one_by_one(self: RpcDispatcher, groups: Any, *arguments: Any) -> list[Any]:
+        return [await self.dispatch_to_group(group, *arguments) for group in groups]
+
+    monkeypatch.setattr(RpcDispatcher, "dispatch_to_groups", one_by_one)
+    components = shop.world.database("n1").components
+    monkeypatch.setitem(
+        components.dispatcher._here, "search_shard", partial(move_then_search, components.sharded_search)
+    )
+    changed = await shop.change(filter={"token": True}, update=ADD, upsert=is_upsert, new_id="new")
+    assert (changed.matched, len(searched) > 2) == (1, True)
+    assert [each["n"] for each in await list_documents(shop, {"token": True})] == [1]
+
+
+@pytest.mark.parametrize("parts", [1, 3])
+@pytest.mark.parametrize("is_long", [False, True])
+@pytest.mark.parametrize(
+    "wanted",
+    [
+        {"filter": {"user": {"$regex": "^ada"}}, "update": ADD, "upsert": True, "new_id": "new"},
+        {"filter": {"user": {"$regex": "^ada"}}, "update": ADD},
+        {"filter": {}, "update": ADD, "sort": {"at": -1}},
+    ],
+    ids=["upsert", "no match", "newest"],
+)
+async def test_a_search_that_every_other_write_invalidates_does_not_starve(
+    shop: RaceHarness, monkeypatch: pytest.MonkeyPatch, wanted: Any, is_long: bool, parts: int
+) -> None:
+    await shop.create({"_id": "first", "at": 0}, parts=parts)
+    if is_long:
+        monkeypatch.setattr(first_match, "VALIDATED_KEYS_MAX", 0)
+    numbers, done = count(1), []
+
+    async def keep_inserting(node: str, *, in_transactions: bool) -> int:
+        written = 0
+        while not done and (written := written + 1) < 100:
+            documents = [{"_id": (number := next(numbers)), "at": number} for _ in range(1 + in_transactions)]
+            if in_transactions:
+                await shop.put(*documents)
+            else:
+                items = [(each["_id"], orjson.dumps(each)) for each in documents]
+                await shop.world.database(node).create_documents(
+                    shop.world.request(), "shop", "jobs", items, atomic=False
+                )
+        return written
+
+    others = asyncio.gather(*[keep_inserting(node, in_transactions=each) for node in shop.world.ids for each in (0, 1)])
+    done.append(await shop.change("n2", **wanted))
+    assert max(await others) < 40
+    assert len(await list_documents(shop, {"n": 1})) == len(wanted) - 2 - ("upsert" in wanted)
+
+
+@pytest.mark.parametrize("update", [ADD, [{"$set": {"n": {"$add": ["$n", 1]}}}]], ids=["operator", "pipeline"])
+@pytest.mark.parametrize("rejected", [0, 2, 127, 128, 200])
+async def test_an_update_that_stops_at_a_rejection_changes_only_the_documents_before_it(
+    shop: RaceHarness, update: Any, rejected: int
+) -> None:
+    await shop.create(*[{"_id": id, "n": "text" if id in (rejected, 250) else 0} for id in range(300)])
+    spec = UpdateSpec(filter={}, update=update, multi=True, stops_at_rejection=True)
+    for node in ("n1", "n2"):
+        request = shop.world.request(key="k")
+        attempt = shop.world.database(node).change_documents(request, "shop", "jobs", spec)
+        (result,) = await asyncio.gather(attempt, return_exceptions=True)
+        assert (result.modified, result.refused) == (rejected, 1) if rejected else isinstance(result, InvalidRequest)
+    assert (await shop.world.database("n1").get_request_status(shop.world.request(), "shop", "k")).is_finished
+    for id, changed in ((rejected - 1, rejected > 0), (rejected + 1, False), (299, False)):
+        assert bool(await list_documents(shop, {"_id": id, "n": 1})) == changed
