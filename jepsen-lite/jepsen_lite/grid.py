@@ -29,6 +29,7 @@ COMBINATIONS: Final = (
     ("counter", "clock-skew,transfer"),
     ("set", "power-loss,term"),
     ("queue", "torn-tail,partition-node"),
+    ("filtered-writes", "kill,partition-leader"),
     ("counter", "disk-full,transfer"),
     ("set", "write-error,slow-sync"),
     ("unique-ids", "sync-error,partition-halves"),
@@ -79,6 +80,7 @@ SHARDED_COMBINATIONS: Final = (
     ("bank-sums", "moves,kill"),
     ("unique", "moves,kill"),
     ("unique", "pause,partition-leader"),
+    ("filtered-writes", "moves,kill"),
 )
 """Combinations for a sharded database. In most of them its groups move. Otherwise, each group still has a node without
 a replica.
@@ -98,7 +100,7 @@ WORKLOAD_BATCHES: Final = (
     "register,set,counter,duplicates,unique-ids,queue,availability",
     "long-fork,causal-reverse,sessions,index-scan,queries,create-drop,membership",
     "list-append,bank,bank-sums,change-feed,tickets",
-    "expiry,out,searches,unique",
+    "expiry,out,searches,unique,filtered-writes",
     "large-writes",
     "application",
 )
@@ -138,8 +140,9 @@ class GridCell(NamedTuple):
 def list_cells() -> list[GridCell]:
     """Return all cells: first every fault alone, cycling through the workloads, and then the combinations."""
     # A workload with its own settings runs only with the faults chosen for it. So do `out`, which is slow, and
-    # `searches` and `unique`, which older releases reject.
-    workloads = [name for name in WORKLOADS if name not in {*WORKLOAD_SETTINGS, "out", "searches", "unique"}]
+    # those that older releases do not support.
+    chosen = {*WORKLOAD_SETTINGS, "out", "searches", "unique", "filtered-writes"}
+    workloads = [name for name in WORKLOADS if name not in chosen]
     # Only some workloads can be checked across a split.
     faults = [name for name in FAULTS if name != "splits" and name not in REGION_FAULTS]
     alone = [GridCell(workloads[at % len(workloads)], (name,)) for at, name in enumerate(faults)]

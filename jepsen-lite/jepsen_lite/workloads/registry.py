@@ -11,6 +11,7 @@ from jepsen_lite.workloads.change_feed import ChangeFeedWorkload
 from jepsen_lite.workloads.duplicates import DuplicatesWorkload
 from jepsen_lite.workloads.elements import CounterWorkload, SetWorkload, UniqueIdsWorkload
 from jepsen_lite.workloads.expiry import ExpiryWorkload
+from jepsen_lite.workloads.filtered_writes import FilteredWritesWorkload
 from jepsen_lite.workloads.index_scan import IndexScanWorkload
 from jepsen_lite.workloads.large_writes import LARGE_LOG_SETTINGS, LargeWritesWorkload
 from jepsen_lite.workloads.ordering import CausalReverseWorkload, LongForkWorkload
@@ -56,6 +57,7 @@ WORKLOADS: Final[dict[str, Callable[[], Workload]]] = {
     "out": OutWorkload,
     "searches": SearchesWorkload,
     "unique": UniqueWorkload,
+    "filtered-writes": FilteredWritesWorkload,
     "application": application.ApplicationWorkload,
 }
 WORKLOAD_SETTINGS: Final = {

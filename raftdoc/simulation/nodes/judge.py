@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from raftdoc.raft.invariants import require
 from raftdoc.simulation.checkers.feeds import check_feeds
+from raftdoc.simulation.checkers.filtered_writes import HISTORY_KEYS as FILTERED_WRITE_KEYS
+from raftdoc.simulation.checkers.filtered_writes import check_filtered_writes
 from raftdoc.simulation.checkers.linearizability import SearchLimits, check_linearizability
 from raftdoc.simulation.checkers.list_append import check_list_append
 from raftdoc.simulation.checkers.models import REGISTER_MODEL
@@ -19,6 +21,7 @@ from raftdoc.simulation.checkers.witness import check_witness
 from raftdoc.simulation.history import Operation, RaftPosition, events_to_operations
 from raftdoc.simulation.nodes.clients import COUNTER_ID, session_of_process
 from raftdoc.simulation.nodes.duty import DUTY_COLLECTION
+from raftdoc.simulation.nodes.filtered_writes import FilteredWriteClient
 from raftdoc.simulation.nodes.lists import LISTS_COLLECTION
 from raftdoc.simulation.nodes.outputs import REPORT_COLLECTION, OutStageClient
 from raftdoc.simulation.nodes.searches import SearchClient
@@ -55,6 +58,7 @@ def check_history(world: World) -> None:
             REPORT_COLLECTION,
             SHARED_NAME,
             UNIQUE_COLLECTION,
+            *FILTERED_WRITE_KEYS,
         }
     ]
     strong = [operation for operation in registers if operation.f not in WEAK_READ_OPERATIONS]
@@ -68,6 +72,7 @@ def check_history(world: World) -> None:
         check_outputs(history),
         check_swaps(history),
         check_unique(history),
+        check_filtered_writes(history, SEARCH_LIMITS),
         check_feeds(world.ledger.changes, [reading for reader in world.readers for reading in reader.readings]),
         *[check_feeds(ledger.changes, [one]) for reader in world.shard_readers for ledger, one in reader.transcripts()],
         check_sessions(history, _session_of),
@@ -90,7 +95,10 @@ def _effects_to_resolve(world: World) -> dict[str, list[RaftPosition]]:
     senders = [
         client
         for client in world.clients
-        if isinstance(client, OutStageClient | SwapClient | DatabaseSetupClient | SearchClient | UniqueClient)
+        if isinstance(
+            client,
+            OutStageClient | SwapClient | DatabaseSetupClient | SearchClient | UniqueClient | FilteredWriteClient,
+        )
     ]
     sent = {key for client in senders for key in client.idempotency_keys}
     # Only these clients send writes without a key, for which a node generates one.

@@ -127,6 +127,9 @@ class NodeRunPlan:
     """The number of additional clients of a collection with a search index."""
     unique_client_count: int = 0
     """The number of additional clients of a unique index across shards."""
+    filtered_write_client_count: int = 0
+    """The number of additional clients that compete with upserts and sorted claims."""
+    has_filtered_writes_in_shards: bool = False
     flood_client_count: int = 0
     """The number of additional clients that flood a database. If non-zero, a quiet client uses another database."""
     floods_main_database: bool = False
@@ -219,6 +222,8 @@ QUIESCENT_SEED_OFFSET: Final = 10
 UNIQUE_SEED_OFFSET: Final = 9
 FLOOD_SEED_PERIOD: Final = 48
 FLOOD_SEED_OFFSET: Final = 31
+FILTERED_WRITE_SEED_PERIOD: Final = 48
+FILTERED_WRITE_SEED_OFFSET: Final = 27
 
 
 def plan_for_seed(seed: int, random: Random) -> NodeRunPlan:
@@ -243,6 +248,8 @@ def plan_for_seed(seed: int, random: Random) -> NodeRunPlan:
         return random_unique_index_plan(random)
     if seed % FLOOD_SEED_PERIOD == FLOOD_SEED_OFFSET:
         return random_flood_plan(random)
+    if seed % FILTERED_WRITE_SEED_PERIOD == FILTERED_WRITE_SEED_OFFSET:
+        return random_filtered_write_plan(random)
     if seed % PERMANENT_FAULT_SEED_PERIOD == 0:
         return replace(random_plan(random), lasting_faults=PERMANENT_FAULTS)
     number, rest = divmod(seed, SCENARIO_SEED_PERIOD)
@@ -378,6 +385,16 @@ def random_unique_index_plan(random: Random) -> NodeRunPlan:
         faults=("isolate_leader", "crash", *random.sample(FAULTS, 3)),
         has_index=False,
         has_collections=False,
+    )
+
+
+def random_filtered_write_plan(random: Random) -> NodeRunPlan:
+    """Return a plan with clients that compete with upserts and sorted claims, and with reordered messages."""
+    return replace(
+        random_unique_index_plan(random),
+        unique_client_count=0,
+        filtered_write_client_count=6,
+        has_filtered_writes_in_shards=random.random() < 0.5,
     )
 
 

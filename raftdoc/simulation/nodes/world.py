@@ -40,6 +40,7 @@ from raftdoc.simulation.nodes.copies import truncate_random_files
 from raftdoc.simulation.nodes.disk import Disk
 from raftdoc.simulation.nodes.duty import DutyClient
 from raftdoc.simulation.nodes.event_loop import CURRENT_OWNER, VirtualLoop
+from raftdoc.simulation.nodes.filtered_writes import FilteredWriteClient
 from raftdoc.simulation.nodes.floods import FloodClient, QuietTenantClient
 from raftdoc.simulation.nodes.gateway import (
     ClientGateway,
@@ -159,6 +160,7 @@ class World:
         self._add_clients(SwapClient, SWAP_CLIENT_COUNT if plan.swapped_shard_counts else 0, random)
         self._add_clients(SearchClient, plan.search_client_count, random)
         self._unique_clients = self._add_clients(UniqueClient, plan.unique_client_count, random)
+        self._add_clients(FilteredWriteClient, plan.filtered_write_client_count, random)
         self._expiry_clients: list[ExpiryClient] = []
         if plan.split_counts:
             self._add_split_clients(random)
