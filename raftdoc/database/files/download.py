@@ -11,7 +11,7 @@ import asyncio
 import hashlib
 from collections.abc import AsyncIterator
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raftdoc.access.grants import Verb
 from raftdoc.access.rights import ALL_DOCUMENTS
@@ -21,7 +21,15 @@ from raftdoc.database.store import DocumentStore, find_first_page, get_document_
 from raftdoc.document import DocumentId, encode_json
 from raftdoc.document.value import id_from_stored_value
 from raftdoc.errors import AccessDenied, Unavailable
+from raftdoc.limits import MIB
+from raftdoc.query.values.literals import as_whole_number
 from raftdoc.routing.requests import Consistency, Request
+
+CHECKED_BYTES_PER_QUERY: Final = 16 * MIB
+CHECKED_CHUNKS_PER_QUERY: Final = 1000
+"""With CHECKED_BYTES_PER_QUERY, keeps each query for the sizes of chunks far below a request's timeout."""
+CHECKED_FILES_MAX: Final = 1024
+"""A player requests many ranges of one file, so the node remembers how far it has checked the recent files."""
 
 
 class _Chunk(NamedTuple):
@@ -31,9 +39,20 @@ class _Chunk(NamedTuple):
 
 class Download:
     def __init__(
-        self, store: DocumentStore, request: Request, database: str, file: StoredFile, start: int, stop: int
+        self,
+        store: DocumentStore,
+        request: Request,
+        database: str,
+        file: StoredFile,
+        start: int,
+        stop: int,
+        checked: dict[tuple[str, str, int], int],
     ) -> None:
-        """`start` and `stop` are byte offsets in the file."""
+        """`start` and `stop` are byte offsets in the file.
+
+        All downloads share `checked`. It counts the leading chunks of each file that are known to have the right size.
+        """
+        self._checked = checked
         self._store = store
         self._patience_ns = request.deadline_ns - store.now_ns()
         self._caller = request.caller
@@ -62,6 +81,8 @@ class Download:
         ahead = asyncio.ensure_future(self._read_chunk(first))
         try:
             first_id = (await ahead).id
+            if not self._is_known:
+                await self._check_sizes_before(first)
             for n in range(first, last + 1):
                 data = (await ahead).data
                 if n < last:
@@ -77,6 +98,33 @@ class Download:
             ahead.cancel()
             # Break a reference cycle: the task holds its exception, whose traceback holds this frame.
             del ahead
+
+    async def _check_sizes_before(self, stop: int) -> None:
+        """Check the sizes of the chunks that a range skips, because a wrong size shifts all later bytes.
+
+        Raises:
+            Unavailable: one of them is missing, or does not have `chunkSize` bytes.
+        """
+        file, key = self._file, (self._database, self._file.etag, self._file.chunk_bytes)
+        count = min(CHECKED_CHUNKS_PER_QUERY, max(1, CHECKED_BYTES_PER_QUERY // file.chunk_bytes))
+        for start in range(self._checked.get(key, 0), stop, count):
+            end = min(start + count, stop)
+            body = {
+                "filter": {"files_id": file.id, "n": {"$gte": start, "$lt": end}, "data": {"$type": "binData"}},
+                "projection": {"_id": 0, "n": 1, "size": {"$binarySize": "$data"}},
+                "limit": count + 1,
+            }
+            request = self._build_chunk_request("linearizable")
+            if self._has_chunk_filter():
+                # The reader may see the chunks of its range, but not the earlier ones.
+                request = self._store.build_internal_request(request)
+            found, _ = await find_first_page(self._store, request, self._database, CHUNKS, body)
+            right = {as_whole_number(each["n"]) for each in found if each["size"] == file.chunk_bytes}
+            if len(found) != end - start or right != {*range(start, end)}:
+                raise Unavailable(f"a chunk of {file.name} before chunk {end} is missing, or has the wrong size")
+            self._checked[key] = max(end, self._checked.pop(key, 0))
+            if len(self._checked) > CHECKED_FILES_MAX:
+                del self._checked[next(iter(self._checked))]
 
     async def _check_first_chunk_exists(self, n: int, id: DocumentId) -> None:
         """Fail the download if its first chunk is gone, because the later chunks may then belong to another file.
@@ -99,7 +147,9 @@ class Download:
             chunk = await self._query_chunk(n)
         if chunk is None and self._has_chunk_filter():
             raise AccessDenied(f"chunk {n} of {self._file.name} is missing, or a filter of your grants hides it")
-        if chunk is None or len(chunk.data) != self._file.chunk_length(n):
+        if chunk is not None and len(chunk.data) != (length := self._file.chunk_length(n)):
+            raise Unavailable(f"chunk {n} of {self._file.name} must have {length} bytes, not {len(chunk.data)}")
+        if chunk is None:
             raise Unavailable(f"chunk {n} of {self._file.name} is missing: the file was deleted, or never was complete")
         return chunk
 

@@ -33,6 +33,7 @@ class FileService:
     def __init__(self, store: DocumentStore, random: Random) -> None:
         self._store = store
         self._turns = FileVersions(store, random)
+        self._checked_chunks: dict[tuple[str, str, int], int] = {}
         self.write = FileUploader(store, self._turns).write
 
     async def get(self, request: Request, database: str, name: str) -> StoredFile:
@@ -56,7 +57,7 @@ class FileService:
             Unavailable: a part of the file is missing.
         """
         end = file.length if stop is None else stop
-        return Download(self._store, request, database, file, start, end).iter_bytes()
+        return Download(self._store, request, database, file, start, end, self._checked_chunks).iter_bytes()
 
     async def delete(
         self,

@@ -1230,3 +1230,23 @@ async def test_file_document_with_a_length_beyond_64_bits_is_not_listed(world: I
     await world.database("n1").create_document(world.request(), "shop", FILES, 1, huge)
     listed = await world.database("n1").files.list(world.request(), "shop", limit=10)
     assert [file.name for file in listed.files] == ["ink"]
+
+
+@pytest.mark.parametrize("sizes", [(2, 2, 2, 1), (1, 2, 2, 2), (3, 2, 2), (3, 1, 2, 1), (2, 1, 3, 1)], ids=str)
+async def test_range_has_the_right_bytes_or_fails_whatever_the_sizes_of_the_chunks(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch, sizes: tuple[int, ...]
+) -> None:
+    monkeypatch.setattr("raftdoc.database.files.download.CHECKED_CHUNKS_PER_QUERY", 2)
+    database, content = world.database("n1"), b"abcdefg"
+    for n, size in enumerate(sizes):
+        data = {"$binary": {"base64": base64.b64encode(content[sum(sizes[:n]) :][:size]).decode(), "subType": "00"}}
+        chunk = encode_json({"_id": n, "files_id": "logo", "n": n, "data": data})
+        await database.create_document(world.request(), "shop", CHUNKS, n, chunk)
+    file = parse_file_document(driver_file_document(length=len(content), chunkSize=2))
+    for start in (4, 6, 2, 0, 5):
+        pieces = database.files.read(world.request(), "shop", file, start, start + 1)
+        if all(size == 2 or n == 3 for n, size in enumerate(sizes[: start // 2 + 1])) and start // 2 < len(sizes):
+            assert [piece async for piece in pieces] == [content[start : start + 1]]
+        else:
+            with pytest.raises(Unavailable):
+                await anext(pieces)
