@@ -467,7 +467,9 @@ class CommandDispatcher:
         database, collection = _namespace_of(command)
         transaction.check_database(database)
         if is_first:
+            transaction.caller = transaction.caller or command.request.caller
             await self._commits.prepare_transaction(command, transaction, collection)
+        transaction.check_same_rights(command.request.caller)
         command.request.at = transaction.snapshot
         if has_write_stage(command.body.get("pipeline")):
             raise CommandRefused(

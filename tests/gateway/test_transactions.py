@@ -15,7 +15,7 @@ import pytest_asyncio
 from pymongo import AsyncMongoClient, DeleteOne, InsertOne, UpdateOne
 from pymongo.errors import BulkWriteError, ClientBulkWriteException, DuplicateKeyError, OperationFailure
 
-from raftdoc.access.grants import parse_grants
+from raftdoc.access.grants import Grant, Verb, parse_grants
 from raftdoc.errors import DeadlineExceeded, DiskFull, KeyReused, OutcomeUnknown, OverBudget, RaftdocError
 from raftdoc.gateway.commands.commits import CommitCommands
 from raftdoc.gateway.server import GatewayServer
@@ -1145,3 +1145,23 @@ async def test_deferred_command_counts_against_the_memory_budget_until_the_trans
                 await orders.database.command(create, session=late)
             await late.abort_transaction()
             await getattr(holder, end)()
+
+
+@pytest.mark.parametrize("ends_with_commit", [True, False])
+async def test_change_of_own_grants_aborts_a_transaction(
+    world: InProcessCluster, gateway: GatewayServer, orders: Any, ends_with_commit: bool
+) -> None:
+    await orders.insert_many([{"_id": 1, "qty": 1}, {"_id": 2, "qty": 2}])
+    await add_user(world, "ada", "root")
+    await add_user(world, "bob", grants=(Grant("shop", "orders", {Verb.READ: None, Verb.WRITE: None}),))
+    bob: Any = AsyncMongoClient("127.0.0.1", gateway.port, username="bob", password=PASSWORD)
+    async with bob, bob.start_session() as session:
+        await session.start_transaction()
+        await bob.shop.orders.find({}, session=session).to_list()
+        await add_user(world, "eve", "root")
+        await bob.shop.orders.insert_one({"_id": 3}, session=session)
+        narrowed = Grant("shop", "orders", {Verb.READ: {"qty": 1}, Verb.WRITE: None})
+        await add_user(world, "bob", password=None, grants=(narrowed,))
+        with pytest.raises(OperationFailure, match="grants have changed") as conflict:
+            await (session.commit_transaction() if ends_with_commit else bob.shop.orders.find_one(session=session))
+    assert conflict.value.has_error_label("TransientTransactionError")

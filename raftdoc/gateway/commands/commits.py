@@ -285,6 +285,12 @@ class CommitCommands:
     async def _commit_local(self, command: MongoCommand, transaction: OpenTransaction) -> Body:
         """Commit a transaction that is open on this node."""
         transaction.check_not_failed()
+        if not transaction.is_sealed:
+            try:
+                transaction.check_same_rights(command.request.caller)
+            except CommandRefused:
+                self._transactions.abort(command)
+                raise
         is_retry, transaction.is_sealed = transaction.is_sealed, True
         if command.orders_new_collections and not is_retry:
             self._defer_ordered_collections(command, transaction)

@@ -19,10 +19,11 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final
 
+from raftdoc.access.caller import Caller, has_same_rights
 from raftdoc.database.reads.queries import rejected_write_position
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead, TransactionWrite
 from raftdoc.document import DocumentId, JsonValue, encode_json, id_key
-from raftdoc.errors import OverBudget, RaftdocError, TooLarge
+from raftdoc.errors import Conflict, OverBudget, RaftdocError, TooLarge
 from raftdoc.gateway.protocol.failures import (
     ILLEGAL_OPERATION,
     NO_SUCH_TRANSACTION,
@@ -83,6 +84,8 @@ class OpenTransaction:
 
     Safety: the commit must go to this database, because no other one has the idempotency key of an earlier attempt.
     """
+    caller: Caller | None = None
+    """The sender of the first command, with its rights at that time."""
     limits: TransactionLimits = SMALL_LIMITS
     """The transaction limits of the cluster version, set by the first command."""
     snapshot: tuple[tuple[GroupId, Index], ...] = ()
@@ -216,6 +219,11 @@ class OpenTransaction:
         """
         if self.failure:
             raise CommandRefused(f"an error has ended the transaction: {self.failure}", NO_SUCH_TRANSACTION)
+
+    def check_same_rights(self, caller: Caller | None) -> None:
+        """Raise a write conflict if the grants have changed, because the commit validates reads with the new ones."""
+        if not has_same_rights(caller, self.caller):
+            raise write_conflict_error(Conflict("your grants have changed since the transaction began"))
 
     def check_database(self, name: str) -> None:
         """Reject a command for another database.
