@@ -69,7 +69,7 @@ async def users(request: Any, world: InProcessCluster, gateway: GatewayServer) -
     """The administrator has stored the files `eves` and `bobs` for their owners, so the files have no claims."""
     name, options = request.param
     await world.database("n1").create_database(world.request(), "shop", options)
-    grants = [Grant("shop", each, BOTH) for each in (f"{name}.chunks", f"{name}.upkeep", "notes")]
+    grants = [Grant("shop", each, BOTH) for each in (f"{name}.chunks", f"{name}.upkeep", "notes", "view")]
     grants.append(Grant("shop", f"{name}.files", {Verb.READ: OWN, Verb.WRITE: OWN}))
     await add_user(world, "ada", "root")
     async with AsyncExitStack() as stack:
@@ -107,6 +107,8 @@ async def test_every_read_finds_only_the_chunks_of_own_files_and_uploads(users: 
         assert await chunks.find_one({"files_id": each["files_id"], "n": each["n"]}) == (each if each in own else None)
     assert await chunks.count_documents({}) == await chunks.estimated_document_count() == len(own)
     assert await chunks.distinct("files_id") == ["bobs", "draft"]
+    await root.client.shop.command("create", "view", viewOn=chunks.name, pipeline=[])
+    assert await bob.client.shop.view.distinct("files_id") == ["bobs", "draft"]
     joins: list[Any] = [
         [{"$unionWith": chunks.name}],
         [{"$lookup": {"from": chunks.name, "pipeline": [], "as": "c"}}],

@@ -198,6 +198,8 @@ class TransactionCommitter:
             return check
         assert check.id is not None, check.collection
         if kind == CheckKind.FILTER:
+            if not follows_files(request, Verb.READ, database, check.collection):
+                return check
             named = {"_id": id_to_json_value(check.id)}
             return _add_row_filter(
                 await self._reads.chunk_access.for_filter(request, database, check.collection, named), database, check
