@@ -91,6 +91,12 @@ def test_retained_restore_points_survive_any_sequence_of_merges_and_prunes(seed:
             assert restored == list(range(1, position + 1))
 
 
+def test_no_backup_after_one_of_the_current_hour_is_merged() -> None:
+    """The later backups end in an earlier hour, because their writer's clock was behind."""
+    chain = make_chain((1, 1), (2, 1), (HOUR_MS, 1), (3, 1), (4, 1))
+    assert find_mergeable_runs(chain, HOUR_MS) == [chain.backups[1:3]]
+
+
 def make_chain(*ends: tuple[int, int]) -> BackupChain:
     """Return a chain of a base and incremental backups with the given (end time, size) pairs."""
     backups = [Manifest("", DATABASE, "x", "1", None, 0, 0, 0, 0, 0, "", (), ())]
