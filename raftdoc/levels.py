@@ -312,3 +312,7 @@ class Feature:
     """Apply validates the search of an upsert or a sorted write, and a leader can hold the writes to a collection."""
     STOPPING_UPDATES: Final = 5
     """A multi-document update can stop at the first document that rejects it (`BulkMode.UNTIL_REJECTED`)."""
+    SNAPSHOTS_IN_ID_ORDER: Final = 5
+    """The initial snapshot of a database's feed sends the collections in id order, so that it survives renames."""
+    INDEX_LISTINGS: Final = 5
+    """The collections of a database and their indexes can be listed from one state."""

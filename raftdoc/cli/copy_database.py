@@ -45,8 +45,8 @@ A copy from MongoDB first reports what raftdoc cannot hold. It then copies docum
 compares them, and follows the changes even without --follow. It says when you can switch: stop all writes to MongoDB,
 press Ctrl-C, and wait for exit code 0. The URI's user needs the role `read`. The copy goes to the cluster of --url.
 
-Exit code 0: it is copied. 1: a cluster refused, something does not fit, or the copy differs. 2: an argument is wrong,
-or a cluster needs a login before the copy can begin.
+Exit code 0: it is copied. 1: a cluster refused, something does not fit, the copy differs, or the source was still
+written to after Ctrl-C. 2: an argument is wrong, or a cluster needs a login before the copy can begin.
 """
 
 

@@ -13,6 +13,7 @@ from raftdoc.cluster.members.status import StatusReporter
 from raftdoc.cluster.members.upgrade import ClusterUpgrader
 from raftdoc.cluster.releases import ReleaseTracker
 from raftdoc.cluster.view import PlacementViewBuilder
+from raftdoc.database.backups.inventories import InventoryReader
 from raftdoc.database.backups.restores import RestoreService
 from raftdoc.database.backups.schedules import BackupSchedules
 from raftdoc.database.catalog.databases import DatabaseCatalog
@@ -237,7 +238,7 @@ class DatabaseComponents:
         self.sharded_queries = ShardedQueries(
             directory, router, placements, dispatcher, primary, snapshots, reads, queries, self.results
         )
-        self.sharded_feeds = ShardedFeeds(placements, dispatcher, primary, snapshots, now_ns)
+        self.sharded_feeds = ShardedFeeds(directory, placements, dispatcher, primary, snapshots, now_ns)
         self.sharded_search = ShardedSearch(dispatcher, self.updates, reads, queries)
         self.found_changes = ShardedSingleUpdates(
             dispatcher,
@@ -252,6 +253,7 @@ class DatabaseComponents:
             self.sharded.change,
             self.sharded.get_request_status,
         )
+        self.inventories = InventoryReader(reads, snapshots)
         self.restores = RestoreService(self.catalog, placements, dispatcher, snapshots, writes, queries)
 
     def _build_operations(self) -> None:

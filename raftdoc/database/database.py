@@ -22,7 +22,7 @@ from raftdoc.database.descriptions import DatabaseInfo
 from raftdoc.database.files.files import FileService
 from raftdoc.database.outputs.outputs import PipelineOutputWriter
 from raftdoc.database.reads.cursors import CursorKey, get_cursor_key
-from raftdoc.database.resharding.layouts import LayoutEndState
+from raftdoc.database.resharding.layouts import LayoutEndState, combine_inventories
 from raftdoc.database.store import DocumentStore
 from raftdoc.errors import TRANSIENT_ERRORS, NoLeader, RaftdocError
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId, Term
@@ -32,6 +32,7 @@ from raftdoc.routing.outcomes import mark_errors_applied
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.machine import DatabaseRecord, NodeRecord
 from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.resharding.inventory import InventoryCollection, decode_inventory
 
 
 class Database(DocumentStore):
@@ -74,6 +75,11 @@ class Database(DocumentStore):
     def compute_checksums(self, request: Request, database: str) -> Awaitable[dict[str, str]]:
         """Return a checksum of each collection's documents, all from one point in time."""
         return self._dispatcher.dispatch(rpcs.CHECKSUMS, request, database)
+
+    async def read_inventory(self, request: Request, database: str) -> list[InventoryCollection]:
+        """Return all collections with their indexes. Needs `Feature.INDEX_LISTINGS`."""
+        encoded = await self._dispatcher.dispatch(rpcs.CURRENT_INVENTORIES, request, database)
+        return combine_inventories([*map(decode_inventory, encoded)])
 
     async def drop_database(self, request: Request, name: str) -> Outcome:
         outcome = await self.components.catalog.drop(request, name)

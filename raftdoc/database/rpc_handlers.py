@@ -49,6 +49,7 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         rpcs.CREATE_INDEX: RpcHandlers(the.indexes.create, the.sharded.create_index),
         rpcs.REQUEST_STATUS: RpcHandlers(the.statuses.get, the.found_changes.get_status),
         rpcs.OPERATION_PROGRESS: RpcHandlers(the.database_operations.get_here, the.sharded.get_operation),
+        rpcs.CURRENT_INVENTORIES: RpcHandlers(the.inventories.read_here, the.inventories.read_over_shards),
         rpcs.CHECKSUMS: RpcHandlers(the.restores.local_checksums, the.restores.checksums_over_shards),
         # On the primary shard
         rpcs.UNPROPAGATED_COLLECTIONS: RpcHandlers(the.primary.get_unpropagated_here),

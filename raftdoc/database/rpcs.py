@@ -8,6 +8,7 @@
     RESULT_PAGE               a retained result, an offset, a page size -> its documents from that offset on
     CLOSE_RESULT              a retained result -> nothing
     COLLECTION ...            names and options -> descriptions of collections or indexes
+    CURRENT_INVENTORIES       () -> the collections and indexes of each group, encoded
     CHECKSUMS                 () -> the checksum of each collection
     TRANSACTION_DECISIONS     transactions -> the decisions of the primary shard
     ARE_READS_OUTDATED        what a transaction has read, and when -> whether it has changed since
@@ -241,4 +242,5 @@ PIN_STATE: Final[RpcKind[PinnedSnapshotHolder]] = RpcKind(
 )
 RELEASE_PINS: Final[RpcKind[None]] = RpcKind("let_go", passthrough, passthrough)
 ARE_COLLECTIONS_IN_SYNC: Final[RpcKind[bool]] = RpcKind("is_settled", passthrough, passthrough)
+CURRENT_INVENTORIES: Final[RpcKind[list[bytes]]] = RpcKind("current_inventories", passthrough, list)
 CHECKSUMS: Final[RpcKind[dict[str, str]]] = RpcKind("checksums", passthrough, passthrough)

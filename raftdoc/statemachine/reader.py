@@ -38,6 +38,7 @@ from raftdoc.statemachine.indexes.estimate import EstimateCache
 from raftdoc.statemachine.indexes.reads import IndexView
 from raftdoc.statemachine.indexes.records import IndexInfo
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
+from raftdoc.statemachine.resharding.inventory import encode_inventory
 from raftdoc.statemachine.shards.service import LOG_SETTINGS, Distribution, ShardRole, distribution_of
 from raftdoc.storage.engine import Engine, EngineSnapshot, UncachedKeys
 from raftdoc.storage.keyspace import prefix_stop
@@ -127,6 +128,10 @@ class DatabaseReader:
         """Return all collections in the order of their names."""
         return [self._collections[name].info() for name in sorted(self._collections)]
 
+    def encode_inventory(self) -> bytes:
+        """Return all collections with their indexes. See `resharding.inventory`."""
+        return encode_inventory(self._collections)
+
     def documents(self, collection: str) -> Iterable[dict[str, JsonValue]]:
         """Iterate over a collection in its natural order. A collection that does not exist is empty.
 
@@ -157,19 +162,16 @@ class DatabaseReader:
         is_here = self._service is None and collection in self._collections
         return IndexedJoinFinder(self.collection(collection, row_filter)) if is_here else None
 
-    def iter_after(
-        self, position: tuple[str, bytes], collection: str | None
-    ) -> Iterator[tuple[str, bytes, StoredDocument]]:
-        """Yield (collection, id key, document) in order, after `position`, from one collection or from all."""
-        for name in sorted(self._collections) if collection is None else [collection]:
-            found = self._collections.get(name)
-            if found is None or name < position[0]:
-                continue
-            prefix = found.prefix
-            # No id key is a prefix of another.
-            start = prefix + position[1] + b"\0" if name == position[0] else prefix
-            for key, value in self._snapshot.scan(start, prefix_stop(prefix)):
-                yield name, key[len(prefix) :], decode_stored_document(value)
+    def collection_ids(self) -> dict[str, int]:
+        return {name: collection.id for name, collection in self._collections.items()}
+
+    def iter_after(self, collection: str, id_key: bytes) -> Iterator[tuple[bytes, StoredDocument]]:
+        """Yield the (id key, document) pairs of an existing collection in order, after `id_key`."""
+        prefix = self._collections[collection].prefix
+        # No id key is a prefix of another.
+        start = prefix + id_key + b"\0" if id_key else prefix
+        for key, value in self._snapshot.scan(start, prefix_stop(prefix)):
+            yield key[len(prefix) :], decode_stored_document(value)
 
     def insertion_order_of(self, collection: str, id_key: bytes) -> int:
         """Return a stored document's insertion sequence number, or 0 if its collection keeps no order."""

@@ -101,6 +101,7 @@ REACHED_BY: dict[str, list[object]] = {
     "rename_collection": [AsyncCollection.rename],
     "note_restore": [AsyncClient.call],
     "list_layouts": [AsyncClient.call],
+    "get_inventory": [AsyncClient.call],
     "get_checksums": [AsyncClient.call],
     "list_backups": [AsyncClient.backups],
     "get_backup": [AsyncClient.backups],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import count
 
 import orjson
 
@@ -24,10 +25,16 @@ class ChangeLog:
         self.changes: list[LoggedChange] = []
         self._keeps_old = keeps_old
         self._past: list[dict[Key, StoredDocument]] = [{}]
+        self._past_ids: list[dict[str, int]] = [{}]
+        self._new_ids = count(1)
 
     @property
     def documents(self) -> dict[Key, StoredDocument]:
         return self._past[-1]
+
+    @property
+    def ids(self) -> dict[str, int]:
+        return self._past_ids[-1]
 
     def write(self, *writes: Write) -> None:
         """Apply the writes as one log entry."""
@@ -40,6 +47,8 @@ class ChangeLog:
             operation = "delete" if value is None else "insert" if old is None else "update"
             body = None if value is None else orjson.dumps({"_id": id, "n": value})
             position = self._next_position()
+            if collection not in self.ids:
+                self.ids[collection] = next(self._new_ids)
             if body is not None:
                 documents[key] = StoredDocument(position, self.index, body)
             self._add(position, operation, key, body, old and old.body, len(writes))
@@ -49,6 +58,7 @@ class ChangeLog:
         for key in [key for key in documents if key[0] == collection]:
             del documents[key]
         self._add(self._next_position(), "drop_collection", (collection, b""), None, None, 1)
+        self.ids.pop(collection, None)
 
     def rename(self, collection: str, to: str) -> None:
         """Rename a collection, dropping any collection with the new name first. Do nothing if it is empty."""
@@ -62,6 +72,7 @@ class ChangeLog:
         for key in [key for key in documents if key[0] == collection]:
             documents[to, key[1]] = documents.pop(key)
         self._add(self._next_position(), "rename_collection", (collection, b""), orjson.dumps({"to": to}), None, 1)
+        self.ids[to] = self.ids.pop(collection)
 
     def align(self, index: int) -> None:
         """Record that this shard is aligned with the primary shard as of `index`."""
@@ -75,7 +86,7 @@ class ChangeLog:
 
     def at(self, index: int) -> StateAtIndex:
         """Return the state of a replica that has applied the log up to `index`."""
-        return StateAtIndex(self, index, self._past[index])
+        return StateAtIndex(self, index, self._past[index], self._past_ids[index])
 
     def now(self) -> StateAtIndex:
         return self.at(self.index)
@@ -83,6 +94,7 @@ class ChangeLog:
     def _begin_entry(self) -> dict[Key, StoredDocument]:
         self.index += 1
         self._past.append(self.documents.copy())
+        self._past_ids.append(self.ids.copy())
         return self.documents
 
     def _next_position(self) -> int:
@@ -92,14 +104,17 @@ class ChangeLog:
     def _add(self, position: int, operation: str, key: Key, body: bytes | None, old: bytes | None, count: int) -> None:
         old = old if self._keeps_old else None
         self.changes.append(
-            LoggedChange(position, operation, key[0], 1, key[1], position, self.index, body, old, count)
+            LoggedChange(
+                position, operation, key[0], self.ids.get(key[0], 0), key[1], position, self.index, body, old, count
+            )
         )
 
 
 class StateAtIndex:
     """Implements `Changes` and `Documents` as of one log index."""
 
-    def __init__(self, log: ChangeLog, index: int, documents: dict[Key, StoredDocument]) -> None:
+    def __init__(self, log: ChangeLog, index: int, documents: dict[Key, StoredDocument], ids: dict[str, int]) -> None:
+        self._ids = ids
         self._log = log
         self._documents = documents
         self.applied_index = Index(index)
@@ -111,10 +126,13 @@ class StateAtIndex:
             if after < change.position and change.position >> REVISION_ORDINAL_BITS <= self.applied_index:
                 yield change
 
-    def iter_after(self, watermark: Key, collection: str | None) -> Iterator[tuple[str, bytes, StoredDocument]]:
+    def collection_ids(self) -> dict[str, int]:
+        return self._ids
+
+    def iter_after(self, collection: str, id_key: bytes) -> Iterator[tuple[bytes, StoredDocument]]:
         for key in sorted(self._documents):
-            if key > watermark and collection in (None, key[0]):
-                yield *key, self._documents[key]
+            if key[0] == collection and key[1] > id_key:
+                yield key[1], self._documents[key]
 
     def insertion_order_of(self, collection: str, id_key: bytes) -> int:
         """Return 0, because no collection is capped."""

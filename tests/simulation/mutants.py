@@ -245,8 +245,8 @@ NODES = (
     InjectedBug(
         "a feed that misses changes of documents it has told",
         "raftdoc.database.changes.batches",
-        "(change.collection, change.id_key) > watermark",
-        "(change.collection, change.id_key) >= watermark",
+        "is_to_come = key > watermark",
+        "is_to_come = key >= watermark",
     ),
     InjectedBug(
         "a snapshot that tells no removals above its watermark",

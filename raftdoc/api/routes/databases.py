@@ -49,7 +49,7 @@ from raftdoc.limits import CHANGES_KEEP_MS_MAX, REPLICAS_MAX, SHARDS_MAX
 from raftdoc.placement import NO_POLICY, parse_policy, parse_policy_change
 from raftdoc.primitives.durations import format_duration, parse_duration
 from raftdoc.statemachine.outcome import ChangesInfo, Outcome
-from raftdoc.statemachine.resharding.inventory import InventoryIndex
+from raftdoc.statemachine.resharding.inventory import InventoryCollection, InventoryIndex
 
 _CHANGES_SETTINGS: Final[Schema] = {
     "keep": STRING_SCHEMA | {"description": "How long changes are kept: `90m`, `24h`, `7d`."},
@@ -134,6 +134,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "total": {"type": ["integer", "null"]},
         }
     ),
+    "Inventory": object_of({"collections": array_of({"type": "object"}) | {"description": "Each has `indexes`."}}),
     "Layouts": object_of({"layouts": array_of(ref("Layout"))}),
     "Layout": object_of(
         {
@@ -369,6 +370,25 @@ class DatabaseRoutes:
         return Response(204, "", b"")
 
     @Operation(
+        id="get_inventory",
+        method="GET",
+        path=DATABASE_PATH + "/inventory",
+        summary="List the collections together with the definitions of their indexes.",
+        access=AccessKind.READ,
+        needs=READ,
+        responses=(ResponseSpec(200, "The whole list.", "Inventory"),),
+        level=Feature.INDEX_LISTINGS,
+        errors=(409,),
+    )
+    async def get_inventory(self, call: Call) -> Response:
+        name, caller = validate_database_name(call.parameters[0]), call.request.caller
+        if caller is not None:
+            require_whole_database(caller, Verb.READ, name, "read")
+        return json_response(
+            {"collections": _describe_inventory(await self._database.read_inventory(call.request, name))}
+        )
+
+    @Operation(
         id="get_checksums",
         method="GET",
         path=DATABASE_PATH + "/checksums",
@@ -414,8 +434,12 @@ def _describe_layout(end: LayoutEndState) -> dict[str, Any]:
         "layout": end.number,
         "ended_ms": end.time_ms,
         "index": ",".join([f"{group}:{index}" for group, index in end.indexes]),
-        "collections": [info._asdict() | {"indexes": [*map(_describe_index, its)]} for info, its in end.collections],
+        "collections": _describe_inventory(end.collections),
     }
+
+
+def _describe_inventory(collections: list[InventoryCollection]) -> list[dict[str, Any]]:
+    return [info._asdict() | {"indexes": [*map(_describe_index, its)]} for info, its in collections]
 
 
 def _describe_index(index: InventoryIndex) -> dict[str, Any]:

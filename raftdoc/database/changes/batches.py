@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
-from raftdoc.database.changes.head_start import SplitHeadStart
+from raftdoc.database.changes.head_start import SplitHeadStart, Watermark
 from raftdoc.database.changes.scope import FeedScope
-from raftdoc.database.changes.token import FeedPosition, ShardedFeedPosition
+from raftdoc.database.changes.token import FeedPosition, ShardedFeedPosition, is_in_id_order, rank_collection
 from raftdoc.document import decode_key, encode_json
 from raftdoc.document.document import id_json
 from raftdoc.document.types import KEY_STRING
@@ -48,8 +48,8 @@ CONCURRENT_SNAPSHOTS_MAX: Final = 2
 """How many groups send their initial snapshot concurrently. The token holds a watermark for each, so this bounds its
 size.
 """
-OPERATIONS_ABOVE_WATERMARK: Final = frozenset({"delete", "leave", "drop"})
-"""The operations that are reported even above the snapshot's watermark, because a reader that resumed from an older
+OPERATIONS_ABOVE_WATERMARK: Final = frozenset({"delete", "leave"})
+"""The writes that are reported even above the snapshot's watermark, because a reader that resumed from an older
 token may already have those documents.
 """
 UNBOUNDED: Final = 1 << 62
@@ -166,10 +166,10 @@ class ChangeLogSource(Protocol):
 class DocumentSource(Protocol):
     """A view of the documents at the same applied index as the `ChangeLogSource`."""
 
-    def iter_after(
-        self, start_key: tuple[str, bytes], collection: str | None
-    ) -> Iterator[tuple[str, bytes, StoredDocument]]:
-        """Yield (collection, id key, document) in key order after `start_key`, for one collection or for all."""
+    def collection_ids(self) -> dict[str, int]: ...
+
+    def iter_after(self, collection: str, id_key: bytes) -> Iterator[tuple[bytes, StoredDocument]]:
+        """Yield the (id key, document) pairs of a collection in key order, after `id_key`."""
         ...
 
     def insertion_order_of(self, collection: str, id_key: bytes) -> int:
@@ -220,7 +220,7 @@ def read_batch(
         changed_ms = change.time_ms
         if writer.count_and_should_pause(change.byte_count):
             yield None
-        if watermark is not None and change.new_name and scope.covers_change(change):
+        if watermark is not None and not is_in_id_order(watermark) and change.new_name and scope.covers_change(change):
             watermark = writer.add_rename(change, watermark)
         else:
             writer.add_change(change, watermark)
@@ -228,26 +228,37 @@ def read_batch(
     if watermark is not None and not scope.subject.is_put_off:
         assert documents is not None
         least = watermark if head_start is None else head_start.least
-        left = iter(()) if least is None else documents.iter_after(max(watermark, least), scope.collection)
+        left = iter(()) if least is None else _iter_documents_after(documents, scope, max(watermark, least))
         reached = yield from _add_snapshot_documents(writer, documents, left, reached)
     yield EventBatch(tuple(writer.events), reached)
+
+
+def _iter_documents_after(
+    state: DocumentSource, scope: FeedScope, start: Watermark
+) -> Iterator[tuple[str, Watermark, StoredDocument]]:
+    """Yield the documents that the snapshot sends after `start`, each with its collection and its watermark."""
+    ids = state.collection_ids()
+    ranks = {rank_collection(start, name, ids[name]): name for name in filter(scope.covers_collection, ids)}
+    for rank in sorted([rank for rank in ranks if rank >= start[0]]):
+        for id_key, document in state.iter_after(ranks[rank], start[1] if rank == start[0] else b""):
+            yield ranks[rank], (rank, id_key), document
 
 
 def _add_snapshot_documents(
     writer: _BatchBuilder,
     state: DocumentSource,
-    documents: Iterator[tuple[str, bytes, StoredDocument]],
+    documents: Iterator[tuple[str, Watermark, StoredDocument]],
     reached: FeedPosition,
 ) -> Generator[None, None, FeedPosition]:
     """Fill a batch with the next documents of the initial snapshot, and return the feed's new position."""
     end, _, changed_ms = reached
-    for collection, id_key, document in documents:
+    for collection, watermark, document in documents:
         if writer.is_full:
             return reached
         if writer.count_and_should_pause(len(document.body)):
             yield None
-        reached = FeedPosition(end, (collection, id_key), changed_ms)
-        writer.add_document(document, reached, state.insertion_order_of(collection, id_key))
+        reached = FeedPosition(end, watermark, changed_ms)
+        writer.add_document(collection, document, reached, state.insertion_order_of(collection, watermark[1]))
     reached = FeedPosition(end, None, changed_ms)
     writer.events.append(ChangeFeedEvent("ready", reached))
     return reached
@@ -319,17 +330,18 @@ class _BatchBuilder:
         if not scope.covers_change(change):
             return
         operation = scope.operation_of(change)
-        is_to_come = watermark is not None and (change.collection, change.id_key) > watermark
-        is_to_come = is_to_come and not self._was_reported(change.collection, change.id_key)
+        is_to_come = False
+        if watermark is not None and change.id_key:
+            key = rank_collection(watermark, change.collection, change.collection_id), change.id_key
+            is_to_come = key > watermark and not self._was_reported(*key)
         if operation is not None and (not is_to_come or operation in OPERATIONS_ABOVE_WATERMARK):
             self._append_event(build_event(change, operation, scope, watermark))
 
     def add_rename(self, change: LoggedChange, watermark: tuple[str, bytes]) -> tuple[str, bytes]:
-        """Report a collection rename during the initial snapshot, and return the new watermark.
+        """Report a collection rename during a snapshot in name order, and return the new watermark.
 
-        The snapshot sends collections in name order. So the reader has all documents of the collections before the
-        watermark's collection, and some documents of that collection. If it resumed from an older token, it may have
-        any others too.
+        The reader has all documents of the collections before the watermark's collection, and some documents of that
+        collection. If it resumed from an older token, it may have any others too.
 
         Raises:
             Compacted: the reader lacks some documents of the collection, and the snapshot is already past the new name.
@@ -351,10 +363,10 @@ class _BatchBuilder:
             self._append_event(build_event(change, operation, self._scope, watermark))
         return watermark
 
-    def add_document(self, document: StoredDocument, reached: FeedPosition, order: int) -> None:
+    def add_document(self, collection: str, document: StoredDocument, reached: FeedPosition, order: int) -> None:
         assert reached.watermark is not None
-        collection, id_key = reached.watermark
-        if not self._was_reported(collection, id_key) and self._scope.matches_filter(document.body):
+        rank, id_key = reached.watermark
+        if not self._was_reported(rank, id_key) and self._scope.matches_filter(document.body):
             id = _id_as_json(id_key, document.body)
             self._append_event(
                 ChangeFeedEvent(
@@ -362,10 +374,8 @@ class _BatchBuilder:
                 )
             )
 
-    def _was_reported(self, collection: str, id_key: bytes) -> bool:
-        return (
-            self._head_start is not None and bool(id_key) and self._head_start.is_already_reported(collection, id_key)
-        )
+    def _was_reported(self, rank: str, id_key: bytes) -> bool:
+        return self._head_start is not None and self._head_start.is_already_reported(rank, id_key)
 
     def _append_event(self, event: ChangeFeedEvent) -> None:
         self.events.append(event)

@@ -23,11 +23,12 @@ from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.tail import ChangeLogTail
 from raftdoc.database.changes.token import (
     DATABASE_REPLACED_MESSAGE,
-    INITIAL_WATERMARK,
     FeedPosition,
     ShardedFeedPosition,
+    choose_initial_watermark,
     decode_token,
     epoch_of,
+    rank_collection,
 )
 from raftdoc.database.reads.documents import DocumentReads, check_layout
 from raftdoc.database.reads.queries import QueryRunner
@@ -103,7 +104,10 @@ def _find_split_head_start(replica: Replica, scope: FeedScope, reached: FeedPosi
         return None
     machine = database_machine(replica)
     span = None if machine.shard_role is None else machine.shard_role.span
-    return None if span is None else SplitHeadStart(scope.subject.marks, span, machine.splits.near_options())
+    if span is None:
+        return None
+    nears = {rank_collection(reached.watermark, *each): near for each, near in machine.splits.near_options().items()}
+    return SplitHeadStart(scope.subject.marks, span, nears)
 
 
 def _is_restricted_by_rights(request: Request, database: str, scope: FeedScope) -> bool:
@@ -288,7 +292,8 @@ class FeedService:
         if since == "start":
             return FeedPosition(log.first)
         if since == "documents":
-            return FeedPosition(entry_end_position(replica.machine.applied_index), INITIAL_WATERMARK)
+            watermark = choose_initial_watermark(scope.collection, self._directory.cluster_version)
+            return FeedPosition(entry_end_position(replica.machine.applied_index), watermark)
         # Include the writes that follow the entry that enabled the log. Some clients do not wait for the feed.
         return FeedPosition(max(requested, log.first, (log.first_old or 0) if scope.needs_old else 0))
 

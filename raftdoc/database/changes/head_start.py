@@ -40,7 +40,7 @@ class SplitHeadStart:
     """The documents of a new shard that the snapshot had already reported from the old shards."""
 
     def __init__(self, marks: RangeWatermarks, span: HashRange, nears: Mapping[str, str]) -> None:
-        """`nears` maps each collection that has the option `near` to its value."""
+        """`nears` maps the rank of each collection that has the option `near` to its value."""
         self._marks = marks
         self._nears = nears
         within = [
@@ -50,7 +50,7 @@ class SplitHeadStart:
         self.least = min([mark for mark in within if mark is not None], default=None)
         """All documents of the shard up to this key were reported. None if all of its documents were reported."""
 
-    def is_already_reported(self, collection: str, id_key: bytes) -> bool:
+    def is_already_reported(self, rank: str, id_key: bytes) -> bool:
         """Return whether the snapshot has already passed a document, so that only its changes need to be reported."""
-        mark = _watermark_for_hash(self._marks, hash_of(id_key, self._nears.get(collection)))
-        return mark is None or (collection, id_key) <= mark
+        mark = _watermark_for_hash(self._marks, hash_of(id_key, self._nears.get(rank)))
+        return mark is None or (rank, id_key) <= mark

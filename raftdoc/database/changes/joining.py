@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from raftdoc.database.changes.batches import CONCURRENT_SNAPSHOTS_MAX, ChangeFeedEvent, EventBatch, FeedBatch
 from raftdoc.database.changes.head_start import RangeWatermarks
-from raftdoc.database.changes.token import INITIAL_WATERMARK, FeedPosition, ShardedFeedPosition
+from raftdoc.database.changes.token import INITIAL_ID_WATERMARK, INITIAL_WATERMARK, FeedPosition, ShardedFeedPosition
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.statemachine.changes.retention import entry_end_position
 
@@ -58,7 +58,7 @@ def find_deferred_groups(reached: Sequence[FeedPosition]) -> frozenset[int]:
     """Return the groups whose initial snapshot has to wait until other groups have finished theirs."""
     left = [number for number, each in enumerate(reached) if each.watermark is not None]
     # Prefer the groups that have already started their snapshot.
-    left.sort(key=lambda number: reached[number].watermark == INITIAL_WATERMARK)
+    left.sort(key=lambda number: reached[number].watermark in (INITIAL_WATERMARK, INITIAL_ID_WATERMARK))
     return frozenset(left[CONCURRENT_SNAPSHOTS_MAX:])
 
 

@@ -18,12 +18,13 @@ from typing import Final, NamedTuple
 
 import msgpack
 
-from raftdoc.database.changes.head_start import RangeWatermarks
+from raftdoc.database.changes.head_start import RangeWatermarks, Watermark
 from raftdoc.database.reads.cursors import CursorKey
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.document.shard_hash import shard_hash_ranges
 from raftdoc.errors import AccessDenied, DatabaseReplaced, InvalidCursor
 from raftdoc.ids import GroupId
+from raftdoc.levels import Feature
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 
 TOKEN_FORMAT_VERSION: Final = 1
@@ -42,8 +43,8 @@ class FeedPosition(NamedTuple):
 
     position: int
     watermark: tuple[str, bytes] | None = None
-    """The (collection, id key) up to which the initial snapshot has reported documents, or None if no snapshot is
-    running.
+    """The (collection's rank, id key) up to which the initial snapshot has reported documents, or None if no snapshot
+    is running. See `rank_collection`.
     """
     changed_ms: int | None = None
     """The log time of the last change up to `position`, whether or not the feed reported it. It distinguishes that
@@ -101,7 +102,26 @@ class TokenHolder(NamedTuple):
 
 
 INITIAL_WATERMARK: Final = "", b""
-"""The watermark that sorts before all documents."""
+"""The start of a snapshot that sends the collections in name order."""
+INITIAL_ID_WATERMARK: Final = "\0", b""
+"""The start of a snapshot that sends the collections in id order. No collection name contains this character."""
+
+
+def choose_initial_watermark(collection: str | None, level: int) -> Watermark:
+    """Return the start of a new snapshot. The feed of one collection follows its name, so it has no use for ids."""
+    return INITIAL_ID_WATERMARK if collection is None and level >= Feature.SNAPSHOTS_IN_ID_ORDER else INITIAL_WATERMARK
+
+
+def is_in_id_order(watermark: Watermark) -> bool:
+    return watermark[0].startswith(INITIAL_ID_WATERMARK[0])
+
+
+def rank_collection(watermark: Watermark, name: str, id: int) -> str:
+    """Return a collection's sort key in the snapshot that `watermark` belongs to.
+
+    An id is the same in all shards, and survives renames and splits.
+    """
+    return f"{INITIAL_ID_WATERMARK[0]}{id:016x}" if is_in_id_order(watermark) else name
 
 
 def encode_token(incarnation: bytes, scope: bytes, reached: FeedPosition | ShardedFeedPosition) -> bytes:

@@ -38,7 +38,7 @@ class LayoutHistory:
             groups = record.group, *layout.parts
             inventories = await fan_out(self._fetch_inventory(request, database, group, number) for group in groups)
             indexes = tuple(zip(groups, layout.ends, strict=True))
-            ends.append(LayoutEndState(number, layout.ended_ms, indexes, _combine_inventories(inventories)))
+            ends.append(LayoutEndState(number, layout.ended_ms, indexes, combine_inventories(inventories)))
         return ends
 
     async def _fetch_inventory(
@@ -48,7 +48,7 @@ class LayoutHistory:
         return decode_inventory(await self._dispatcher.dispatch_to_group(group, INVENTORY, own, database, layout))
 
 
-def _combine_inventories(inventories: Sequence[Sequence[InventoryCollection]]) -> list[InventoryCollection]:
+def combine_inventories(inventories: Sequence[Sequence[InventoryCollection]]) -> list[InventoryCollection]:
     """Return the primary shard's collections, with sizes and digests combined over all groups."""
     by_id: dict[int, list[InventoryCollection]] = {}
     for each in [each for inventory in inventories for each in inventory]:

@@ -15,10 +15,12 @@ from raftdoc.database.changes.rpcs import DRAIN
 from raftdoc.database.changes.scope import FeedScope
 from raftdoc.database.changes.token import (
     DATABASE_REPLACED_MESSAGE,
+    INITIAL_ID_WATERMARK,
     INITIAL_WATERMARK,
     FeedPosition,
     ShardedFeedPosition,
     is_in_epoch,
+    is_in_id_order,
     sharded_epoch_of,
 )
 from raftdoc.document.shard_hash import shard_hash_ranges
@@ -97,7 +99,9 @@ class RetiredLayoutFeeds:
             # Report ends past those of this layout, because the next layout's changes follow.
             return FeedBatch(epoch, batch, ends=tuple([end + 1 for end in ends]))
         marks = combine_watermarks(since.marks, [each.watermark for each in (now[1:] or now)])
-        watermark = INITIAL_WATERMARK if any(mark is not None for _, mark in marks) else None
+        watermark = next((mark for _, mark in marks if mark is not None), None)
+        if watermark is not None:
+            watermark = INITIAL_ID_WATERMARK if is_in_id_order(watermark) else INITIAL_WATERMARK
         shards = [FeedPosition(entry_end_position(index), watermark) for index in layout.starts]
         return combine_positions((FeedPosition(now[0].position, now[0].watermark), *shards), marks if watermark else ())
 

@@ -19,9 +19,9 @@ from raftdoc.database.changes.rpcs import FOLLOW
 from raftdoc.database.changes.scope import FeedScope
 from raftdoc.database.changes.token import (
     DATABASE_REPLACED_MESSAGE,
-    INITIAL_WATERMARK,
     FeedPosition,
     ShardedFeedPosition,
+    choose_initial_watermark,
     decode_sharded_token,
     epoch_of,
     extract_epoch,
@@ -38,6 +38,7 @@ from raftdoc.document.shard_hash import shard_hash_ranges
 from raftdoc.errors import DatabaseReplaced, InvalidRequest, OverBudget, RaftdocError, Resharded
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
+from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.placement import PlacementResolver
@@ -59,12 +60,14 @@ RPCS_PER_ITERATION_MAX: Final = 256
 class ShardedFeeds:
     def __init__(
         self,
+        directory: ClusterDirectory,
         placements: PlacementResolver,
         dispatcher: RpcDispatcher,
         primary: PrimaryShard,
         snapshots: SnapshotCoordinator,
         now_ns: Callable[[], int],
     ) -> None:
+        self._directory = directory
         self._placements = placements
         self._dispatcher = dispatcher
         self._primary = primary
@@ -188,7 +191,8 @@ class ShardedFeeds:
         if isinstance(since, ShardedFeedPosition):
             return since.groups
         await self._read_group_batches(request, database, scope, groups, ["now"] * len(groups))
-        watermark = INITIAL_WATERMARK if since == "documents" else None
+        level = self._directory.cluster_version
+        watermark = choose_initial_watermark(scope.collection, level) if since == "documents" else None
 
         async def positions_if_in_sync(as_of: Request) -> tuple[FeedPosition, ...] | None:
             assert as_of.snapshot is not None

@@ -1,7 +1,7 @@
 """The state of a group's collections when a layout ended, stored in the META record `inventory/LAYOUT`.
 
 A backup of the old layout ends at the switch, and uses these options, indexes and digests no matter how much later it
-is taken.
+is taken. Other backups end at an inventory of the current state.
 """
 
 from __future__ import annotations

@@ -52,14 +52,16 @@ class SplitReads:
         assert stored is not None, (state.keys.group, layout)
         return stored
 
-    def near_options(self) -> dict[str, str]:
-        """Return the `near` option of each collection that has one. A retired shard uses its state at the switch."""
+    def near_options(self) -> dict[tuple[str, int], str]:
+        """Return the `near` options by collection name and id. A retired shard uses its state at the switch."""
         own = self._state.participation
         if own.stage == SplitStage.RETIRED:
             infos = [each.info for each in decode_inventory(self.inventory(own.layout - 1))]
-            return {info.name: info.options["near"] for info in infos if "near" in info.options}
+            return {(info.name, info.id): info.options["near"] for info in infos if "near" in info.options}
         return {
-            name: near for name, each in self._state.collections.items() if (near := distribution_of(each.options).near)
+            (name, each.id): near
+            for name, each in self._state.collections.items()
+            if (near := distribution_of(each.options).near)
         }
 
     def open_export(self, position: int) -> SplitExport | None:

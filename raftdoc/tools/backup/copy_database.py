@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
@@ -14,10 +15,8 @@ from raftdoc.client.errors import RaftdocError
 from raftdoc.client.options import CallOptions
 from raftdoc.ids import REVISION_ORDINAL_BITS
 from raftdoc.statemachine.checksum import SEPARATOR
-from raftdoc.tools.backup.chains import digests_of
-from raftdoc.tools.backup.layouts import PRIMARY_SHARD
-from raftdoc.tools.backup.manifest import format_time, have_same_definitions
-from raftdoc.tools.backup.new_database import CannotFollow, NewDatabase
+from raftdoc.tools.backup.manifest import StoredCollection, format_time, have_same_definitions
+from raftdoc.tools.backup.new_database import INSERT_BATCH_SIZE, CannotFollow, NewDatabase
 from raftdoc.tools.backup.records import Record
 from raftdoc.tools.backup.take import BackupReader, EndState, read_checksums
 from raftdoc.tools.console import format_count, print_best_effort, print_error
@@ -26,11 +25,12 @@ from raftdoc.tools.progress import Progress
 BATCH_RECORDS: Final = 4000
 BATCH_BYTES: Final = 4 << 20
 POLL_S: Final = 1.0
-"""In follow mode, how long the copy waits before it polls for more changes."""
+"""In follow mode, how long the copy waits before it polls for more changes.
+
+The source must also be quiet for this long before the copy ends.
+"""
 CHECKPOINT_S: Final = 5.0
 """The minimum time between two checkpoints of a copy's progress."""
-FINAL_CHECK_TIMEOUT_S: Final = 5.0
-"""The timeout of the final check for changes in the source. The application is paused meanwhile."""
 SCHEDULE_CHECK_TIMEOUT_S: Final = 2.0
 """The timeout of the request that checks whether the source database has a backup schedule."""
 RENAME: Final = "rename"
@@ -52,7 +52,7 @@ class CopyCheckpoint(NamedTuple):
     token: str = ""
     """The feed resumes after this token."""
     last: Sequence[Any] | None = None
-    """The collection and id of the last document received, while the initial snapshot is still being sent."""
+    """Unused, but part of the stored format."""
     has_all: bool = False
     """Whether the feed has sent all documents, so that only changes follow."""
 
@@ -100,7 +100,8 @@ async def copy_and_publish(
     until the returned event is set.
 
     Raises:
-        ArchiveError: the new database does not contain what was sent.
+        ArchiveError: the new database does not contain what was sent, or the source was still written to after the
+            event was set.
         RaftdocError: a request to either cluster failed.
     """
     copy = await _make_initial_copy(client, database, new, progress, parts)
@@ -114,7 +115,10 @@ async def copy_and_publish(
             await follow_changes(copy, ended)
             progress.show_status("")
             print_best_effort("the copy gets the last changes and is compared. Another Ctrl-C interrupts that")
+            quiet_s = time.monotonic() + POLL_S
             await copy.catch_up_and_compare()
+            await asyncio.sleep(quiet_s - time.monotonic())
+            new.reject_later_writes(await copy.find_later_writes())
         except BaseException:
             progress.show_status("")
             print_error(
@@ -129,7 +133,7 @@ async def copy_and_publish(
     await new.publish()
     if follow_until is not None:
         progress.show_status("")
-        await copy.warn_of_later_changes()
+        new.reject_later_writes(await copy.find_later_writes())
     return copy.document_count
 
 
@@ -153,24 +157,18 @@ async def _make_initial_copy(
         elif found.has_all:
             new.refuse_to_replace(f"it is of the database {found.database} in the cluster {found.cluster}")
     while True:
-        # A resumed attempt either has all documents, or received them in order.
-        is_in_order = True
         if left is None:
             end = await reader.end()
-            is_in_order = PRIMARY_SHARD not in end.positions
             count = max(1, len(end.positions) - 1) if parts is None else parts
             highest = max(end.positions.values())
             await new.create(
                 highest >> REVISION_ORDINAL_BITS, state._asdict(), end.collections, count, reader.placement
             )
-        copy = DatabaseCopy(client, left or state, new, progress, is_in_order=is_in_order)
+        copy = DatabaseCopy(client, left or state, new, progress)
         try:
-            # Safety: entering this block fences off an earlier attempt that is still running, so it must precede any
-            # deletion.
+            # A resumed copy may be ahead of its checkpoint. It converges, because the feed resends the later documents
+            # and reports all removals. Entering this block fences off an earlier attempt that is still running.
             async with new:
-                if left is not None and left.last:
-                    # The feed resends the later documents, so roll the copy back to its checkpoint.
-                    await new.truncate_after(*left.last)
                 await copy.catch_up_and_compare()
             return copy
         except CannotFollow as error:
@@ -188,13 +186,9 @@ async def _make_initial_copy(
 class DatabaseCopy:
     """Applies the records of a feed to a new database, and checkpoints the progress."""
 
-    def __init__(
-        self, client: AsyncClient, state: CopyCheckpoint, new: NewDatabase, progress: Progress, *, is_in_order: bool
-    ) -> None:
-        """`is_in_order` means that the remaining documents arrive sorted by collection and id."""
+    def __init__(self, client: AsyncClient, state: CopyCheckpoint, new: NewDatabase, progress: Progress) -> None:
         self._client = client
         self._state = state
-        self._is_in_order = is_in_order
         self.new = new
         self.progress = progress
         self._noted = state
@@ -205,8 +199,8 @@ class DatabaseCopy:
         """The number of documents at the last comparison with the source."""
         self.changes: dict[str, Any] | None = None
         """The source's change log settings at the last comparison."""
-        self._digests: dict[str, str] = {}
-        """The state digest of each source collection just before the last comparison."""
+        self._collections: tuple[StoredCollection, ...] = ()
+        """The source's collections at the last comparison."""
 
     @property
     def has_all_documents(self) -> bool:
@@ -242,34 +236,38 @@ class DatabaseCopy:
         # Checkpoint first, so that a retry does not resend old documents, which the schemas and indexes created next
         # might reject.
         await self._save_checkpoint()
-        await self.new.complete(end.collections, self.progress)
+        self._collections = end.collections
+        if unlisted := checksums.keys() - {each.name for each in end.collections}:
+            # These were created between the listing and the checksums.
+            self._collections += tuple(
+                [each for each in (await self.reader.end()).collections if each.name in unlisted]
+            )
+        await self.new.complete(self._collections, self.progress)
         self.document_count = sum(int(checksum.split(SEPARATOR)[1]) for checksum in checksums.values())
         self.changes = end.changes
-        self._digests = digests_of(end.collections)
 
-    async def warn_of_later_changes(self) -> None:
-        """Warn if documents of the database have changed since `catch_up_and_compare` began.
-
-        This is not a failure: the copy is complete as of its point in time, and documents can also expire without any
-        write.
-        """
-        database, options = (
-            self._state.database,
-            CallOptions(timeout_s=FINAL_CHECK_TIMEOUT_S, consistency="linearizable"),
-        )
-        try:
-            response = await self._client.call(
-                "GET", f"/v1/dbs/{encode_path_segment(database)}/collections", options, database=database
-            )
-        except RaftdocError as error:
-            print_error(f"the copy is done, but {database} does not say whether it has changed since: {error.detail}")
-            return
-        digests = {info["name"]: info["digest"] for info in response.member("collections", list)}
-        if changed := sorted({name for name, _ in digests.items() ^ self._digests.items()}):
-            print_error(
-                f"the copy may lack changes: {', '.join(changed)} of {database} changed during the last step. "
-                "Unless documents have only expired, stop all writes, delete the copy, and copy again"
-            )
+    async def find_later_writes(self) -> set[str]:
+        """Return the collections that have changed in the source since the last comparison, other than by expiry."""
+        reader = BackupReader(self._client, self._state.database, token=self._state.token, crosses_splits=True)
+        end = await reader.end()
+        before, now = ({each.name: each for each in some} for some in (self._collections, end.collections))
+        kept = before.keys() & now.keys()
+        written = before.keys() ^ now.keys() | {
+            name for name in kept if not have_same_definitions([before[name]], [now[name]])
+        }
+        deletes: dict[str, list[Record]] = defaultdict(list)
+        async for record in reader.records_until(end):
+            assert isinstance(record, Record), record
+            if record.operation == "delete" and record.collection in kept:
+                deletes[record.collection].append(record)
+            else:
+                written.add(record.collection)
+        for name in deletes.keys() - written:
+            for start in range(0, len(deletes[name]), INSERT_BATCH_SIZE):
+                batch = deletes[name][start : start + INSERT_BATCH_SIZE]
+                if await self.new.has_unexpired(before[name], batch, max(record.time_ms for record in batch)):
+                    written.add(name)
+        return written
 
     async def apply_until(
         self, end: EndState | None, find_end: Callable[[], Awaitable[EndState]] | None = None
@@ -300,16 +298,8 @@ class DatabaseCopy:
         if batch:
             self.record_count += len(batch)
             self.progress.show(self.record_count)
-        told = [each for each in batch if each.is_of_snapshot]
-        last = (told[-1].collection, told[-1].id) if told else self._state.last
-        self._state = self._state._replace(token=self.reader.token, last=None if has_all else last, has_all=has_all)
-        # With several shards the documents are interleaved, so a checkpoint could not say which ones remain.
-        is_due = time.monotonic() - self._noted_s >= CHECKPOINT_S
-        if is_due and self._is_in_order and not has_all:
-            # The source may have been split since the copy began.
-            self._is_in_order = not await self.reader.has_shards()
-        is_in_order = has_all or (bool(batch) and self._is_in_order)
-        if is_before_rename or batch.ends_with_rename or (is_in_order and is_due):
+        self._state = self._state._replace(token=self.reader.token, last=None, has_all=has_all)
+        if is_before_rename or batch.ends_with_rename or time.monotonic() - self._noted_s >= CHECKPOINT_S:
             await self._save_checkpoint()
 
     async def _save_checkpoint(self) -> None:

@@ -35,7 +35,7 @@ from raftdoc.client.errors import (
 from raftdoc.client.exchange import encode_last_segment
 from raftdoc.client.options import CallOptions
 from raftdoc.client.values import build_placement_change
-from raftdoc.document import check_id, id_key, is_same_json
+from raftdoc.document import id_key, is_same_json
 from raftdoc.document.names import FILE_COLLECTIONS, truncate_name
 from raftdoc.errors import DuplicateKey, TooLarge, UpgradeUnfinished
 from raftdoc.levels import Feature
@@ -50,6 +50,7 @@ from raftdoc.query.collections.options import (
 from raftdoc.statemachine.catalog.records import ATTEMPT_FIELD, NO_ATTEMPT, RESTORING_SUFFIX, restore_attempt_of
 from raftdoc.statemachine.checksum import Checksum
 from raftdoc.tools.backup.cluster_version import fetch_cluster_version, lacks_sharded_unique_indexes
+from raftdoc.tools.backup.expiry import expiry_filters
 from raftdoc.tools.backup.manifest import ArchiveError, StoredCollection
 from raftdoc.tools.backup.records import REMOVING, Record
 from raftdoc.tools.backup.take import RESTORING, definition_of, read_checksums
@@ -104,7 +105,7 @@ class DocumentsRejected(DocumentFault):
 
 
 def name_with(name: str, ending: str) -> str:
-    """Return a database name with a suffix. If the result is too long, a hash replaces the end of the name."""
+    """Return a name with a suffix. If the result is too long, a hash replaces the end of the name."""
     if len(name.encode()) + len(ending) <= NAME_LENGTH_MAX:
         return name + ending
     rest = f"-{hashlib.sha256(name.encode()).hexdigest()[:8]}{ending}"
@@ -541,28 +542,30 @@ class NewDatabase:
         found = await self._read(f"{self._path}/collections")
         return [info["name"] for info in found.member("collections", list)]
 
-    async def truncate_after(self, collection: str, id: Any) -> None:
-        """Delete everything after the given document, in the order of collection names and ids."""
-        names = await self._list_collections()
-        for name in names:
-            if name > collection:
-                await self._drop(name)
-        key = id_key(check_id(id))
-        deletion = Record(
-            "delete", collection, id, time_ms=0, shard="", position=0, revision=0, document=None, line=b""
+    async def has_unexpired(self, collection: StoredCollection, records: Sequence[Record], now_ms: int) -> bool:
+        """Return whether a document with the id of one of these records is stored, and has not expired by a time.
+
+        A source keeps deleting expired documents after its application has stopped, and reports these deletions like
+        any others. They must not prevent the switch: the copy deletes the same documents once it has its name.
+        """
+        await self.wait_for_writes()
+        expired = expiry_filters(collection, now_ms)
+        filter_ = {"_id": {"$in": [record.id for record in records]}} | ({"$nor": expired} if expired else {})
+        body = orjson.dumps({"filter": filter_, "projection": {"_id": 1}, "limit": 1})
+        path = f"{self._path}/collections/{encode_path_segment(collection.name)}/query"
+        response = await self._client.call(
+            "POST", path, self._options, body=body, database=self.stored_name, conditions=[RESTORING]
         )
-        is_more = collection in names
-        while is_more:
-            body = orjson.dumps({"sort": {"_id": -1}, "projection": {"_id": 1}, "limit": INSERT_BATCH_SIZE})
-            path = f"{self._path}/collections/{encode_path_segment(collection)}/query"
-            response = await self._client.call(
-                "POST", path, self._options, body=body, database=self.stored_name, conditions=[RESTORING]
+        return bool(response.member("documents", list))
+
+    def reject_later_writes(self, written: Collection[str]) -> None:
+        """Raise ArchiveError if any collections of the source were `written` after the copy got its last changes."""
+        if written:
+            remedy = "run the command again" if self.stored_name != self.name else f"delete {self.name}, and copy again"
+            raise ArchiveError(
+                f"the copy lacks the latest changes of {', '.join(sorted(written))}. Stop all writes to the source, "
+                f"then {remedy}"
             )
-            last = [document["_id"] for document in response.member("documents", list)]
-            behind = [deletion._replace(id=each) for each in last if id_key(check_id(each)) > key]
-            if behind:
-                _raise_if_rejected(await self._write(collection, behind))
-            is_more = len(behind) == INSERT_BATCH_SIZE
 
     async def drop_others(self, names: Collection[str]) -> None:
         """Drop all collections except those in `names`."""
@@ -628,12 +631,7 @@ class NewDatabase:
                 "again"
             )
         for name in [collection.name for collection in collections if collection.indexes]:
-            while building := [index["name"] for index in await self._indexes(name) if index["state"] == "building"]:
-                progress.show_status(f"building the index {building[0]} of {name}")
-                await asyncio.sleep(PAUSE_S)
-            for index in await self._indexes(name):
-                if index["state"] == "failed":
-                    print_error(f"the index {index['name']} of {name} cannot be built: {index['failure']}")
+            await wait_for_indexes(name, self._indexes, progress)
 
     async def sync_definitions(self, collections: Collection[StoredCollection]) -> list[str]:
         """Make the options and indexes of the collections match `collections` exactly.
@@ -770,6 +768,18 @@ class NewDatabase:
             await self._check_ownership(refusal.code)
             raise refusal from None
         return response.body
+
+
+async def wait_for_indexes(
+    name: str, list_indexes: Callable[[str], Awaitable[list[dict[str, Any]]]], progress: Progress
+) -> None:
+    """Wait until no index of a collection is being built, and report those that have failed."""
+    while building := [index["name"] for index in await list_indexes(name) if index["state"] == "building"]:
+        progress.show_status(f"building the index {building[0]} of {name}")
+        await asyncio.sleep(PAUSE_S)
+    for index in await list_indexes(name):
+        if index["state"] == "failed":
+            print_error(f"the index {index['name']} of {name} cannot be built: {index['failure']}")
 
 
 def _list_fallback_placements(original: Mapping[str, Any]) -> list[Mapping[str, Any]]:

@@ -55,7 +55,10 @@ END_TIMEOUT_S: Final = 300.0
 It needs a quick response from the leader of every shard, which may take many tries if they are busy.
 """
 END_ATTEMPTS_MAX: Final = 10
-"""The maximum number of attempts to read an end state, if collections keep being dropped meanwhile."""
+"""The maximum number of attempts to read an end state, if collections keep being dropped meanwhile.
+
+This applies only below `Feature.INDEX_LISTINGS`.
+"""
 TTL_END_ATTEMPTS_MAX: Final = 3
 """The maximum number of times a later end state is read, if TTL indexes keep being created meanwhile."""
 YOUNG_COLLECTIONS: Final = 16
@@ -246,6 +249,8 @@ class BackupReader:
         """The feed resumes after this token."""
         self._has_documents = False
         """Whether `records_until` has finished reading the feed's initial snapshot."""
+        self._end: EndState | None = None
+        """The end that `records_until` reads up to, once it is known."""
         self._shards: dict[str, str] = {}
         self._created_ms = 0
         """The database's creation time. Set by `_learn_shards`."""
@@ -484,6 +489,7 @@ class BackupReader:
         if end is None:
             end = await (find_end or self.end)()
             yield end
+        self._end = end
         async with aclosing(self.records(until=end.state)) as records:
             async for record in records:
                 if record.operation == "end":
@@ -610,17 +616,22 @@ class BackupReader:
         return end
 
     async def _read_stable_end_state(self, known: Manifest | EndState | None) -> EndState:
-        """Return a state, retrying if one of its collections is dropped before its indexes have been read."""
+        """Return a state with the indexes of its collections.
+
+        Reading the indexes separately spares the node a long response, and costs nothing while the database is idle.
+        But a collection may be dropped before its indexes are read. Then fall back to the inventory.
+        """
         for _ in range(END_ATTEMPTS_MAX - 1):
             try:
                 return await self._read_end_state_once(known)
             except NotFound as error:
                 if error.code != "collection_not_found":
                     raise
-                # The collection was dropped after it was listed. A later state will not include it.
+            if await fetch_cluster_version(self._client, self._options) >= Feature.INDEX_LISTINGS:
+                return await self._read_end_state_once(known, "inventory")
         return await self._read_end_state_once(known)
 
-    async def _state(self) -> tuple[Response, int]:
+    async def _state(self, resource: str) -> tuple[Response, int]:
         """Return the response that lists the collections, and the time of its state.
 
         A slow request is repeated once, because its response may have schemas and indexes that are later than the
@@ -628,7 +639,7 @@ class BackupReader:
         """
         for _ in range(2):
             asked_ms = _now_ms()
-            response = await self._get(f"{self._path}/collections", self._options_of_end)
+            response = await self._get(f"{self._path}/{resource}", self._options_of_end)
             answered_ms = _now_ms()
             if answered_ms - asked_ms <= SECOND_MS:
                 return response, _time_of(response, asked_ms)
@@ -637,8 +648,8 @@ class BackupReader:
         quick = await self._get("/livez", self._options)
         return response, _time_of(quick, answered_ms) - (answered_ms - asked_ms)
 
-    async def _read_end_state_once(self, known: Manifest | EndState | None) -> EndState:
-        response, time_ms = await self._state()
+    async def _read_end_state_once(self, known: Manifest | EndState | None, resource: str = "collections") -> EndState:
+        response, time_ms = await self._state(resource)
         positions = await self.positions_of(response)
         found = orjson.loads(response.body)["collections"]
         state, digests = response.fields["Raftdoc-Index"], [(info["id"], info["digest"]) for info in found]
@@ -666,9 +677,10 @@ class BackupReader:
         Raises:
             NotFound: a collection was dropped or replaced after it was listed.
         """
+        if all("indexes" in info for info in found):
+            return {info["name"]: _stored_collection(info, info["indexes"]) for info in found}
         collections = [_stored_collection(info, await self._indexes(info["name"])) for info in found]
-        if collections:
-            await self._check_names(collections)
+        await self._check_names(collections)
         return {each.name: each for each in collections}
 
     async def _check_names(self, collections: list[StoredCollection]) -> None:
@@ -695,10 +707,6 @@ class BackupReader:
             detail = f"another database has taken the name {self._database}, or it was split: begin again"
             raise InvalidRequest(detail, code=REPLACED)
         return _positions_in(state, self._shards)
-
-    async def has_shards(self) -> bool:
-        """Return whether the database has several groups now."""
-        return bool((await self._get(self._path, self._options)).json_object().get("parts"))
 
     async def _learn_shards(self, *, is_doubted: bool = False) -> None:
         if self._shards and not is_doubted:
@@ -750,17 +758,29 @@ class BackupReader:
         return await self.options_of(collection)
 
     async def _options_of_renamed(self, collection: str) -> dict[str, Any]:
-        """Read ahead in the feed to find a collection's current name. Return its options, or {} if dropped."""
+        """Return the options of a collection that has lost its name since the feed's position, or {} if dropped."""
+        # Try the end that the reader is heading for first: the collection may exist then, and be dropped by now.
+        if (end := self._end) is not None:
+            options = {each.name: each.options for each in end.collections}
+            if (found := await self._trace_options(collection, options, end.state, end.positions)) is not None:
+                return found
         response = await self._get(f"{self._path}/collections", self._options_of_end)
-        options: dict[str, dict[str, Any]] = {
-            each["name"]: each["options"] for each in response.member("collections", list)
-        }
-        positions = await self.positions_of(response)
+        options = {each["name"]: each["options"] for each in response.member("collections", list)}
+        state, positions = response.fields["Raftdoc-Index"], await self.positions_of(response)
+        return await self._trace_options(collection, options, state, positions) or {}
+
+    async def _trace_options(
+        self, collection: str, options: dict[str, dict[str, Any]], state: str, positions: dict[str, int]
+    ) -> dict[str, Any] | None:
+        """Read ahead in the feed to find a collection's name in a later state, whose collections have `options`.
+
+        Return its options, {} if it is dropped before that state, or None if the state does not list it.
+        """
         decider = PRIMARY_SHARD if PRIMARY_SHARD in positions else UNSHARDED_SHARD
         # Most options can be set later. Skip the search if no collection has one that must be set at creation.
         if not any(map(select_creation_time_options, options.values())):
-            return {}
-        async with aclosing(self._records_ahead(response.fields["Raftdoc-Index"])) as records:
+            return None
+        async with aclosing(self._records_ahead(state)) as records:
             async for record in records:
                 if record.operation == "end" or (record.shard == decider and record.position >= positions[decider]):
                     break
@@ -768,7 +788,7 @@ class BackupReader:
                     return {}
                 if record.collection == collection and record.operation == "rename":
                     collection = record.to
-        return options.get(collection, {})
+        return options.get(collection)
 
     async def _records_ahead(self, until: str) -> AsyncGenerator[Record, None]:
         """Yield the records after this reader's token, ending with an `end` at or after the state `until`."""

@@ -16,15 +16,16 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from bson.timestamp import Timestamp
 
+from raftdoc.database.backups.options import SECOND_MS
 from raftdoc.gateway.options.time_series import BUCKETS_PREFIX
 from raftdoc.tools.backup.manifest import StoredCollection, have_same_definitions
 from raftdoc.tools.mongodb.change_stream import ChangeStream, MongoChangeEvent
 from raftdoc.tools.mongodb.documents import extract_id, extract_key, make_id_records, storage_key
-from raftdoc.tools.mongodb.expiry import MS_PER_S
 from raftdoc.tools.mongodb.forms import (
     MongoCollectionInfo,
     is_capped,
@@ -146,8 +147,8 @@ class MongoFollower:
 
     # Collections ------------------------------------------------------------------------------------
 
-    async def copy_all(self) -> None:
-        """Copy the missing collections, and update all options and indexes. The stream reports none of these."""
+    async def _list_collections(self) -> None:
+        """Update `collections`, and add those whose definitions have changed to `written`."""
         before, self.collections = (
             self.collections,
             select_compatible(await self.source.list_collections(), self.misfits),
@@ -159,6 +160,10 @@ class MongoFollower:
             for name, each in self.collections.items()
             if not have_same_definitions([each], [before.get(name, each)])
         }
+
+    async def copy_all(self) -> None:
+        """Copy the missing collections, and update all options and indexes. The stream reports none of these."""
+        await self._list_collections()
         for name in self.present.keys() - self.collections.keys():
             await self.drop_for_recopy(name)
         missing = [name for name in self.collections if name not in self.present]
@@ -258,6 +263,29 @@ class MongoFollower:
         if self.stream is not None:
             await self._apply_until(self.stream, await self.source.fetch_barrier_time(), waits=True)
 
+    async def find_later_writes(self) -> set[str]:
+        """Return the collections that the application has changed since the last catch-up.
+
+        The changes are not applied, so the follower cannot continue afterwards. Its checkpoint stays valid.
+        """
+        await self._list_collections()
+        if self.stream is not None:
+            async with aclosing(self.stream.read_until(await self.source.fetch_barrier_time(), waits=True)) as batches:
+                async for batch in batches:
+                    for name, run in groupby(batch, key=lambda change: change.collection):
+                        changes, series = list(run), name.removeprefix(BUCKETS_PREFIX)
+                        keys = {change.key for change in changes if change.key is not None}
+                        if name == series:
+                            is_expiry = await self._are_expirations(name, changes, keys)
+                        else:
+                            expires = (
+                                series in self.collections and "expire_after_s" in self.collections[series].options
+                            )
+                            is_expiry = expires and all(change.operation == "delete" for change in changes)
+                        if series in self.collections and not is_expiry:
+                            self.written.add(series)
+        return self.written
+
     async def _apply_until(self, stream: ChangeStream, until: Timestamp, *, waits: bool) -> None:
         async with aclosing(stream.read_until(until, waits=waits)) as batches:
             async for batch in batches:
@@ -307,8 +335,8 @@ class MongoFollower:
         if name not in self.collections or any(change.operation != "delete" for change in changes):
             return False
         # A cluster time has the whole seconds of the primary's clock.
-        now_ms = (changes[-1].time.time + 1) * MS_PER_S
-        return not await self.target.has_unexpired(
+        now_ms = (changes[-1].time.time + 1) * SECOND_MS
+        return not await self.target.new.has_unexpired(
             self.collections[name], make_id_records("delete", name, keys), now_ms
         )
 

@@ -71,7 +71,8 @@ async def migrate_database(job: MigrationJob, source: MongoSource, target: Migra
 
     Raises:
         CannotRun: the source cannot be copied with these arguments.
-        ArchiveError: something does not fit, the source has failed, or the copy differs.
+        ArchiveError: something does not fit, the source has failed, the copy differs, or the source was written to
+            after the last round.
         RaftdocError: from the cluster.
     """
     async with target.new:
@@ -88,7 +89,9 @@ async def migrate_database(job: MigrationJob, source: MongoSource, target: Migra
             _print_message("applying the last changes. Another Ctrl-C interrupts that")
         await _finish(follower, job.tuning)
         count = sum((await target.fetch_document_counts()).values())
+        target.new.reject_later_writes(await follower.find_later_writes())
         await target.new.publish()
+        target.new.reject_later_writes(await follower.find_later_writes())
         return count
 
 

@@ -22,7 +22,6 @@ from raftdoc.tools.backup.records import Record
 from raftdoc.tools.backup.take import RESTORING
 from raftdoc.tools.batches import BATCH_TIMEOUT_S
 from raftdoc.tools.mongodb.documents import make_plain_record, storage_key
-from raftdoc.tools.mongodb.expiry import expiry_filters
 from raftdoc.tools.progress import Progress
 
 PAGE_DOCUMENTS_MAX: Final = 2000
@@ -116,13 +115,6 @@ class MigrationTarget:
         """Return a field of the matching document at a position in that field's order, or None if there are fewer."""
         query = {"filter": filter_, "sort": {field: 1}, "projection": {field: 1}, "skip": position, "limit": 1}
         return next((each[field] for each in (await self._query(name, query))["documents"]), None)
-
-    async def has_unexpired(self, collection: StoredCollection, records: Sequence[Record], now_ms: int) -> bool:
-        """Return whether a document with the id of one of these records is stored, and has not expired by a time."""
-        expired = expiry_filters(collection, now_ms)
-        filter_ = _filter_by_ids(records) | ({"$nor": expired} if expired else {})
-        query = {"filter": filter_, "projection": {"_id": 1}, "limit": 1}
-        return bool(records) and bool((await self._query(collection.name, query))["documents"])
 
     async def index_failures(self, collections: Collection[StoredCollection]) -> list[str] | None:
         """Return a message for each failed index of these collections, or None while any is being built."""

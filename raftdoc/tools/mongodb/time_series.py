@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from bson.datetime_ms import DatetimeMS
 
+from raftdoc.database.backups.options import SECOND_MS
 from raftdoc.gateway.codec.buckets import OBJECT_ID_TIME_MODULUS_S
 from raftdoc.gateway.codec.values import bson_to_json, json_to_bson
 from raftdoc.gateway.options.time_series import bucket_span_s
@@ -23,7 +24,6 @@ from raftdoc.tools.backup.manifest import ArchiveError, StoredCollection
 from raftdoc.tools.backup.records import Record
 from raftdoc.tools.mongodb.comparison import drop_and_fail
 from raftdoc.tools.mongodb.documents import format_id, make_key, make_plain_record, storage_key
-from raftdoc.tools.mongodb.expiry import MS_PER_S
 from raftdoc.tools.mongodb.follower import CollectionTracking, MongoFollower
 from raftdoc.tools.mongodb.forms import is_time_series
 
@@ -48,10 +48,10 @@ class TimeRange(NamedTuple):
 
 def ranges_of_buckets(starts_s: Iterable[int], span_s: int) -> list[TimeRange]:
     """Return disjoint ranges that contain all measurements of the buckets whose ids have these times."""
-    spans = [TimeRange(start_s * MS_PER_S, (start_s + span_s) * MS_PER_S) for start_s in starts_s]
+    spans = [TimeRange(start_s * SECOND_MS, (start_s + span_s) * SECOND_MS) for start_s in starts_s]
     if spans:
         # The time in an id wraps around, so any bucket may really start before 1970 or after 2106.
-        spans += [TimeRange(stop_ms=span_s * MS_PER_S), TimeRange(OBJECT_ID_TIME_MODULUS_S * MS_PER_S)]
+        spans += [TimeRange(stop_ms=span_s * SECOND_MS), TimeRange(OBJECT_ID_TIME_MODULUS_S * SECOND_MS)]
     merged: list[TimeRange] = []
     for span in sorted(spans):
         if merged and span.start_ms <= merged[-1].stop_ms:
@@ -117,7 +117,7 @@ async def _reconcile_slice(follower: MongoFollower, collection: StoredCollection
     extra = [make_plain_record("delete", name, id) for id in unseen.values()]
     for start in range(0, len(extra), DELETE_BATCH_SIZE):
         deletions = extra[start : start + DELETE_BATCH_SIZE]
-        if await target.has_unexpired(collection, deletions, time.time_ns() // 1_000_000):
+        if await target.new.has_unexpired(collection, deletions, time.time_ns() // 1_000_000):
             follower.written.add(name)
         await target.new.take(deletions)
     return count

@@ -14,6 +14,7 @@ from raftdoc.database.changes import batches
 from raftdoc.database.changes.batches import ChangeFeedEvent, EventBatch, read_batch
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import (
+    INITIAL_ID_WATERMARK,
     INITIAL_WATERMARK,
     FeedPosition,
     ShardedFeedPosition,
@@ -303,20 +304,23 @@ RENAMES = st.tuples(st.just("rename"), st.sampled_from(NAMES), st.sampled_from(N
         max_size=30,
     ),
     full_at=st.integers(1, 4),
+    watermark=st.sampled_from([INITIAL_ID_WATERMARK, INITIAL_WATERMARK]),
 )
-def test_database_feed_keeps_a_copy_correct_across_collection_renames(before: Any, steps: Any, full_at: int) -> None:
-    """This holds for renames during the snapshot too. If the feed cannot handle one, it raises `Compacted`."""
+def test_database_feed_keeps_a_copy_correct_across_collection_renames(
+    before: Any, steps: Any, full_at: int, watermark: Key
+) -> None:
+    """This holds for renames during the snapshot too. Only a snapshot in name order may have to start over."""
     log, scope = ChangeLog(), FeedScope(FeedScopeParameters())
     for write in before:
         log.write(write)
-    start = FeedPosition(entry_end_position(Index(log.index)), INITIAL_WATERMARK)
-    reader = Reader(scope, start)
+    reader = Reader(scope, FeedPosition(entry_end_position(Index(log.index)), watermark))
 
     def read_next_batch(count: int | None = None) -> None:
         nonlocal reader
         try:
             reader.take_events(read(log.now(), scope, reader.reached), count)
         except Compacted:
+            assert watermark == INITIAL_WATERMARK
             reader = Reader(scope, FeedPosition(entry_end_position(Index(log.index)), INITIAL_WATERMARK))
 
     with pytest.MonkeyPatch.context() as patch:

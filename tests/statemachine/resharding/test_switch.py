@@ -109,7 +109,8 @@ def test_a_retired_shard_stays_retired_and_keeps_its_inventory(level: int, monke
     monkeypatch.setattr(retiring, "SWEPT_COLLECTIONS_MAX", 1)
     shard = old_shard(level)
     shard.run_one(commands.sweep(1))
-    assert shard.machine.splits.near_options() == {"lines": "order"}
+    nears = {("lines", shard.machine.collection("lines").id): "order"}
+    assert shard.machine.splits.near_options() == nears
     # From cluster version 4, the collections are removed by later sweeps instead of by RETIRE.
     efforts, left = [], []
     for command in (commands.retire(1, 2), commands.sweep(99), commands.sweep(99)):
@@ -117,7 +118,7 @@ def test_a_retired_shard_stays_retired_and_keeps_its_inventory(level: int, monke
         left.append(len(shard.machine.digest().keys() & {"lines", "orders"}))
         assert (inventory_counts(shard, 1), shard.machine.splits.near_options()) == (
             {"lines": 0, "orders": 1},
-            {"lines": "order"},
+            nears,
         )
     assert (efforts, left) == (([0, 3, 1], [2, 1, 0]) if level == 4 else ([4, 0, 0], [0, 0, 0]))
     assert [shard.run_one(each).code for each in (commands.freeze(5), commands.thaw(5), put("b"))] == [
@@ -202,7 +203,7 @@ def test_the_documents_that_a_primary_shard_has_handed_over_are_hidden_until_the
     for machine in (group.machine, DatabaseMachine(group.engine, KEYS)):
         assert (machine.needs_sweep(0), machine.split_participation.retirement.end) == (True, retirement[0])
         with closing(machine.open_reader()) as reader:
-            assert [*reader.iter_after(("", b""), None)] == []
+            assert [*reader.iter_after("orders", b"")] == []
             assert reader.local_collection("orders").read_keys(machine.indexes("orders")[0], b"", None, 1) == []
 
 

@@ -47,4 +47,4 @@ async def test_a_restore_reads_its_database_at_a_node_that_reaches_its_leader() 
         node.groups[1]["database"] = "shop.restoring"
     async with run_servers(*nodes) as urls, AsyncClient(urls) as client:
         for _ in nodes:
-            await NewDatabase(client, "shop").truncate_after("orders", 1)
+            await NewDatabase(client, "shop").drop_others([])

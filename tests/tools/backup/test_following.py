@@ -71,7 +71,7 @@ class FakeSourceCluster:
 
     async def stream(self, method: str, path: str, *_: Any, **__: Any) -> AsyncIterator[bytes]:
         assert "until=" in path, "without an end, the feed does not say when every part has told all"
-        for operation in [*self.rounds[self.round - 1], "end"]:
+        for operation in [*(self.rounds[self.round - 1] if self.round <= len(self.rounds) else ()), "end"]:
             rest = {"delete": {"_id": 1}, "rename": {"to": "sales"}}.get(operation, {})
             line = {"op": operation, "at": "0:1", "collection": "orders", **rest, "token": f"{operation}-{self.round}"}
             yield orjson.dumps(line) + b"\n"
@@ -102,6 +102,9 @@ class FakeTargetDatabase:
 
     async def sync_definitions(self, collections: Sequence[StoredCollection]) -> None:
         self.done.append(f"align {sum(len(each.indexes) for each in collections)}")
+
+    def reject_later_writes(self, written: set[str]) -> None:
+        assert not written
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[None]]:
         async def step(*_: Any) -> None:
@@ -263,15 +266,8 @@ async def test_checkpoint_after_the_last_document_marks_the_copy_as_complete(mon
     assert notes == [("ready", True)]
 
 
-@pytest.mark.parametrize(("parts", "noted"), [(1, ["1", "2"]), (2, [])])
-async def test_copy_checkpoints_its_last_document_only_for_an_unsharded_source(
-    monkeypatch: pytest.MonkeyPatch, parts: int, noted: list[str]
-) -> None:
-    """A resumed copy deletes everything after the checkpointed document, and other shards would not resend theirs.
-
-    The first shard has the same position label as an unsharded database.
-    """
-
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_copy_checkpoints_during_the_initial_snapshot(monkeypatch: pytest.MonkeyPatch, parts: int) -> None:
     class InterruptedSource(FakeSourceCluster):
         async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
             for id in (1, 2, 3):
@@ -288,7 +284,7 @@ async def test_copy_checkpoints_its_last_document_only_for_an_unsharded_source(
     target = EmptyTarget()
     with pytest.raises(InvalidRequest):
         await _run_following_copy(InterruptedSource(parts=parts), target)
-    assert target.steps("note") == [f"note {token}" for token in noted]
+    assert target.steps("note") == ["note 1", "note 2"]
 
 
 @pytest.mark.parametrize("has_documents", [False, True])
@@ -447,21 +443,6 @@ async def test_documents_with_an_unknown_outcome_are_sent_again(
         assert cluster.sent == [1, 1, 1, 1]
 
 
-async def test_resumed_copy_retries_failed_deletions(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise a document since deleted in the source would remain, and the copy would fail at its end."""
-
-    class ClusterWithDocuments(UnknownOutcomeCluster):
-        async def call(self, *arguments: Any, **details: Any) -> Response:
-            if "/bulk" in arguments[1]:
-                return await super().call(**details)
-            return Response(200, {}, b'{"collections":[{"name":"orders"}],"documents":[{"_id":2},{"_id":1},{"_id":0}]}')
-
-    monkeypatch.setattr(batches, "PAUSE_S_MIN", 0)
-    cluster = ClusterWithDocuments(1)
-    await NewDatabase(cast("AsyncClient", cluster), "shop").truncate_after("orders", 0)
-    assert cluster.sent == [2, 1]
-
-
 async def test_restore_fails_if_a_document_outcome_stays_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batches, "UNDECIDED_S_MAX", -1)
     async with NewDatabase(cast("AsyncClient", UnknownOutcomeCluster(100)), "shop") as new:
@@ -489,25 +470,3 @@ async def test_failed_restore_retrieves_the_exceptions_of_all_its_requests() -> 
     # Simulate garbage collection of the task.
     task.__del__()
     assert unheard == []
-
-
-@pytest.mark.parametrize(
-    ("digest", "told"),
-    [("", None), ("later", "the copy may lack changes: orders of shop changed"), (None, "no node answers")],
-)
-async def test_copy_warns_if_its_source_changed_before_publication(
-    capsys: pytest.CaptureFixture[str], digest: str | None, told: str | None
-) -> None:
-    target = FakeTargetDatabase()
-
-    class SourceWithLateWrite(FakeSourceCluster):
-        async def call(self, *others: Any, **named: Any) -> Response:
-            if not target.steps("publish"):
-                return await super().call(*others, **named)
-            if digest is None:
-                raise Unreachable("no node answers")
-            return Response(200, {}, orjson.dumps({"collections": [{"name": "orders", "digest": digest}]}))
-
-    await _run_following_copy(SourceWithLateWrite([], [], []), target)
-    said = capsys.readouterr().err
-    assert told in said if told else "may lack" not in said

@@ -98,7 +98,7 @@ async def test_copy_follows_a_schema_or_index_change(
     cluster, target = ChangingDefinitionCluster(before, before, after), FakeTargetDatabase()
     state = copy_database.CopyCheckpoint("x", "shop", None, "first", has_all=True)
     client, new = cast(AsyncClient, cluster), cast(NewDatabase, target)
-    copy = copy_database.DatabaseCopy(client, state, new, Progress("records"), is_in_order=True)
+    copy = copy_database.DatabaseCopy(client, state, new, Progress("records"))
     await copy_database.follow_changes(copy, cluster.ended)
     assert len(target.steps("align")) == 2
 

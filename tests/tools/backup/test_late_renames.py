@@ -16,7 +16,7 @@ from raftdoc.tools.backup.take import BackupReader
 pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 
 
-def test_manual_backup_restarts_if_a_collection_is_renamed(
+def test_manual_backup_continues_if_an_unread_collection_is_renamed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     read = BackupReader._read_stream
@@ -38,7 +38,7 @@ def test_manual_backup_restarts_if_a_collection_is_renamed(
         monkeypatch.setattr(BackupReader, "_read_stream", rename_mid_stream)
         where = ["shop", str(tmp_path), "--url", cluster.urls[0]]
         assert main(["backup", "create", *where]) == 0
-        assert "tmp was renamed to articles" in capsys.readouterr().err
+        assert capsys.readouterr().err == ""
         assert main(["backup", "restore", *where, "--as", "back"]) == 0
         found = {name: client["back"][name].find().to_list() for name in client["back"].list_collection_names()}
         assert found == {"articles": [{"_id": "ink"}], "orders": [{"_id": "42"}]}

@@ -551,7 +551,7 @@ def test_removals_may_come_before_their_documents(
 
 
 @pytest.mark.extended
-def test_a_copy_ends_the_earlier_attempt_before_it_deletes_documents(cluster: LocalCluster, client: Client) -> None:
+def test_a_copy_ends_the_earlier_attempt_before_it_changes_documents(cluster: LocalCluster, client: Client) -> None:
     """The earlier attempt may have verified its documents since its checkpoint was read, and would publish the
     remainder.
     """
@@ -561,7 +561,7 @@ def test_a_copy_ends_the_earlier_attempt_before_it_deletes_documents(cluster: Lo
         first = Filled(client, "contested-copy", 450)
 
         class Second(NewDatabase):
-            async def truncate_after(self, collection: str, id: Any) -> None:
+            async def take(self, records: Sequence[Record]) -> None:
                 with pytest.raises(ArchiveError, match="another command restores or copies"):
                     await first.publish()
                 raise BrokenOff

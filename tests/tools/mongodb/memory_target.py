@@ -13,6 +13,7 @@ from typing import Any, Self
 import orjson
 
 from raftdoc.tools.backup.manifest import StoredCollection
+from raftdoc.tools.backup.new_database import NewDatabase
 from raftdoc.tools.backup.records import Record
 from raftdoc.tools.mongodb.documents import storage_key
 from raftdoc.tools.mongodb.forms import is_view
@@ -89,6 +90,8 @@ class MemoryTarget:
 
     async def fence_late_writes(self) -> None:
         self.log.append("fence")
+
+    reject_later_writes = NewDatabase.reject_later_writes
 
     async def publish(self) -> None:
         self.log.append("publish")

@@ -10,12 +10,12 @@ from pymongo.errors import OperationFailure, PyMongoError, ServerSelectionTimeou
 
 from raftdoc.cli.main import main
 from raftdoc.errors import RaftdocError
+from raftdoc.tools.backup.expiry import expiry_filters
 from raftdoc.tools.backup.manifest import ArchiveError
 from raftdoc.tools.console import CannotRun
 from raftdoc.tools.mongodb.address import parse_address
 from raftdoc.tools.mongodb.documents import extract_id, extract_key, format_id, make_id_records, make_key, make_record
 from raftdoc.tools.mongodb.driver_errors import translate_error
-from raftdoc.tools.mongodb.expiry import expiry_filters
 from raftdoc.tools.mongodb.follower import select_compatible
 from raftdoc.tools.mongodb.forms import MongoCollectionInfo, translate_collection
 from raftdoc.tools.mongodb.misfits import IncompatibilityReport

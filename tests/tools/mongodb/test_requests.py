@@ -5,7 +5,6 @@ from __future__ import annotations
 import warnings
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
-from types import SimpleNamespace
 from typing import Any
 
 import bson
@@ -14,8 +13,10 @@ import pytest
 from bson import Timestamp
 from pymongo.errors import AutoReconnect, OperationFailure
 
+from raftdoc.client.call import Response
 from raftdoc.levels import Feature
 from raftdoc.tools.backup.manifest import ArchiveError, StoredCollection
+from raftdoc.tools.backup.new_database import NewDatabase
 from raftdoc.tools.console import CannotRun
 from raftdoc.tools.mongodb import source as source_module
 from raftdoc.tools.mongodb import target as target_module
@@ -214,9 +215,9 @@ class ScriptedCluster:
 
     sync_definitions = send
 
-    async def call(self, method: str, path: str, *_: object, body: bytes, **__: object) -> SimpleNamespace:
+    async def call(self, method: str, path: str, *_: object, body: bytes, **__: object) -> Response:
         self.requests.append((method, path.removeprefix("/v1/dbs/new/collections"), orjson.loads(body or b"null")))
-        return SimpleNamespace(body=orjson.dumps(self._responses.pop(0)))
+        return Response(200, {}, orjson.dumps(self._responses.pop(0)))
 
 
 def collection(name: str, *indexed: str) -> StoredCollection:
@@ -277,9 +278,10 @@ async def test_the_nth_value_is_one_field_of_one_document_in_ascending_order() -
 
 async def test_the_check_for_unexpired_documents_reads_at_most_one_id() -> None:
     cluster = ScriptedCluster(page({"_id": 1}))
-    assert not await cluster.target.has_unexpired(collection("a"), [], 0)
-    assert await cluster.target.has_unexpired(collection("a"), [make_record("a", make_key(1))], 0)
-    assert cluster.requests == settled_query(filter={"_id": {"$in": [1]}}, projection={"_id": 1}, limit=1)
+    assert await NewDatabase(cluster, "new").has_unexpired(collection("a"), [make_record("a", make_key(1))], 0)
+    assert [body for *_, body in cluster.requests] == [
+        {"filter": {"_id": {"$in": [1]}}, "projection": {"_id": 1}, "limit": 1}
+    ]
 
 
 async def test_an_import_waits_for_all_builds_and_then_reports_a_failed_one(monkeypatch: pytest.MonkeyPatch) -> None:

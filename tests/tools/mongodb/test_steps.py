@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -520,7 +521,7 @@ async def test_the_phases_are_separated_by_barriers_and_the_last_round_lasts_one
         *["poll log weather", "barrier", "offer"],
         *["barrier", "poll weather"],
         *["poll log weather", "fence", "barrier", "poll weather"],
-        *["align weather", "publish"],
+        *["align weather", "barrier", "publish", "barrier"],
     ]
     assert (bench.clock.sleeps_s, bench.mongodb.counts["count"]) == ([0.75], 0)
 
@@ -613,6 +614,44 @@ async def test_a_failed_index_is_not_reported_while_the_application_still_writes
     bench.mongodb.insert("a", {"_id": 1})
     bench.target.build_results = [["failed"]] * 3
     assert await moving._find_written_collections(follower, MigrationTuning()) == ["a"]
+
+
+LATE_CHANGES: dict[str, Callable[[FakeMongoDB], None]] = {
+    "a": lambda mongodb: mongodb.delete("a", 1),
+    "indexed": lambda mongodb: mongodb.create_index("indexed", "n"),
+    "new": lambda mongodb: mongodb.create("new"),
+    "weather": lambda mongodb: mongodb.insert("weather", *measurements(1)),
+}
+
+
+@pytest.mark.parametrize("name", LATE_CHANGES)
+@pytest.mark.parametrize("is_published", [False, True])
+async def test_a_change_after_the_last_round_fails_the_copy(
+    bench: CopyHarness, monkeypatch: pytest.MonkeyPatch, name: str, is_published: bool
+) -> None:
+    find = MongoFollower.find_later_writes
+
+    async def change_first(follower: MongoFollower) -> set[str]:
+        if ("publish" in bench.target.log) == is_published:
+            LATE_CHANGES[name](bench.mongodb)
+        return await find(follower)
+
+    bench.mongodb.create("a")
+    bench.mongodb.insert("a", {"_id": 1})
+    bench.mongodb.create("indexed")
+    bench.mongodb.create("weather", **SERIES)
+    monkeypatch.setattr(MongoFollower, "find_later_writes", change_first)
+    with pytest.raises(ArchiveError, match=f"lacks the latest changes of {name}\\."):
+        await bench.run_copy()
+    assert ("publish" in bench.target.log) == is_published
+
+
+async def test_an_expiry_after_the_last_round_is_not_a_write(bench: CopyHarness) -> None:
+    bench.mongodb.create("a")
+    bench.mongodb.insert("a", {"_id": 1})
+    follower, bench.target.is_expired = await bench.make_caught_up_follower(), True
+    bench.mongodb.delete("a", 1)
+    assert await follower.find_later_writes() == set()
 
 
 async def test_the_switch_gives_up_after_its_timeout(bench: CopyHarness) -> None:
