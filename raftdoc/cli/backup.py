@@ -44,6 +44,7 @@ DESCRIPTION = """\
   raftdoc backup verify /mnt/backups          read everything, and compare it with what the cluster had
   raftdoc backup restore shop /mnt/backups --at 2026-12-19T22:15:00Z --as shop-before
   raftdoc backup restore shop /mnt/backups --only orders/42     put one document back into the live database
+  raftdoc backup restore shop /mnt/backups --collection orders=orders-before     or a whole collection
   raftdoc backup prune shop /mnt/backups --keep 30d
   raftdoc backup keep shop s3://bucket/backups --every 1m       does all of this by itself, until Ctrl-C
 
@@ -70,7 +71,7 @@ def add_parser(commands: Subparsers) -> None:
     parser = add_command(commands, "backup", run, summary="back databases up and restore them", description=DESCRIPTION)
     actions = parser.add_subparsers(dest="action", metavar="ACTION", required=True)
     create = actions.add_parser("create", help="write a backup of a database", allow_abbrev=False)
-    restore = actions.add_parser("restore", help="make a new database from a backup", allow_abbrev=False)
+    restore = actions.add_parser("restore", help="restore a database, collections or documents", allow_abbrev=False)
     prune = actions.add_parser("prune", help="delete backups that are no longer needed", allow_abbrev=False)
     for action in (create, restore):
         add_connection_options(action)
@@ -84,6 +85,15 @@ def add_parser(commands: Subparsers) -> None:
         action="append",
         help="put single documents back into the live database",
     )
+    restore.add_argument(
+        "--collection",
+        metavar="NAME[=NEW_NAME]",
+        type=parse_non_empty,
+        action="append",
+        help="put a collection back into the live database",
+    )
+    restore.add_argument("--replace", action="store_true", help="let --collection overwrite existing collections")
+    restore.add_argument("--suspend-expiry", action="store_true", help="keep documents that TTL settings would delete")
     keep = actions.add_parser("keep", help="back a database up until Ctrl-C", allow_abbrev=False)
     add_connection_options(keep)
     keep.add_argument("database", type=parse_database_argument)
@@ -135,7 +145,7 @@ def add_parser(commands: Subparsers) -> None:
         dest="name",
         metavar="NAME",
         type=parse_database_argument,
-        help="name of the new database (default: its own)",
+        help="name of the new database, or of the live one for --collection (default: its own)",
     )
     prune.add_argument(
         "--keep", metavar="30d", type=_parse_retention_ms, required=True, help="how far back a restore may go"
@@ -218,8 +228,8 @@ def _parse_document_name(text: str) -> str:
     collection, _, id = text.partition("/")
     if not collection or not id:
         raise argparse.ArgumentTypeError(
-            f"it must name one document, such as orders/42, not {text!r}. To get a whole collection back, restore the "
-            "database with --as NAME, and export the collection from there"
+            f"it must name one document, such as orders/42, not {text!r}. To get a whole collection back, use "
+            "--collection"
         )
     return text
 
@@ -233,12 +243,23 @@ def _create(arguments: argparse.Namespace) -> int:
 
 def _restore(arguments: argparse.Namespace) -> int:
     from raftdoc.tools.backup.manual import restore_backup
+    from raftdoc.tools.backup.restore_collections import CollectionChoice
     from raftdoc.tools.reporting_client import ReportingClient
 
     if arguments.only and (arguments.name or arguments.parts or arguments.placement is not None):
         arguments.command_parser.error(
             "--only puts documents back into the live database: it cannot have --as, --parts or --placement"
         )
+    if arguments.only and (arguments.collection or arguments.suspend_expiry):
+        arguments.command_parser.error(
+            "--only restores single documents: it cannot have --collection or --suspend-expiry"
+        )
+    if arguments.collection and (arguments.parts or arguments.placement is not None):
+        arguments.command_parser.error(
+            "--collection restores into a live database: it cannot have --parts or --placement"
+        )
+    if arguments.replace and not arguments.collection:
+        arguments.command_parser.error("--replace needs --collection: a restore never overwrites a whole database")
     connect, name = _client_factory(arguments, ReportingClient), arguments.name or arguments.database
     return restore_backup(
         connect,
@@ -248,6 +269,7 @@ def _restore(arguments: argparse.Namespace) -> int:
         arguments.only or (),
         arguments.parts,
         arguments.placement,
+        CollectionChoice(arguments.collection or (), arguments.replace, arguments.suspend_expiry),
     )
 
 

@@ -16,6 +16,7 @@ Storage and file formats:
     latest          reads records backwards, so that a restore sends each document once
     cluster_version the features that the cluster's version supports
     renames         the names of collections before and after a rename
+    expiry          the TTL rules of a collection
     verify          reads a whole chain, and checks it against its digests
     compaction      merges small backups, and prunes old ones
     access          copies of a cluster's users, roles, tokens and schedules
@@ -26,6 +27,8 @@ Reading from and writing to a cluster:
     new_database    a staging database, which gets its final name when it is complete
     restore         fills a staging database from a backup
     copy_database   fills one from the feed of another database: `take` and `restore` without the files
+    restore_collections
+                    restores chosen collections into a live database
     restore_users   restores users, roles, tokens and schedules
 
 The subcommands of `raftdoc backup`:

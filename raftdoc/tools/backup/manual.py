@@ -1,4 +1,4 @@
-"""The manual commands: take one backup, or restore a database or individual documents.
+"""The manual commands: take one backup, or restore a database, collections or individual documents.
 
 The public functions print what they have done, and return the exit code. `connect` returns a new client.
 """
@@ -17,6 +17,7 @@ from raftdoc.tools.backup.maintenance import suggest_restore_workarounds
 from raftdoc.tools.backup.manifest import Manifest, format_time
 from raftdoc.tools.backup.new_database import NewDatabase
 from raftdoc.tools.backup.restore import Restored, newest_of, restore, restore_document, warn_if_ambiguous
+from raftdoc.tools.backup.restore_collections import CollectionChoice, restore_collections
 from raftdoc.tools.backup.take import BackupReader
 from raftdoc.tools.console import EXIT_FAILURE, format_count, print_error, show
 from raftdoc.tools.progress import Progress
@@ -56,7 +57,8 @@ async def _take_backup(
                 archive.target, follows
             )
         except RaftdocError as error:
-            # A collection rename can abort a full backup with `compacted`, and a split with `database_replaced`.
+            # A split aborts a full backup with `database_replaced`. Below `Feature.SNAPSHOTS_IN_ID_ORDER`, a collection
+            # rename can abort it with `compacted`.
             if error.code not in ({"compacted", "database_replaced"} if follows is None else FULL_BACKUP_NEEDED_CODES):
                 raise
             print_error(f"{error.detail}: all documents are read again")
@@ -73,13 +75,29 @@ def restore_backup(
     only: Sequence[str],
     shard_count: int | None,
     placement: Mapping[str, Any] | None = None,
+    choice: CollectionChoice = CollectionChoice(),  # noqa: B008
 ) -> int:
-    """Restore a database as of `at_ms` under `name`, or restore `only` some documents into the live one."""
+    """Restore a database as of `at_ms` under `name`, or restore collections or `only` documents into a live one."""
+
+    async def restore_database(progress: Progress) -> Restored:
+        async with connect() as client:
+            new = NewDatabase(client, name, placement)
+            with new.add_resume_hint():
+                suspends = choice.suspends_expiry
+                return await restore(archive, at_ms, new, progress, parts=shard_count, suspends_expiry=suspends)
+
+    async def restore_chosen(progress: Progress) -> None:
+        async with connect() as client:
+            await restore_collections(client, archive, at_ms, name, choice, progress)
+
     try:
         if only:
             return _restore_documents(connect, archive, at_ms, only)
         with Progress("records") as progress:
-            restored = asyncio.run(_restore_database(connect, archive, name, at_ms, shard_count, placement, progress))
+            if choice.names:
+                asyncio.run(restore_chosen(progress))
+                return 0
+            restored = asyncio.run(restore_database(progress))
     except BackupContentMismatch as error:
         print_error(str(error))
         print_error(*suggest_restore_workarounds(archive, archive.read_listing(), error.backup))
@@ -89,21 +107,6 @@ def restore_backup(
     show("the outcomes of idempotency keys are not restored, and feeds have to start again")
     show(f"no backups of {name} are scheduled yet: raftdoc backup schedule {name} PLACE --keep TIME")
     return 0
-
-
-async def _restore_database(
-    connect: ClientFactory,
-    archive: BackupArchive,
-    name: str,
-    at_ms: int | None,
-    shard_count: int | None,
-    placement: Mapping[str, Any] | None,
-    progress: Progress,
-) -> Restored:
-    async with connect() as client:
-        new = NewDatabase(client, name, placement)
-        with new.add_resume_hint():
-            return await restore(archive, at_ms, new, progress, parts=shard_count)
 
 
 def _restore_documents(connect: ClientFactory, archive: BackupArchive, at_ms: int | None, only: Sequence[str]) -> int:

@@ -22,6 +22,7 @@ from raftdoc.statemachine.collection import document_digest
 from raftdoc.tools.backup.archive import BackupArchive, BackupListing
 from raftdoc.tools.backup.chains import RestorePoint, describe_writer_conflicts
 from raftdoc.tools.backup.contents import CollectionTotals, describe_digest_mismatch
+from raftdoc.tools.backup.expiry import plan_expiry
 from raftdoc.tools.backup.latest import LatestVersionFilter
 from raftdoc.tools.backup.manifest import ArchiveError, Manifest, StoredCollection, format_time
 from raftdoc.tools.backup.new_database import WRITE_TIMEOUT_S, NewDatabase, encode_bulk_line, explain_too_large
@@ -64,7 +65,7 @@ class Restored(NamedTuple):
     """The point in time that was restored."""
 
 
-class _Digests:
+class RestoredDigests:
     """Compares the restored documents with the cluster's state digests, if a backup ends at that point."""
 
     def __init__(self, moment: RestorePoint) -> None:
@@ -81,8 +82,12 @@ class _Digests:
             share = document_digest(self._ids.get(record.collection, 0), key, record.revision, record.time_ms, document)
             self._totals[record.collection].add_document(share, document)
 
-    def difference(self) -> str | None:
-        return describe_digest_mismatch(self._end, self._totals) if self._is_end else None
+    def describe_mismatch(self) -> str | None:
+        detail = describe_digest_mismatch(self._end, self._totals) if self._is_end else None
+        return detail and (
+            f"{self._end.database}/{detail}. "
+            "Documents may be missing or outdated: `raftdoc backup verify` names the last moment that is whole"
+        )
 
 
 async def restore(
@@ -93,6 +98,7 @@ async def restore(
     *,
     parts: int | None = None,
     is_drill: bool = False,
+    suspends_expiry: bool = False,
 ) -> Restored:
     """Restore a backup into a new database, as of `at_ms`, or the latest point if that is None.
 
@@ -149,20 +155,27 @@ async def restore(
             f"the interrupted restore resumes, with {archive.database} as it was at "
             f"{format_time(goal.time_ms)}: to start over, delete {new.stored_name}"
         )
+    wanted = [without_later_expiry(each, moment) for each in collections]
+    if not is_drill:
+        wanted = [plan_expiry(new.name, each, suspends=suspends_expiry) for each in wanted]
     async with new:
         totals = await _fill(archive, moment, goal, new, progress, is_drill=is_drill)
     progress.show_status("comparing")
     await new.check({name: str(total) for name, total in totals.items()})
-    for name in sorted(totals.keys() - {each.name for each in collections}):
-        print_error(
-            f"{name} comes back without options, schema and indexes: it was created and dropped between two backups, "
-            "so they have only its documents. If it had any, set them again"
-        )
-    await new.complete([_without_later_expiry(each, moment) for each in collections], progress)
+    warn_of_lost_options(totals.keys() - {each.name for each in collections})
+    await new.complete(wanted, progress)
     await new.set_change_log(moment.schema_backup.changes)
     await new.set_quota(moment.schema_backup.quota)
     await (new.discard() if is_drill else new.publish())
     return Restored(sum(total.count for total in totals.values()), goal.time_ms)
+
+
+def warn_of_lost_options(names: Iterable[str]) -> None:
+    for name in sorted(names):
+        print_error(
+            f"{name} comes back without options, schema and indexes: it was created and dropped between two backups, "
+            "so they have only its documents. If it had any, set them again"
+        )
 
 
 def warn_if_ambiguous(listing: BackupListing, moment: RestorePoint, at_ms: int | None) -> None:
@@ -175,7 +188,7 @@ def warn_if_ambiguous(listing: BackupListing, moment: RestorePoint, at_ms: int |
     print_error(*[f"{fault}. {whose}" for fault in describe_writer_conflicts(listing.chains)])
 
 
-def _without_later_expiry(collection: StoredCollection, moment: RestorePoint) -> StoredCollection:
+def without_later_expiry(collection: StoredCollection, moment: RestorePoint) -> StoredCollection:
     """Remove from a collection the TTL settings that may not have existed at the restore point, and warn.
 
     Indexes are known only at the ends of backups. A TTL index certainly existed if the ends before and after the
@@ -243,7 +256,7 @@ async def _fill(
     totals: dict[str, Checksum] = {}
     byte_count, bytes_done, count = sum(backup.byte_count for backup in moment.chain.backups), 0, 0
     noted_s = time.monotonic()
-    digests = _Digests(moment)
+    digests = RestoredDigests(moment)
     with LatestVersionFilter() as latest:
         for backup, file, records in archive.read_newest_first(moment):
             is_base, reached = backup.base is None, dict(goal.changes)
@@ -271,11 +284,7 @@ async def _fill(
     # Checkpoint now, so that a retry does not resend documents, which the schemas and indexes created next might
     # reject.
     await new.note(goal._asdict())
-    if detail := digests.difference():
-        fault = (
-            f"{archive.database}/{detail}. "
-            "Documents may be missing or outdated: `raftdoc backup verify` names the last moment that is whole"
-        )
+    if fault := digests.describe_mismatch():
         if is_drill:
             raise ArchiveError(fault)
         # Only warn in a real restore, because these documents may be all that is left.

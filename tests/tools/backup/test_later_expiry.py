@@ -8,7 +8,7 @@ import pytest
 
 from raftdoc.tools.backup.chains import BackupChain, RestorePoint
 from raftdoc.tools.backup.manifest import StoredCollection
-from raftdoc.tools.backup.restore import _without_later_expiry
+from raftdoc.tools.backup.restore import without_later_expiry
 from raftdoc.tools.backup.target import Folder
 
 from .archives import SmallArchive
@@ -25,4 +25,4 @@ def test_ttl_index_filter_changed_from_1_to_true_counts_as_changed(tmp_path: Pat
     base = archive.add(0, 1)._replace(collections=(_with_ttl_index(1),))
     more = archive.add(1, 2, base=base)._replace(collections=(_with_ttl_index(done),))
     moment = RestorePoint(BackupChain((base, more)), more.until_ms - 1, more.positions, more.until_ms - 1)
-    assert len(_without_later_expiry(_with_ttl_index(done), moment).indexes) == kept_count
+    assert len(without_later_expiry(_with_ttl_index(done), moment).indexes) == kept_count

@@ -1,0 +1,250 @@
+"""Restores chosen collections into a live database.
+
+Each collection is filled and indexed under a temporary name, and then renamed, which is atomic. The temporary name is
+unique to the attempt, so a delayed write of another attempt cannot reach the collection.
+
+The documents are sorted in a temporary file first, and inserted in their original order. That preserves the insertion
+order, also for the feeds and backups of the live database.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import secrets
+import sqlite3
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from raftdoc.client.call import NDJSON, Response, encode_path_segment
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import NotFound, RaftdocError
+from raftdoc.client.options import CallOptions
+from raftdoc.document import id_key
+from raftdoc.document.names import FILE_COLLECTIONS
+from raftdoc.query.collections.options import select_creation_time_options, select_mutable_options
+from raftdoc.tools.backup.archive import BackupArchive
+from raftdoc.tools.backup.chains import RestorePoint
+from raftdoc.tools.backup.contents import open_temporary_store, translate_sqlite_errors
+from raftdoc.tools.backup.expiry import plan_expiry
+from raftdoc.tools.backup.latest import LatestVersionFilter
+from raftdoc.tools.backup.manifest import ArchiveError, StoredCollection, format_time
+from raftdoc.tools.backup.new_database import INSERT_BATCH_SIZE, JSON, WRITE_TIMEOUT_S, name_with, wait_for_indexes
+from raftdoc.tools.backup.records import in_batches
+from raftdoc.tools.backup.restore import RestoredDigests, warn_if_ambiguous, warn_of_lost_options, without_later_expiry
+from raftdoc.tools.console import format_count, print_best_effort, print_error
+from raftdoc.tools.progress import Progress
+
+STAGING_SUFFIX: Final = re.compile(r"\.restoring-[0-9a-f]{8}$")
+INSERT_BYTES_MAX: Final = 1 << 20
+"""An insert is one log entry. It stays small, because it delays the other writes of the live database."""
+CLEANUP_TIMEOUT_S: Final = 5.0
+
+
+class CollectionChoice(NamedTuple):
+    """Which collections a restore brings back, and how."""
+
+    names: Sequence[str] = ()
+    """Each is `NAME` or `NAME=NEW_NAME`. Empty for the whole database."""
+    replaces: bool = False
+    suspends_expiry: bool = False
+
+
+async def restore_collections(
+    client: AsyncClient,
+    archive: BackupArchive,
+    at_ms: int | None,
+    database: str,
+    choice: CollectionChoice,
+    progress: Progress,
+) -> None:
+    """Restore collections into `database` as of `at_ms`, or as of the latest point if that is None.
+
+    Raises:
+        ArchiveError: a file is corrupt, the backup lacks a collection, or a name is taken.
+        RaftdocError: a request to the cluster failed.
+    """
+    listing = archive.read_listing()
+    moment = archive.find_restore_point(at_ms, listing)
+    warn_if_ambiguous(listing, moment, at_ms)
+    known = {each.name: each for each in archive.collections_at(moment)}
+    sources, live = _parse_names(choice.names, known), _LiveDatabase(client, database, progress)
+    existing = await live.list_collections()
+    if not choice.replaces and (taken := sorted(sources.keys() & existing.keys())):
+        raise ArchiveError(
+            f"{database} already has {', '.join(taken)}. Restore under another name with --collection NAME=NEW_NAME, "
+            "or overwrite with --replace"
+        )
+    table = "documents (collection TEXT, number INTEGER, id BLOB, body BLOB, PRIMARY KEY (collection, number, id))"
+    with translate_sqlite_errors(), closing(open_temporary_store(table)) as store:
+        counts = await _read_documents(archive, moment, {*sources.values()}, store, progress)
+        if missing := sorted(name for name, count in counts.items() if not count and name not in known):
+            raise ArchiveError(
+                f"{archive.database} had no collection {', '.join(missing)} at {format_time(moment.time_ms)}"
+            )
+        warn_of_lost_options(counts.keys() - known.keys())
+        wanted = []
+        for name, source in sources.items():
+            stored = without_later_expiry(known.get(source) or StoredCollection(source, 0, {}, [], 0, 0, ""), moment)
+            wanted.append(plan_expiry(database, stored._replace(name=name), suspends=choice.suspends_expiry))
+        for name in existing:
+            if (suffix := STAGING_SUFFIX.search(name)) and name in [name_with(each, suffix[0]) for each in sources]:
+                await live.drop(name)
+        try:
+            # Stage all collections before the first rename, so that most failures leave the database as it was.
+            for each in wanted:
+                await live.stage(each, _iter_batches(store, sources[each.name]))
+            progress.show_status("")
+            for each in wanted:
+                await live.publish(each, existing.get(each.name), replaces=choice.replaces)
+                print_best_effort(
+                    f"{each.name} in {database}: {format_count(counts[sources[each.name]], 'document')}, "
+                    f"as {sources[each.name]} was at {format_time(moment.time_ms)}"
+                )
+        finally:
+            await live.discard_staged()
+
+
+def _parse_names(texts: Sequence[str], known: Collection[str]) -> dict[str, str]:
+    """Map the final name of each chosen collection to its name in the backup, which may itself contain `=`."""
+    sources: dict[str, str] = {}
+    for text in texts:
+        source, name = (text, text) if text in known or "=" not in text else text.rsplit("=", 1)
+        if not name or sources.setdefault(name, source) != source:
+            raise ArchiveError(f"--collection {text}: each collection needs a name of its own")
+        if name in FILE_COLLECTIONS:
+            raise ArchiveError(f"{name} belongs to the files of the database: restore it under another name")
+    return sources
+
+
+async def _read_documents(
+    archive: BackupArchive, moment: RestorePoint, names: Collection[str], store: sqlite3.Connection, progress: Progress
+) -> dict[str, int]:
+    """Copy the documents of the named collections from the backup to `store`, and return their numbers."""
+    counts, digests, record_count = dict.fromkeys(names, 0), RestoredDigests(moment), 0
+    with LatestVersionFilter() as latest:
+        for _, _, records in archive.read_newest_first(moment):
+            for batch in in_batches(records):
+                for record in latest.select_final_versions(batch):
+                    assert record.document is not None, record
+                    digests.add(record, record.document)
+                    if record.collection in counts:
+                        counts[record.collection] += 1
+                        row = record.collection, record.order, id_key(record.id), record.document
+                        store.execute("INSERT INTO documents VALUES (?, ?, ?, ?)", row)
+                record_count += len(batch)
+                progress.show(record_count)
+                # Let Ctrl-C cancel the task.
+                await asyncio.sleep(0)
+    if fault := digests.describe_mismatch():
+        print_error(fault)
+    return counts
+
+
+def _iter_batches(store: sqlite3.Connection, name: str) -> Iterator[list[bytes]]:
+    """Yield the documents of a collection in insertion order. A very large document is a batch of its own."""
+    batch: list[bytes] = []
+    byte_count = 0
+    for (body,) in store.execute("SELECT body FROM documents WHERE collection = ? ORDER BY number, id", (name,)):
+        if batch and (len(batch) == INSERT_BATCH_SIZE or byte_count + len(body) > INSERT_BYTES_MAX):
+            yield batch
+            batch, byte_count = [], 0
+        batch.append(body)
+        byte_count += len(body)
+    if batch:
+        yield batch
+
+
+class _LiveDatabase:
+    """Writes to a database that is in use. Every write has an idempotency key, so a retry is applied once."""
+
+    def __init__(self, client: AsyncClient, name: str, progress: Progress) -> None:
+        self._client = client
+        self._name = name
+        self._progress = progress
+        self._suffix = f".restoring-{secrets.token_hex(4)}"
+        self._staged: dict[str, int | None] = {}
+        """The id of each temporary collection by its name. None while its creation is in flight."""
+
+    async def _call(
+        self,
+        method: str,
+        name: str,
+        path: str = "",
+        body: bytes = b"",
+        media: str = JSON,
+        timeout_s: float = WRITE_TIMEOUT_S,
+    ) -> Response:
+        path = f"/v1/dbs/{encode_path_segment(self._name)}/collections{name and '/'}{encode_path_segment(name)}{path}"
+        options = CallOptions(timeout_s=timeout_s, exact=True)
+        return await self._client.call(
+            method, path, options, body=body, media=media, is_write=method != "GET", database=self._name
+        )
+
+    async def list_collections(self) -> dict[str, dict[str, Any]]:
+        """Return the options of each collection, by name."""
+        return {info["name"]: info["options"] for info in (await self._call("GET", "")).member("collections", list)}
+
+    async def drop(self, name: str, timeout_s: float = WRITE_TIMEOUT_S) -> None:
+        with suppress(NotFound):
+            await self._call("DELETE", name, timeout_s=timeout_s)
+
+    async def stage(self, collection: StoredCollection, batches: Iterator[list[bytes]]) -> None:
+        """Fill and index a collection under its temporary name. A view needs no staging."""
+        if "view_on" in collection.options:
+            return
+        name, count = name_with(collection.name, self._suffix), 0
+        self._staged[name] = None
+        created = await self._call("PUT", name, body=orjson.dumps(select_creation_time_options(collection.options)))
+        self._staged[name] = created.member("id", int)
+        self._progress.begin(f"documents of {collection.name}")
+        for batch in batches:
+            # Only an atomic insert keeps the order of its lines, but it has a lower size limit than one document.
+            path, media = ("/docs?atomic=true", NDJSON) if len(batch) > 1 else ("/docs", JSON)
+            await self._call("POST", name, path, b"\n".join(batch), media)
+            count += len(batch)
+            self._progress.show(count)
+        # A cap may have been lowered after the restore point, and then evicts documents.
+        await self._check_staged(name, None if "cap_bytes" in collection.options else count)
+        # The schema comes after the documents, which may be older than it.
+        if options := select_mutable_options(collection.options):
+            await self._call("PATCH", name, body=orjson.dumps(options))
+        for index in collection.indexes:
+            await self._call("POST", name, "/indexes", orjson.dumps(index))
+
+        async def list_indexes(_: str) -> list[dict[str, Any]]:
+            return (await self._call("GET", name, "/indexes")).member("indexes", list)
+
+        await wait_for_indexes(collection.name, list_indexes, self._progress)
+
+    async def _check_staged(self, name: str, count: int | None = None) -> None:
+        """Raise ArchiveError if another client has changed a temporary collection. Writes recreate a dropped one."""
+        info = (await self._call("GET", name)).json_object()
+        if info["id"] != self._staged[name] or count not in (None, info["document_count"]):
+            raise ArchiveError(f"another restore or client has changed {name}: this command ends")
+
+    async def publish(
+        self, collection: StoredCollection, old_options: Mapping[str, Any] | None, *, replaces: bool
+    ) -> None:
+        """Give a collection its final name. `old_options` belong to the collection that had that name, if any."""
+        name, is_view = name_with(collection.name, self._suffix), "view_on" in collection.options
+        if not is_view:
+            await self._check_staged(name)
+        # A rename can neither move nor replace a view.
+        if old_options is not None and (is_view or "view_on" in old_options):
+            await self.drop(collection.name)
+        if is_view:
+            await self._call("PUT", collection.name, body=orjson.dumps(collection.options))
+        else:
+            await self._call("POST", name, "/rename", orjson.dumps({"to": collection.name, "drop_target": replaces}))
+            del self._staged[name]
+
+    async def discard_staged(self) -> None:
+        for name in self._staged:
+            try:
+                await self.drop(name, CLEANUP_TIMEOUT_S)
+            except RaftdocError as error:
+                print_error(f"{name} may be left until the command runs again: {error.detail}")
