@@ -107,7 +107,8 @@ class ChunkAccess:
         """
         if not any(follows_files(request, verb, database, collection) for verb in verbs):
             return request
-        bucket = _Bucket(self, request, database, bucket_of(collection))
+        is_stale = request.consistency == "stale" and Verb.WRITE not in verbs
+        bucket = _Bucket(self, request, database, bucket_of(collection), is_stale=is_stale)
         named = extract_listed_ids(filter, "files_id", FILTERED_FILES_MAX)
         if named is None and (ids := extract_listed_ids(filter, "_id", FILTERED_FILES_MAX)) is not None:
             named = await bucket.find_files_of(collection, ids)
@@ -147,14 +148,11 @@ class ChunkAccess:
         try:
             yield permitted
         except RaftdocError as error:
-            if error.outcome == "unknown":
-                touched = []
+            # Safety: keep the claims if the write may still be applied.
+            if error.outcome != "unknown":
+                await _release_all(touched)
             raise
-        finally:
-            for bucket, files in touched:
-                # The write's outcome stands. A claim that stays behind expires: see `_Bucket.claim_if_unused`.
-                with suppress(RaftdocError):
-                    await bucket.release(files)
+        await _release_all(touched)
 
     async def release(self, request: Request, database: str, bucket: str, file: JsonValue) -> None:
         """Release the claim of a file whose chunks the garbage collector has deleted."""
@@ -195,7 +193,11 @@ class ChunkAccess:
 class _Bucket:
     """The files and claims of one bucket, read with the node's own rights on behalf of one request."""
 
-    def __init__(self, access: ChunkAccess, request: Request, database: str, name: str) -> None:
+    def __init__(
+        self, access: ChunkAccess, request: Request, database: str, name: str, *, is_stale: bool = False
+    ) -> None:
+        """`is_stale` is only for reads. A stale lookup could let a write claim an id that is in use."""
+        self._is_stale = is_stale
         self._access, self._request, self._database = access, request, database
         self.files, self.chunks, self.upkeep = name + FILES_SUFFIX, name + CHUNKS_SUFFIX, name + UPKEEP_SUFFIX
         self._has_claims = access.directory.cluster_version >= Feature.UPLOAD_CLAIMS
@@ -342,7 +344,7 @@ class _Bucket:
     async def _dispatch(self, kind: RpcKind[Any], *arguments: Any, is_past: bool = False) -> Any:
         own = self._access.dispatcher.internal_subrequest(self._request)
         own.at = self._request.at if is_past else ()
-        if self._request.consistency == "stale":
+        if self._is_stale:
             own.consistency, own.min_index = "stale", self._request.min_index
         return await self._access.dispatcher.dispatch(kind, own, self._database, *arguments)
 
@@ -393,6 +395,13 @@ def _iter_named_files(writes: Iterable[DocumentWrite]) -> Iterator[JsonValue]:
                 for each in (fields, fields.get("$set"), fields.get("$setOnInsert")):
                     if isinstance(each, dict) and "files_id" in each:
                         yield each["files_id"]
+
+
+async def _release_all(touched: Iterable[tuple[_Bucket, FileIds]]) -> None:
+    for bucket, files in touched:
+        # The write's outcome stands. A claim that stays behind expires: see `_Bucket.claim_if_unused`.
+        with suppress(RaftdocError):
+            await bucket.release(files)
 
 
 async def _run_for_each(act: Callable[[JsonValue], Awaitable[None]], files: FileIds) -> None:
