@@ -27,6 +27,7 @@ A short branch for an old version stays next to its feature check. Larger code t
 module named `legacy`, at most one per layer:
 
     api.legacy                      forwards requests by HTTP (without RPC)
+    database.outputs.legacy         writes a large `$out` into its target in steps (without ATOMIC_OUTPUTS)
     document.legacy                 detects extended types, and parses old commands as their release did
     gateway.codec.legacy            converts or rejects the BSON values of drivers (without EXTENDED_TYPES)
     query.legacy                    converts or rejects computed results (without EXTENDED_TYPES)
@@ -316,3 +317,5 @@ class Feature:
     """The initial snapshot of a database's feed sends the collections in id order, so that it survives renames."""
     INDEX_LISTINGS: Final = 5
     """The collections of a database and their indexes can be listed from one state."""
+    ATOMIC_OUTPUTS: Final = 5
+    """`$out` checks that its target is unchanged, and a large one switches the target to a staging collection."""

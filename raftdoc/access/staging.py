@@ -1,4 +1,4 @@
-"""Names of the staging collections in which `$out` stores its result. See `database.outputs.staging`.
+"""Names of the staging collections in which `$out` stores its result. See `database.outputs`.
 
 A staging collection holds documents meant for its target, so exactly the target's grants apply to it.
 """
@@ -8,7 +8,8 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-_STAGING_NAME_PATTERN: Final = re.compile(r"(.+)\.out-([1-9][0-9]*)-([0-9a-f]{8})[0-9a-f]{8}", re.DOTALL)
+TEMPORARY_MARK: Final = ".out-tmp-"
+_STAGING_NAME_PATTERN: Final = re.compile(r"(.+)\.out-(tmp-)?([1-9][0-9]*)-([0-9a-f]{8})[0-9a-f]{8}", re.DOTALL)
 UNRESTRICTED_SCOPE: Final = "0" * 8
 """The scope of a caller that may write all documents."""
 
@@ -21,15 +22,23 @@ class StagingName(NamedTuple):
     """The only way to distinguish a complete result from a partial one left by a crashed node."""
     scope: str
     """Which documents of the target the result replaces: see `auth.permissions.write_filter_digest`."""
+    epoch: int = 0
+    """If not 0, the name has this lease epoch instead of the count, and the collection is discarded when that lease has
+    ended. Without an epoch it is a saved result, which may be the only complete one.
+    """
 
     def format_name(self, attempt: int) -> str:
-        return f"{self.target}.out-{self.document_count}-{self.scope}{attempt % 16**8:08x}"
+        middle = f"{TEMPORARY_MARK}{self.epoch}" if self.epoch else f".out-{self.document_count}"
+        return f"{self.target}{middle}-{self.scope}{attempt % 16**8:08x}"
 
 
 def parse_staging_name(collection: str) -> StagingName | None:
     """Parse the name of a staging collection. Return None for the name of an ordinary collection."""
     match = _STAGING_NAME_PATTERN.fullmatch(collection)
-    return None if match is None else StagingName(match[1], int(match[2]), match[3])
+    if match is None:
+        return None
+    target, is_temporary, number, scope = match.groups()
+    return StagingName(target, 0, scope, int(number)) if is_temporary else StagingName(target, int(number), scope)
 
 
 def name_for_grants(collection: str) -> str:

@@ -202,7 +202,7 @@ class DatabaseComponents:
         self.index_changes = IndexChanges(placements, dispatcher, writes, collations, node.clock.now_ns)
         self.statuses = RequestStatusLookup(directory, reads, router, node.time_lower_bound_ms)
         self.document_holds = DocumentHolds(node)
-        hold_rpcs = DocumentHoldClient(node, directory, dispatcher, janitor.start_task)
+        self.hold_rpcs = hold_rpcs = DocumentHoldClient(node, directory, dispatcher, janitor.start_task)
         self.updates = UpdateService(hold_rpcs, writes, reads, queries, placements, dispatcher)
         self.change_settings = ChangeLogSettings(directory, placements, dispatcher, reads, writes, self.primary)
         self.feeds = FeedService(node, directory, reads, router, queries)

@@ -22,6 +22,7 @@ reading order:
     database_slice      the working copy that database handlers modify
     staging             the write overlay and the counters of a slice
     database_handlers   creating, changing and dropping collections; restores and epochs
+    replacement         replacing all documents of a collection at once, for `$out`
     collection          the stored form of a collection and of a document
     summary             which collections have work for the periodic tasks
     outcome             the results of commands and reads

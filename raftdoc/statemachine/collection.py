@@ -1,6 +1,7 @@
 """One collection: its descriptor (COLLECTION), its totals (DIGEST), and the header of a stored document.
 
-descriptor    msgpack [id, created ms, options], and with indexes [..., next index id, [record of each index]]
+descriptor    msgpack [id, created ms, options], and with indexes [..., next index id, [record of each index]],
+              followed by its watch if it has one
 totals        documents, bytes, digest; those of its order, if it keeps one; then those of each index
 """
 
@@ -67,6 +68,8 @@ class Collection:
     has_collation: bool = False
     columns: ColumnChangeTracker = field(default_factory=ColumnChangeTracker.create_empty, compare=False)
     """This node's local column data for analytical queries on the collection."""
+    watch: int = 0
+    """A number that stays as long as the documents do not change, or 0. See `statemachine.replacement`."""
     is_described_anew: bool = False
     """Whether this slice has changed the descriptor."""
 
@@ -107,7 +110,12 @@ class Collection:
             self.derived,
             self.has_collation,
             self.columns,
+            self.watch,
         )
+
+    def end_watch(self) -> None:
+        if self.watch:
+            self.watch, self.is_described_anew = 0, True
 
     def set_options(self, options: bytes) -> None:
         """Replace the options. A collection's kind and collation never change."""
@@ -123,26 +131,34 @@ class Collection:
 
     def add_to_totals(self, key: bytes, value: bytes) -> None:
         """Add a document to the totals."""
+        if self.watch:
+            self.end_watch()
         self.document_count += 1
         self.document_bytes += len(value) - DOCUMENT_HEADER.size
         self.digest = (self.digest + digest_of(key, value)) & DIGEST_MASK
 
     def add_many_to_totals(self, count: int, byte_count: int, digest: int) -> None:
         """Add documents to the totals, given their count, total body size and combined digest."""
+        if digest:
+            self.end_watch()
         self.document_count += count
         self.document_bytes += byte_count
         self.digest = (self.digest + digest) & DIGEST_MASK
 
     def remove_from_totals(self, key: bytes, value: bytes) -> None:
         """Remove a document from the totals."""
+        if self.watch:
+            self.end_watch()
         self.document_count -= 1
         self.document_bytes -= len(value) - DOCUMENT_HEADER.size
         self.digest = (self.digest - digest_of(key, value)) & DIGEST_MASK
 
     def encode_descriptor(self) -> bytes:
         fields: tuple[Any, ...] = (self.id, self.created_ms, self.options)
-        if self.next_index_id != FIRST_INDEX_ID:
+        if self.next_index_id != FIRST_INDEX_ID or self.watch:
             fields += (self.next_index_id, [index.encode() for index in self.indexes])
+        if self.watch:
+            fields += (self.watch,)
         descriptor: bytes = msgpack.packb(fields)
         return descriptor
 
@@ -174,6 +190,16 @@ class Collection:
             orjson.loads(self.options),
             self.format_digest(),
         )
+
+
+def has_watch(collection: Collection | None, watch: int) -> bool:
+    """Return whether a collection is unchanged since WATCH_COLLECTION returned `watch`.
+
+    A collection that was missing may now be empty, because a transaction across shards creates it first.
+    """
+    if not watch:
+        return collection is None or not collection.document_count
+    return collection is not None and collection.watch == watch
 
 
 def new_collection(keys: GroupKeys, name: str, id_: int, created_ms: int, options: bytes) -> Collection:
@@ -257,7 +283,7 @@ def parse_descriptor(keys: GroupKeys, key: bytes, value: bytes) -> Collection:
         id_, created_ms, options, *rest = msgpack.unpackb(value, use_list=False)
         collection = new_collection(keys, name, id_, created_ms, options)
         if rest:
-            collection.next_index_id, records = rest
+            collection.next_index_id, records, collection.watch = rest if len(rest) > 2 else (*rest, 0)
             collection.indexes = [decode_index(keys, id_, record) for record in records]
     except (ValueError, TypeError, struct.error, InvalidRequest) as error:
         raise StateCorrupt(f"group {keys.group}: the descriptor of collection {key!r} is damaged: {error}") from error

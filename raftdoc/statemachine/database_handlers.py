@@ -11,6 +11,7 @@ from raftdoc.query.collections.options import merge_options, ttl_index_definitio
 from raftdoc.query.collections.views import check_view_graph, view_from_options
 from raftdoc.query.indexes.definition import EXPIRY_INDEX_NAME
 from raftdoc.statemachine import pieces
+from raftdoc.statemachine.changes.replacements import log_replaced_documents, rename_over
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands import EMPTY_RESTART_LOST_MAX
 from raftdoc.statemachine.commands.ops import Command
@@ -105,20 +106,19 @@ def rename_collection(target: DatabaseSlice, command: Command) -> Outcome:
         return Outcome("collection_not_found", time_ms=time_ms)
     if collection.is_view:
         raise build_view_write_error(target.staged, command.collection)
-    if other is not None:
-        if other is collection or not command.drops_target or other.is_view:
-            detail = f"there is a collection {command.new_name}: drop it, or have it dropped by this request"
-            return Outcome("conflict", data={"detail": detail}, time_ms=time_ms)
-        target.drop_collection(other)
-    target.rename_collection(collection, command.new_name)
+    if other is not None and (other is collection or not command.drops_target or other.is_view):
+        detail = f"there is a collection {command.new_name}: drop it, or have it dropped by this request"
+        return Outcome("conflict", data={"detail": detail}, time_ms=time_ms)
+    rename_over(target, collection, command.new_name)
     return Outcome(OK, data=collection.id, time_ms=time_ms)
 
 
 def sweep(target: DatabaseSlice, command: Command) -> Outcome:
     sweep_retired(target)
+    has_logged = log_replaced_documents(target, command.keys_max)
     target.sweep(command.keys_max)
     pieces.sweep(target.staged)
-    return Outcome(OK, data=bool(target.dropped), time_ms=target.staged.time_ms)
+    return Outcome(OK, created=has_logged, data=bool(target.dropped), time_ms=target.staged.time_ms)
 
 
 def store_piece(target: DatabaseSlice, command: Command) -> Outcome:

@@ -204,6 +204,8 @@ class DatabaseMachine:
         """
         state = self._state
         found = state.collections.get(collection)
+        if state.service is not None and state.service.arriving and found is not None:
+            state.service.check_readable(collection, found.options)
         value = None if found is None or state.closed is not None else state.engine.get(found.prefix + id_key)
         if value is not None:
             return self._decode_document(value)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Final, NamedTuple
 
+from raftdoc.access.staging import TEMPORARY_MARK
 from raftdoc.document.json_writer import encode_json
 from raftdoc.levels import Feature
 from raftdoc.limits import COLLECTIONS_MAX
@@ -54,11 +55,18 @@ DROPPED_PREFIX: Final = "dropped/"
 it.
 """
 
+STAGING_PREFIX: Final = "staging/"
+"""The prefix of the META record that marks a collection as created by CREATE_STAGING. A collection that only has such a
+name may be a client's copy of one in another database, and is never discarded.
+"""
+
 RECREATED_META_NAME: Final = "begun_anew"
 """The META record that marks a group as replaced with an empty one by a recovery."""
 
 DROPPED_CHANGES_PREFIX: Final = DROPPED_PREFIX + "changes/"
 DROPPED_ARCHIVE_PREFIX: Final = DROPPED_PREFIX + "archive/"
+REPLACED_MARK: Final = ">"
+"""Follows the name of dropped documents that feeds still need: see `changes.replacements`."""
 
 FIRST_COLLECTION_ID: Final = 1
 
@@ -267,50 +275,55 @@ class DatabaseSlice:
     def drop_documents(self, collection: Collection) -> None:
         """Schedule a collection's documents and index entries for deletion. No new ones may be added."""
         if collection.document_count:
-            self._set_dropped(dropped_documents_name(collection.id), b"")
+            self.set_dropped(dropped_documents_name(collection.id), b"")
         collection.document_count = collection.document_bytes = collection.digest = 0
         for index in collection.indexes:
             self.drop_index_entries(collection, index)
 
-    def drop_collection(self, collection: Collection) -> None:
-        """Drop a collection immediately. `sweep` deletes its documents later, in bounded steps."""
+    def drop_collection(self, collection: Collection, feeds: int = 0) -> None:
+        """Drop a collection. `sweep` deletes its documents later, in steps. For `feeds`, see `LoggedChange`."""
         staged = self.staged
         self.touched[collection.name] = None
         self._collection_count -= 1
-        staged.put_meta(staged.keys.collection_key(collection.name), None)
+        self._delete_descriptor(collection.name)
         staged.changes[staged.keys.digest_key(collection.id)] = None
         if collection.document_count:
-            self._set_dropped(dropped_documents_name(collection.id), b"")
+            self.set_dropped(dropped_documents_name(collection.id), b"")
             if collection.order is not None:
-                self._set_dropped(dropped_entries_name(collection.id, ORDER_INDEX_ID), b"")
+                self.set_dropped(dropped_entries_name(collection.id, ORDER_INDEX_ID), b"")
         for index in collection.indexes:
             self.drop_index_entries(collection, index)
             self.drop_claims(collection, index)
         if self.writer is not None:
-            self.writer.add_schema_change(staged, DROP_COLLECTION, collection)
+            self.writer.add_schema_change(staged, DROP_COLLECTION | feeds, collection)
 
-    def rename_collection(self, collection: Collection, name: str) -> None:
+    def rename_collection(self, collection: Collection, name: str, feeds: int = 0) -> None:
         """Rename a collection to an unused name. Its data is stored under its id, and does not move."""
         staged = self.staged
         if self.writer is not None:
-            self.writer.add_schema_change(staged, RENAME_COLLECTION, collection, encode_json({"to": name}))
-        staged.put_meta(staged.keys.collection_key(collection.name), None)
+            self.writer.add_schema_change(staged, RENAME_COLLECTION | feeds, collection, encode_json({"to": name}))
+        self._delete_descriptor(collection.name)
         self.touched[collection.name] = None
-        collection.name = name
+        collection.name, collection.watch = name, 0
         self.touched[name] = collection
         staged.put_meta(staged.keys.collection_key(name), collection.encode_descriptor())
+
+    def _delete_descriptor(self, name: str) -> None:
+        self.staged.put_meta(self.staged.keys.collection_key(name), None)
+        if TEMPORARY_MARK in name:
+            self.staged.put_meta(self.staged.keys.meta_key(STAGING_PREFIX + name), None)
 
     def drop_index_entries(self, collection: Collection, index: CollectionIndex) -> None:
         """Schedule an index's entries for deletion by `sweep`, and reset its totals."""
         if index.entry_count:
-            self._set_dropped(dropped_entries_name(collection.id, index.definition.id), b"")
+            self.set_dropped(dropped_entries_name(collection.id, index.definition.id), b"")
         index.entry_count = index.digest = 0
         index.entry_bytes = None if index.entry_bytes is None else 0
 
     def drop_claims(self, collection: Collection, index: CollectionIndex) -> None:
         """Schedule an index's claims for deletion by `sweep`."""
         if index.claims is not None and index.claims.count:
-            self._set_dropped(dropped_entries_name(collection.id, index.claims_id), b"")
+            self.set_dropped(dropped_entries_name(collection.id, index.claims_id), b"")
         index.claims, collection.is_described_anew = None, True
 
     def fail_index(self, collection: Collection, index: CollectionIndex, failure: str) -> None:
@@ -351,7 +364,7 @@ class DatabaseSlice:
             first = entry_end_position(staged.index) if log is None else log.first
             if first > before.first:
                 start = staged.keys.change_key(before.first + 1)[HEAD_BYTES:]
-                self._set_dropped(dropped_changes_name(first), start)
+                self.set_dropped(dropped_changes_name(first), start)
         if log is None:
             self.writer = None
             progress = staged.progress
@@ -364,7 +377,7 @@ class DatabaseSlice:
 
     def drop_archive(self, layout: int) -> None:
         """Schedule a layout's archived idempotency records for deletion by `sweep`."""
-        self._set_dropped(dropped_archive_name(layout), b"")
+        self.set_dropped(dropped_archive_name(layout), b"")
 
     def sweep(self, keys_max: int) -> None:
         """Delete up to `keys_max` keys of dropped data, taking the ranges in name order."""
@@ -373,13 +386,15 @@ class DatabaseSlice:
         for name in sorted(self.dropped):
             if keys_max <= 0:
                 break
+            if REPLACED_MARK in name:
+                continue
             start, stop = dropped_range(staged.keys, name)
             keys = staged.first_keys(start + self.dropped[name], stop, keys_max)
             staged.changes.update(dict.fromkeys(keys))
             # Remember the position, because a scan over deleted keys is slow.
             is_full = has_reached_long_key_limit(keys)
             done = len(keys) < keys_max and not is_full
-            self._set_dropped(name, None if done else keys[-1][len(start) :] + b"\x00")
+            self.set_dropped(name, None if done else keys[-1][len(start) :] + b"\x00")
             keys_max = 0 if is_full else keys_max - len(keys)
 
     def savepoint(self) -> Savepoint:
@@ -422,7 +437,8 @@ class DatabaseSlice:
                     collection.is_described_anew = False
         staged.finish()
 
-    def _set_dropped(self, name: str, start: bytes | None) -> None:
+    def set_dropped(self, name: str, start: bytes | None) -> None:
+        """Store the next position in a range of dropped data, or None if nothing is left of it."""
         if start is None:
             del self.dropped[name]
         else:

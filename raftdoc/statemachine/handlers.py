@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from raftdoc.document.shard_hash import HashRange
 from raftdoc.statemachine import database_handlers as database
+from raftdoc.statemachine import replacement
 from raftdoc.statemachine.capped import handlers as capped
 from raftdoc.statemachine.catalog import access_handlers, backup_handlers, membership, quotas, splits
 from raftdoc.statemachine.catalog import handlers as catalog
@@ -200,6 +201,10 @@ DATABASE_HANDLERS: Final[Mapping[Op, OpHandlers]] = {
     Op.TAKE_LEASE: OpHandlers(output_leases.take_lease),
     Op.RENEW_LEASE: OpHandlers(output_leases.renew_lease),
     Op.RAISE_EPOCH: OpHandlers(output_leases.raise_lease_epoch),
+    # $out
+    Op.WATCH_COLLECTION: OpHandlers(replacement.watch_collection),
+    Op.CREATE_STAGING: OpHandlers(replacement.create_staging),
+    Op.SWITCH_COLLECTION: OpHandlers(replacement.switch_collection),
 }
 
 CATALOG_HANDLERS: Final[Mapping[int, Handler[CatalogSlice]]] = {

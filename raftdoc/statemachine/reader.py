@@ -110,6 +110,11 @@ class DatabaseReader:
                 raise Moved(distribution.near, is_whole=distribution.is_whole)
         return CollectionReader(self._engine, self._snapshot, collection, row_filter, self._estimates, self._time_ms)
 
+    def check_readable(self, name: str) -> None:
+        """See `ShardRole.check_readable`."""
+        if self._service is not None and (collection := self._collections.get(name)) is not None:
+            self._service.check_readable(name, collection.options)
+
     @property
     def is_settled(self) -> bool:
         """Whether all shards of the database are aligned with this primary shard's collections."""

@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.database.database import Database
-from raftdoc.database.outputs.replacing import OutStageExecutor
+from raftdoc.database.outputs.switching import CollectionSwitch
 
 from .conftest import Api
 from .wire import Wire, WireResponse
@@ -111,14 +111,14 @@ async def test_multi_step_out_and_its_concurrent_retry_create_no_duplicates(
     sales: Api, wire: Wire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Both attempts read the old documents before either one writes, and the new documents have no ids."""
-    replace_slowly, both = OutStageExecutor._replace_in_steps, asyncio.Barrier(2)
+    replace_slowly, both = CollectionSwitch.run, asyncio.Barrier(2)
 
     async def replace_after_barrier(*arguments: Any, **options: Any) -> None:
         await both.wait()
         await replace_slowly(*arguments, **options)
 
     monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_STEPS_MAX", 1)
-    monkeypatch.setattr(OutStageExecutor, "_replace_in_steps", replace_after_barrier)
+    monkeypatch.setattr(CollectionSwitch, "run", replace_after_barrier)
     stages = {"$sort": {"qty": 1}}, {"$project": {"_id": 0}}, {"$out": "report"}
     body, headers = orjson.dumps({"pipeline": stages}), {"Idempotency_Key": "k", "Content_Type": "application/json"}
     attempts = [call("POST", f"{SALES}/aggregate", body, **headers) for call in (sales, wire.call)]

@@ -490,7 +490,8 @@ async def test_out_into_its_source_keeps_a_document_whose_owner_changes_concurre
     await set_owner(before)
     answer = await bobs("POST", ORDERS + "/aggregate", {"pipeline": [{"$out": "orders"}]}, by="bob")
     assert document_ids(await bobs("GET", DOCS, by="ada")) == ["1", "2", "3", "4"]
-    assert answer.status == 403
+    # If the document is visible again, each run of the pipeline has conflicted with the change of its owner.
+    assert answer.status == (409 if after == "bob" else 403)
 
 
 async def test_cursors_and_tokens_do_not_leak_ids_or_values(bobs: SendHttpRequest) -> None:

@@ -25,6 +25,7 @@ from raftdoc.database.transactions.spec import TransactionCheck
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.document import id_key
 from raftdoc.errors import TransactionConflict
+from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
 from raftdoc.limits import MIB
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.reads.answers import make_aggregate_work, make_get_many_work
@@ -194,13 +195,13 @@ async def test_out_extracts_unique_values_of_large_documents_in_a_thread(
     await database.create_index(world.request(), "shop", "d", {"fields": {"n": 1}, "unique": True})
     await write(world, {"$out": "d"}, [{**LARGE, "_id": n, "n": n} for n in range(3)])
     monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_STEPS_MAX", 4)
+    monkeypatch.setattr(Feature, "ATOMIC_OUTPUTS", CLUSTER_VERSION_MAX + 1)
     loop_thread, calls = threading.get_ident(), set[tuple[str, bool]]()
 
     def record_call_thread(unique: UniqueValueTracker, method: Any, document: Any) -> Any:
         calls.add((method.__name__, threading.get_ident() == loop_thread))
         return method(unique, document)
 
-    for method in (UniqueValueTracker.add, UniqueValueTracker.find_new_owners):
-        monkeypatch.setattr(UniqueValueTracker, method.__name__, partialmethod(record_call_thread, method))
+    monkeypatch.setattr(UniqueValueTracker, "add", partialmethod(record_call_thread, UniqueValueTracker.add))
     await write(world, {"$out": "d"}, [{**LARGE, "_id": n + 3, "n": n} for n in range(3)])
-    assert calls == {("add", False), ("find_new_owners", False)}
+    assert calls == {("add", False)}

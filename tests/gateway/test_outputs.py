@@ -9,6 +9,8 @@ import pytest
 import pytest_asyncio
 from pymongo.errors import DuplicateKeyError, OperationFailure
 
+from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
+
 
 @pytest_asyncio.fixture
 async def sales(client: Any) -> Any:
@@ -125,10 +127,11 @@ async def test_failed_out_that_modified_its_own_input_does_not_suggest_a_rerun(
     client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_STEPS_MAX", 2)
+    monkeypatch.setattr(Feature, "ATOMIC_OUTPUTS", CLUSTER_VERSION_MAX + 1)
     prices, rule = client.shop.prices, {"$jsonSchema": {"properties": {"n": {"maximum": 3}}}}
     # Add the validator too late for the up-front check of the whole result.
     monkeypatch.setattr(
-        "raftdoc.database.outputs.replacing.check_schema",
+        "raftdoc.database.outputs.legacy.check_schema",
         lambda *_: client.shop.command("collMod", "prices", validator=rule),
     )
     await prices.insert_many([{"n": n} for n in range(4)])

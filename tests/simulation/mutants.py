@@ -314,10 +314,10 @@ NODES = (
         "if header.end_offset > base + len(data) and base < offset:",
     ),
     InjectedBug(
-        "an $out without a lease",
-        "raftdoc.database.outputs.outputs",
-        "async with progress.hold_lease():",
-        "if True:",
+        "a large $out in steps",
+        "raftdoc.database.outputs.replacing",
+        "self._is_atomic = store.level >= Feature.ATOMIC_OUTPUTS",
+        "self._is_atomic = False",
     ),
 )
 """Faults in the coordination of a node's tasks and in the database layer. Only whole-node simulation runs this code."""

@@ -8,10 +8,12 @@ from typing import Any
 import pytest
 
 from raftdoc.database.outputs.progress import OutputProgress
+from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
 from raftdoc.simulation.checkers.outputs import ATOMIC_WRITES_MAX, OUT, SUMMARY_READ, check_outputs
 from raftdoc.simulation.history import EventType, Operation
 from raftdoc.simulation.nodes.plan import MS, NodeRunPlan
 from raftdoc.simulation.nodes.run import run_seed
+from tests.database.writing_outputs import shrink_out_steps
 from tests.long import long_case
 
 SMALL = 10
@@ -46,15 +48,11 @@ LEGAL = {
         survey_operation(4, {2: SMALL}, took=9),
         survey_operation(5, {1: SMALL}),
     ],
-    "between steps": [*BOTH_LARGE, survey_operation(2, {1: 5, 2: 5})],
     "a late request": [*UNKNOWN, survey_operation(4, {2: SMALL}), survey_operation(6, {1: SMALL})],
-    "ended between steps": [
-        out_operation(1, 0, 1, "info", size=LARGE),
-        out_operation(2, 2, 3),
-        survey_operation(4, {1: 7, 2: 3}),
-    ],
 }
 ILLEGAL = [
+    ("are mixed", [*BOTH_LARGE, survey_operation(2, {1: 5, 2: 5})]),
+    ("no result is whole", [out_operation(1, 0, 1, "info", size=LARGE), survey_operation(4, {1: 7})]),
     ("are mixed", [*UNKNOWN, survey_operation(4, {2: SMALL}), survey_operation(6, {1: SMALL, 2: 3})]),
     (
         "no result is whole",
@@ -92,11 +90,11 @@ def test_violated_out_guarantee_is_illegal(why: str, history: list[Operation]) -
 
 @pytest.mark.extended
 @pytest.mark.parametrize("has_shards", [False, True])
-def test_multi_step_outs_keep_their_guarantees_under_faults(monkeypatch: pytest.MonkeyPatch, has_shards: bool) -> None:
+def test_large_outs_are_atomic_under_faults_unless_written_in_steps(
+    monkeypatch: pytest.MonkeyPatch, has_shards: bool
+) -> None:
     # Shrink the step sizes, because results of the real size would take minutes.
-    for name in ("ATOMIC_STEPS_MAX", "WRITES_PER_BULK", "STEP_WRITES_MAX"):
-        monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 3)
-    monkeypatch.setattr("raftdoc.simulation.checkers.outputs.ATOMIC_WRITES_MAX", 3)
+    shrink_out_steps(monkeypatch, 3)
     plan = NodeRunPlan(
         client_count=1,
         out_client_count=3,
@@ -108,12 +106,16 @@ def test_multi_step_outs_keep_their_guarantees_under_faults(monkeypatch: pytest.
     result = run_seed(1, plan=plan)
     assert result.is_ok, result.verdict
     assert result.counters["ok_out"] >= plan.out_client_count
+    monkeypatch.setattr(Feature, "ATOMIC_OUTPUTS", CLUSTER_VERSION_MAX + 1)
+    assert any("I13: outputs: illegal" in run_seed(seed, plan=plan).verdict for seed in range(1, 6))
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("has_shards", [False, long_case(True)])
 def test_fencing_is_needed_to_reject_stalled_out_steps(monkeypatch: pytest.MonkeyPatch, has_shards: bool) -> None:
     monkeypatch.setattr("raftdoc.database.outputs.lease.LEASE_MS", 100)
+    # The watch would reject the stalled step too.
+    monkeypatch.setattr(Feature, "ATOMIC_OUTPUTS", CLUSTER_VERSION_MAX + 1)
     keep_lease = OutputProgress.renew_lease_if_due
     plan = NodeRunPlan(
         client_count=1,

@@ -168,6 +168,9 @@ EXAMPLES = [
     (commands.take_lease("c", "k", 3, 5, 7), [53, 2, None, "c", "k", 3, 5, 7]),
     (commands.renew_lease("c", "k", 3, 5, 7), [54, 2, None, "c", "k", 3, 5, 7]),
     (commands.raise_lease_epoch("c", 7), [55, 2, None, "c", 7]),
+    (commands.watch_collection("c"), [116, 5, None, "c"]),
+    (commands.create_staging("c", "d"), [117, 5, None, "c", "d"]),
+    (commands.switch_collection("c", "d", 3, 5, 7, b"{}"), [118, 5, None, "c", "d", 3, 5, 7, b"{}"]),
     (commands.store_request_value("v", KEY), [56, 3, ["k", b"f" * 16, 7], "v"]),
     (
         commands.wrap_with_fence(commands.claim_idempotency_key(3, KEY), "a"),

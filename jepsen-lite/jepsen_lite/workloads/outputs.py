@@ -45,14 +45,15 @@ LARGE_TIMEOUT_S = 40.0
 RETRY_S = 1.0
 ATTEMPTS_MAX = 8
 KEYED_SHARE = 0.8
+LARGE_SURVEY_SHARE = 0.2
+"""The share of the surveys during a round that read the large collection, which takes longer."""
 
 
 class OutWorkload:
     """Replace collections with concurrent `$out` stages, and check what readers see.
 
-    A small result is written in one step, so every survey (a read that summarizes the collection) must see exactly one
-    complete result. A large result takes several steps. Large results are written in rounds, and the last client to
-    finish a round surveys their collection.
+    Every survey (a read that summarizes the collection) must see exactly one complete result. A small result is one
+    transaction. Large ones are staged in several steps, in rounds, and the other clients survey them meanwhile.
     """
 
     ok_min: ClassVar[Mapping[str, int]] = {OUT: 1, SUMMARY_READ: 4}
@@ -76,7 +77,8 @@ class OutWorkload:
             await self._run_out(client, SMALL_COLLECTION, *sorted(client.random.sample(range(SMALL_ID_COUNT), 2)))
             self._small_count -= 1
         else:
-            await _record_collection_summary(client, SMALL_COLLECTION, client.send)
+            is_large = self._begun_count > 0 and client.random.random() < LARGE_SURVEY_SHARE
+            await _record_collection_summary(client, LARGE_COLLECTION if is_large else SMALL_COLLECTION, client.send)
 
     async def finish(self, client: Client) -> Any:
         """Survey every collection. Return whether that succeeded."""

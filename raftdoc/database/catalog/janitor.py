@@ -2,8 +2,8 @@
 
 Every node keeps its own registration up to date. The catalog's leader initializes the cluster's record, and finishes
 the creations of sharded databases and the drops that a failed node left incomplete. The leader of a database deletes
-the data of dropped collections and of interrupted conversions to capped collections, propagates collection changes to
-all shards, and reopens collections whose drop was abandoned.
+the data of dropped collections, of interrupted `$out` requests and of interrupted conversions to capped collections,
+propagates collection changes to all shards, and reopens collections whose drop was abandoned.
 """
 
 from __future__ import annotations
@@ -50,6 +50,8 @@ COLLECTION_CLOSED_MS_MAX = 5000
 """How long a drop may take to close a collection in every shard. After that, the collection is reopened."""
 CAPPING_COPY_NAME_PATTERN = re.compile(f"{CAPPING_COPY_PREFIX}[0-9a-f]{{{2 * CAPPING_COPY_RANDOM_BYTES}}}")
 CAPPING_MS_MAX = 2 * REQUEST_TIMEOUT_MS_MAX
+STAGING_GRACE_MS = 5000
+"""How long a staging collection outlives its lease, which a request can still renew after a failover."""
 
 
 class Janitor:
@@ -88,10 +90,8 @@ class Janitor:
         """When this node first saw each closed collection, for the databases that it leads."""
         self._finished_index: Index | None = None
         """The last applied index at which the catalog had no half-created or half-dropped database."""
-        self._uncapped_index: WeakKeyDictionary[DatabaseMachine, Index] = WeakKeyDictionary()
-        """For each group, the last applied index at which it had no temporary copy of a collection that is being
-        capped.
-        """
+        self._clean_index: WeakKeyDictionary[DatabaseMachine, Index] = WeakKeyDictionary()
+        """For each group, the last applied index at which it had no temporary collection."""
         self._patrol = node.quiescent.create_sweep(TIME_DRIVEN_VISITS_PER_ROUND)
         self.is_registered = False
 
@@ -149,7 +149,7 @@ class Janitor:
         for replica, database in _iter_led_groups(replicas):
             with self._attempt("removing what was dropped or has expired", replica.group):
                 await self._sweep(replica, database)
-                await self._drop_capping_copies(replica, database)
+                await self._drop_abandoned_copies(replica, database)
             with self._attempt("making the shards alike", replica.group):
                 if database.alignment.unsettled_collections():
                     self._patrol.include_in_next_round(replica)
@@ -256,20 +256,24 @@ class Janitor:
                 return
             await self._router.write(replica.group, command, self._deadline_ns(), has_key=True)
 
-    async def _drop_capping_copies(self, replica: Replica, machine: DatabaseMachine) -> None:
-        """Drop the temporary copies left by a node that failed while converting a collection to a capped one."""
-        if self._uncapped_index.get(machine) == machine.applied_index:
+    async def _drop_abandoned_copies(self, replica: Replica, machine: DatabaseMachine) -> None:
+        """Drop the temporary collections of a node that failed during an `$out`, or while capping a collection."""
+        if self._clean_index.get(machine) == machine.applied_index:
             return
-        named = machine.alignment.collections_with_prefix(CAPPING_COPY_PREFIX)
-        copies = [
-            info for info in named if CAPPING_COPY_NAME_PATTERN.fullmatch(info.name) and "cap_bytes" in info.options
-        ]
-        if not copies:
-            self._uncapped_index[machine] = machine.applied_index
-        for info in copies:
-            if self._node.entry_time_ms() - info.created_ms > CAPPING_MS_MAX:
-                command = commands.drop_collection(info.name)
-                await self._router.write(replica.group, command, self._deadline_ns(), has_key=True)
+        ends_ms = {
+            info.name: info.created_ms + CAPPING_MS_MAX
+            for info in machine.alignment.collections_with_prefix(CAPPING_COPY_PREFIX)
+            if CAPPING_COPY_NAME_PATTERN.fullmatch(info.name) and "cap_bytes" in info.options
+        }
+        ends_ms |= {name: end + STAGING_GRACE_MS for name, end in machine.alignment.staging_collections().items()}
+        if not ends_ms:
+            self._clean_index[machine] = machine.applied_index
+        for name, end_ms in ends_ms.items():
+            self._patrol.include_in_next_round(replica)
+            if self._node.entry_time_ms() > end_ms:
+                await self._router.write(
+                    replica.group, commands.drop_collection(name), self._deadline_ns(), has_key=True
+                )
 
     async def _register(self) -> None:
         self._check_registered(await self._write_to_catalog(self._build_register_command()))

@@ -24,7 +24,7 @@ from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.filters.portable import is_portable
 from raftdoc.query.plans.bounds import conjunction_of
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
-from raftdoc.statemachine.changes.log import LoggedChange
+from raftdoc.statemachine.changes.log import FOR_DATABASE_FEEDS, LoggedChange
 from raftdoc.statemachine.changes.retention import entry_end_position
 
 SCOPE_HASH_BYTES: Final = 8
@@ -109,6 +109,8 @@ class FeedScope:
 
     def covers_change(self, change: LoggedChange) -> bool:
         """Return whether the feed may report a change. A rename is also reported to feeds on the new name."""
+        if change.feeds and (change.feeds == FOR_DATABASE_FEEDS) != (self.collection is None):
+            return False
         return self.covers_collection(change.collection) or (
             self.collection is not None and change.is_in_collection(self.collection)
         )
@@ -128,6 +130,8 @@ class FeedScope:
             QueryOverBudget: see `matches_filter`.
         """
         operation = change.operation
+        if change.feeds and not self.covers_change(change):
+            return None
         if operation not in WRITE_OPERATIONS:
             if operation == "align":
                 return operation if self.subject.shard_count else None

@@ -5,13 +5,16 @@
     results         the pipeline's documents, in the order in which they are written
     progress        the steps of a request, and how far an earlier attempt got
     merging         $merge: computes the writes of one step
-    replacing       $out: orders its writes and deletions
+    replacing       $out: commits it as a transaction or as a switch, and restarts it after a conflict
+    switching       $out: fills a staging collection, and renames it over the target
+    target          $out: reads the collection that it replaces
     lease           $out: keeps other requests out of the collection
-    staging         $out: saves a result that a second run could not reproduce
-    unique_values   $out: tracks which new document has each value of a unique index
+    staging         $out: names, writes and drops staging collections
+    legacy          $out: writes a large result in steps, before cluster version 5
+    unique_values   $out: checks that result against the unique indexes first
 
 1. **The pipeline finishes before anything is written**, so it may write to the collection that it reads.
-2. **Each step is one transaction**, and therefore atomic. `$out` takes a single step if it fits in one transaction.
+2. **Each step is atomic.** An `$out` changes its target in a single step, except in `legacy`.
 3. **Each step has an idempotency key derived from the caller's**, and records its progress. All attempts process the
    documents in the same order, so a retry continues after the last step, even if the pipeline now returns different
    documents. Completion is recorded under the caller's key itself.
@@ -23,6 +26,6 @@
 
 Where to find the logic for:
 
-- whether an `$out` takes one step or several: `replacing.OutStageExecutor.run`
+- whether an `$out` is a transaction or a switch: `replacing.OutStageExecutor._replace`
 - whether a `$merge` retries after a duplicate key: `outputs._is_concurrent_change_error`
 """

@@ -53,7 +53,7 @@ class OutputLease:
         self._holder = collection, str(attempt) if request.idempotency is None else request.idempotency.key
         self._record: DatabaseRecord | None = None
         """The database whose primary shard granted the lease."""
-        self._epoch = 0
+        self.epoch = 0
         self._renewed_ns = 0
         self._is_shared = False
         """True if another attempt of this request has held the lease concurrently."""
@@ -72,7 +72,7 @@ class OutputLease:
 
         It is also bound to this database, because another database may have the same epoch.
         """
-        return replace(step, bound_to=self._record, lease=(self._holder[0], self._epoch))
+        return replace(step, bound_to=self._record, lease=(self._holder[0], self.epoch))
 
     async def renew_if_needed(self) -> None:
         """Renew the lease if needed, so that most of its duration is left for the next step.
@@ -123,10 +123,10 @@ class OutputLease:
         self._request.check_bound_database(self._database, record.group)
         while True:
             await self._acquire_for_record(record)
-            command = commands.raise_lease_epoch(collection, self._epoch)
+            command = commands.raise_lease_epoch(collection, self.epoch)
             outcomes = await fan_out(self._write_command(shard, command, deadline_ns) for shard in record.parts)
-            highest = max([outcome.data["epoch"] for outcome in outcomes], default=self._epoch)
-            if highest == self._epoch:
+            highest = max([outcome.data["epoch"] for outcome in outcomes], default=self.epoch)
+            if highest == self.epoch:
                 # Check again: this node may have learned of a rename while it was waiting.
                 named = await self._placements.fetch_record(self._database, deadline_ns=deadline_ns)
                 self._request.check_bound_database(self._database, named.group)
@@ -150,7 +150,7 @@ class OutputLease:
             outcome = await self._write_command(record.group, command, deadline_ns)
             epoch, version = outcome.data["epoch"], outcome.data["version"]
             if epoch is not None:
-                self._record, self._epoch = record, epoch
+                self._record, self.epoch = record, epoch
                 return
             if version != seen:
                 seen, seen_ns = version, self._now_ns()
@@ -164,7 +164,7 @@ class OutputLease:
 
     async def _renew(self, attempt: int | None, lease_ms: int, deadline_ns: int) -> None:
         assert self._record is not None
-        command = commands.renew_lease(*self._holder, attempt, lease_ms, self._epoch)
+        command = commands.renew_lease(*self._holder, attempt, lease_ms, self.epoch)
         outcome = await self._write_command(self._record.group, command, deadline_ns)
         if outcome.data["epoch"] is None:
             raise error_from_code(LEASE_LOST, {})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from typing import Final
 
 from raftdoc.access.staging import parse_staging_name
@@ -14,12 +15,10 @@ from raftdoc.database.outputs.progress import COMPLETED_SORT_KEY, OutputProgress
 from raftdoc.database.outputs.replacing import OutStageExecutor
 from raftdoc.database.outputs.results import SORT_KEY_ROUND_SLICE, OutputDocuments
 from raftdoc.database.outputs.spec import OutputStage
-from raftdoc.database.outputs.staging import StagingCollection
 from raftdoc.database.store import DocumentStore, ensure_collection
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.document import DocumentId
 from raftdoc.errors import (
-    AccessDenied,
     DuplicateKey,
     InvalidCursor,
     InvalidRequest,
@@ -27,15 +26,15 @@ from raftdoc.errors import (
     PreconditionFailed,
     RaftdocError,
     TooLarge,
-    UnfinishedOutput,
 )
+from raftdoc.levels import Feature
 from raftdoc.limits import MIB
+from raftdoc.query.collections.views import view_from_options
 from raftdoc.query.reads.answers import FindResult
 from raftdoc.query.spill import RequestSpillFiles
 from raftdoc.routing.outcomes import mark_errors_not_applied
 from raftdoc.routing.requests import Request
 
-DocumentProducer = Callable[[], Awaitable[OutputDocuments]]
 PipelineRunner = Callable[[], Awaitable[FindResult | Sequence[bytes]]]
 """Runs the pipeline. Returns either the first page of the result, possibly with a bookmark, or all of its documents."""
 
@@ -103,6 +102,8 @@ class PipelineOutputWriter:
                 error.pointer = output.pointer
                 raise
             bound = request.bound_to
+            if output.name == "$out" and not output.is_fed_back and await self._is_read_by_view(request, output):
+                output = replace(output, is_fed_back=True)
             progress = OutputProgress(self._store, request, output, bytes_max)
             try:
                 with self._store.open_spill() as spill:
@@ -160,7 +161,7 @@ class PipelineOutputWriter:
                     progress, await produce_documents(), MergeExecutor(self._store, permitted, output, bytes_max)
                 )
             else:
-                await self._execute_out(progress, produce_documents, output, bytes_max)
+                await OutStageExecutor(self._store, progress, output, bytes_max).run(produce_documents)
             return await progress.mark_complete()
         except RaftdocError as error:
             if not is_reading and not (error.pointer or "").startswith(output.pointer):
@@ -178,6 +179,17 @@ class PipelineOutputWriter:
                     error.detail += ": send the same request with the same key, and it continues from there"
             error.detail += _format_recovery_hint(progress, output)
             raise
+
+    async def _is_read_by_view(self, request: Request, output: OutputStage) -> bool:
+        """Return whether the pipeline reads its target through views."""
+        names = [*output.sources] if self._store.level >= Feature.ATOMIC_OUTPUTS else []
+        # This loop also visits the names that it appends.
+        for name in names:
+            own = self._store.build_internal_request(request)
+            for info in await self._store.list_collections(own, output.database, name):
+                if (view := view_from_options(info.options)) is not None:
+                    names += [each for each in view.source_names if each not in names]
+        return output.collection in names
 
     async def _create_ordered_target(self, request: Request, output: OutputStage) -> None:
         """Create the target with an insertion order. An existing collection stays as it is."""
@@ -203,28 +215,6 @@ class PipelineOutputWriter:
 
     def _last_rename_index(self, request: Request) -> int | None:
         return None if request.bound_to is None else self._store.last_rename_index(request.bound_to.group)
-
-    async def _execute_out(
-        self, progress: OutputProgress, make: DocumentProducer, output: OutputStage, bytes_max: int
-    ) -> None:
-        staging = StagingCollection(self._store, progress, output, bytes_max)
-        made = None if output.reads_under_lease else await make()
-        await progress.refresh()
-        if progress.sort_key != COMPLETED_SORT_KEY:
-            try:
-                async with progress.hold_lease():
-                    if made is None:
-                        made = await _produce_under_lease(progress, staging, make)
-                    if made is not None:
-                        await OutStageExecutor(self._store, progress, staging, output, bytes_max).run(made)
-                    # Safety: drop the staging collection while holding the lease. The next holder would take it as a
-                    # sign of an interrupted request.
-                    await staging.drop_all()
-                    return
-            except RaftdocError as error:
-                await staging.drop_after_error(error)
-                raise
-        await staging.drop_all()
 
     async def _execute_merge(self, progress: OutputProgress, made: OutputDocuments, merging: MergeExecutor) -> None:
         await progress.refresh()
@@ -263,24 +253,6 @@ class PipelineOutputWriter:
                 count = max(1, len(step) // 2)
             else:
                 count = min(2 * count, count_max)
-
-
-async def _produce_under_lease(
-    progress: OutputProgress, staging: StagingCollection, make: DocumentProducer
-) -> OutputDocuments | None:
-    """Return the documents to write, or None if another attempt, which shares the lease, has completed the request."""
-    try:
-        had_hidden = await staging.has_hidden_documents()
-        made = await progress.lease.renew_during(make())
-        await staging.check_source(len(made), had_hidden=had_hidden)
-    except (InvalidRequest, NotFound, DuplicateKey, UnfinishedOutput, AccessDenied):
-        # The error may be caused by another attempt's writes.
-        await progress.refresh()
-        if progress.sort_key != COMPLETED_SORT_KEY:
-            raise
-        return None
-    await progress.refresh()
-    return made
 
 
 def _format_recovery_hint(progress: OutputProgress, output: OutputStage) -> str:

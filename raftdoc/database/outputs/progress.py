@@ -14,7 +14,7 @@ from raftdoc.database.descriptions import UNFINISHED_OUTCOME_CODE, RequestStatus
 from raftdoc.database.outputs.lease import OutputLease
 from raftdoc.database.outputs.spec import OutputStage
 from raftdoc.database.store import DocumentStore, find_request_status
-from raftdoc.database.transactions.spec import TransactionWrite
+from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
 from raftdoc.document import encode_json
 from raftdoc.errors import Conflict, KeyReused, KeysFull, NotFound, OutcomeUnknown, RaftdocError
 from raftdoc.limits import NS_PER_S
@@ -30,6 +30,8 @@ STARTED_SORT_KEY: Final = b"\0"
 """A sort key that is less than those of all documents, and marks a request that has started to write."""
 BACKOFF_S_MIN: Final = 0.02
 BACKOFF_S_MAX: Final = 2.0
+StepCommitter = Callable[[Request, bytes], Awaitable[bool]]
+"""Commits a step under the request's key, and stores an answer with it. Returns whether the key was already used."""
 
 
 class OutputResult(NamedTuple):
@@ -44,7 +46,7 @@ class OutputResult(NamedTuple):
 class OutputProgress:
     def __init__(self, store: DocumentStore, request: Request, output: OutputStage, bytes_max: int) -> None:
         self._store = store
-        self._request = request
+        self.request = request
         self._output = output
         self._bytes_max = bytes_max
         self._attempt = store.now_ns()
@@ -65,13 +67,15 @@ class OutputProgress:
         """True if another attempt has committed a step since `begin`."""
         self.has_begun = False
         """True once an `$out` holds its lease and has started to work on its target."""
+        self.has_switched = False
+        """True if an attempt has completed an `$out` by `commit_switch`."""
         self._wait_count = 0
         self._lease: OutputLease | None = None
 
     @property
     def has_idempotency_key(self) -> bool:
         """Whether the request has an idempotency key, so that there can be other attempts."""
-        return self._request.idempotency is not None
+        return self.request.idempotency is not None
 
     @property
     def can_continue(self) -> bool:
@@ -91,7 +95,7 @@ class OutputProgress:
         Raises:
             Conflict: this attempt stalled, and another request has taken the lease.
         """
-        lease = OutputLease(self._store, self._request, self._output.database, self._output.collection)
+        lease = OutputLease(self._store, self.request, self._output.database, self._output.collection)
         try:
             await lease.acquire()
             self._lease = lease
@@ -125,7 +129,7 @@ class OutputProgress:
         """
         while self.has_begun and self._is_overtaken and self.sort_key != COMPLETED_SORT_KEY:
             self._is_overtaken = False
-            left_s = (self._request.deadline_ns - self._store.now_ns()) / NS_PER_S
+            left_s = (self.request.deadline_ns - self._store.now_ns()) / NS_PER_S
             await asyncio.sleep(min(left_s, exponential_backoff(BACKOFF_S_MIN, self._wait_count, bound=BACKOFF_S_MAX)))
             self._wait_count += 1
             await self.refresh()
@@ -134,7 +138,7 @@ class OutputProgress:
 
     def build_step_request(self) -> Request:
         """Return the request for one step, fenced by the lease if one is held."""
-        step = self._request.subrequest()
+        step = self.request.subrequest()
         return step if self._lease is None else self._lease.fence_request(step)
 
     def build_internal_request(self) -> Request:
@@ -148,7 +152,7 @@ class OutputProgress:
         """Yield the request for a write without a step key, then merge its indexes into the client's request."""
         subrequest = self.build_step_request()
         yield subrequest
-        self._request.merge_metadata(subrequest)
+        self.request.merge_metadata(subrequest)
 
     async def find_earlier_result(self) -> OutputResult | None:
         """Return the result of an earlier request with the same key, or None if no such request completed.
@@ -157,7 +161,7 @@ class OutputProgress:
             KeyReused: the key belongs to another request.
             KeyExpired: the record of the earlier request has expired.
         """
-        key = self._request.idempotency
+        key = self.request.idempotency
         if key is None:
             return None
         if await self._get_key_status(key) is None:
@@ -192,7 +196,7 @@ class OutputProgress:
                 self.announced.append(answer["announces"])
                 continue
             self.sort_key, self.written, attempt = bytes.fromhex(answer["place"]), answer["written"], answer["attempt"]
-            self.saved = answer.get("saved")
+            self.saved, self.has_switched = answer.get("saved"), answer.get("switched", False)
             self._is_overtaken |= attempt != self._attempt
         if self._output.is_fed_back and attempt != self._attempt and self.sort_key != COMPLETED_SORT_KEY:
             # The client will retry. If the other attempt is still running, the client eventually gets its result.
@@ -213,7 +217,7 @@ class OutputProgress:
         Without that record, each retry would read the documents again, and might never get further.
         """
         now_ns = self._store.now_ns()
-        is_due = now_ns - self._noted_ns >= self._request.deadline_ns - now_ns
+        is_due = now_ns - self._noted_ns >= self.request.deadline_ns - now_ns
         # Record nothing for a pipeline that reads its target, because a recorded step would forbid a retry.
         if is_due and self.has_idempotency_key and not self._output.is_fed_back:
             self._noted_ns = now_ns
@@ -255,16 +259,21 @@ class OutputProgress:
                     error.outcome = "unknown" if self.sort_key else "not_applied"
             raise
 
-    async def commit_final_step(self, writes: Sequence[TransactionWrite] = ()) -> None:
-        """Commit the last writes and record completion, unless another attempt has overtaken this one."""
-        if not writes and not self.has_idempotency_key:
+    async def commit_final_step(self) -> None:
+        """Record completion, unless another attempt has overtaken this one."""
+        if not self.has_idempotency_key:
             self.sort_key = COMPLETED_SORT_KEY
-        # Loop, because the step key may turn out to be used by an earlier step, which did not include these writes.
+        # Loop, because the step key may turn out to be used by an earlier step.
         while self.can_continue:
-            await self.commit_step(writes, COMPLETED_SORT_KEY)
+            await self.commit_step([], COMPLETED_SORT_KEY)
 
     async def commit_step(
-        self, writes: Sequence[TransactionWrite], sort_key: bytes, *, announces: str | None = None
+        self,
+        writes: Sequence[TransactionWrite],
+        sort_key: bytes,
+        *,
+        announces: str | None = None,
+        checks: Sequence[TransactionCheck] = (),
     ) -> bool:
         """Commit the writes for all documents up to a sort key, as one step.
 
@@ -274,27 +283,36 @@ class OutputProgress:
             Cancelled: the request was cancelled.
             RaftdocError: a write was rejected, and nothing was applied.
         """
-        self._request.check_not_cancelled()
+
+        async def commit(step: Request, answer: bytes | None) -> bool:
+            answer = answer if step.idempotency else None
+            done = await self._store.commit_transaction(
+                step, self._output.database, checks, writes, bytes_max=self._bytes_max, answer=answer
+            )
+            return done.replayed
+
+        count = sum(write.collection == self._output.collection for write in writes)
+        return await self._commit(commit, sort_key, count, {"announces": announces}, has_writes=bool(writes))
+
+    async def commit_switch(self, switch: StepCommitter) -> None:
+        """Commit the only step of a large `$out`. Raises the same errors as `commit_step`."""
+        if await self._commit(switch, COMPLETED_SORT_KEY, 0, {"switched": True}, has_writes=True):
+            self.has_switched = True
+
+    async def _commit(
+        self, commit: StepCommitter, sort_key: bytes, write_count: int, notes: dict[str, object], *, has_writes: bool
+    ) -> bool:
+        self.request.check_not_cancelled()
         await self.renew_lease_if_due()
         key = self._idempotency_for_step(self._number + 1)
         self._number += 1
-        written = self.written + sum(write.collection == self._output.collection for write in writes)
+        written = self.written + write_count
         # Do not treat the key as fresh, even if the client generated it for this request: another attempt may write in
         # other shards.
         subrequest = replace(self.build_step_request(), idempotency=key)
-        answer = encode_json(
-            {
-                "place": sort_key.hex(),
-                "written": written,
-                "attempt": self._attempt,
-                "saved": self.saved,
-                "announces": announces,
-            }
-        )
+        answer = {"place": sort_key.hex(), "written": written, "attempt": self._attempt, "saved": self.saved}
         try:
-            done = await self._store.commit_transaction(
-                subrequest, self._output.database, [], writes, bytes_max=self._bytes_max, answer=answer if key else None
-            )
+            is_replayed = await commit(subrequest, encode_json(answer | notes))
         except RaftdocError as error:
             if not error.replayed:
                 if error.code == Conflict.code:
@@ -304,15 +322,15 @@ class OutputProgress:
             # The replayed rejection may belong to different writes under the same key.
             await self.refresh_including_last_step()
             return False
-        self._request.merge_metadata(subrequest)
-        if not done.replayed:
+        self.request.merge_metadata(subrequest)
+        if not is_replayed:
             self.sort_key, self.written = sort_key, written
             return True
         try:
             # The step was retried after a lost response, or a copy of this request ran concurrently.
             await self.refresh_including_last_step()
         except RaftdocError as error:
-            if writes and not self.written:
+            if has_writes and not self.written:
                 # Safety: these writes may have been applied, and `written` does not count them yet.
                 error.outcome = "unknown"
             raise
@@ -325,7 +343,7 @@ class OutputProgress:
 
     async def mark_complete(self) -> OutputResult:
         """Record that the request is complete."""
-        key = self._request.idempotency
+        key = self.request.idempotency
         if key is None:
             return OutputResult()
         # Safety: this uses up the key of the next step, which another attempt may have in flight.
@@ -360,11 +378,11 @@ class OutputProgress:
         done = await self._store.commit_transaction(
             subrequest, self._output.database, [], [], bytes_max=self._bytes_max, answer=answer
         )
-        self._request.merge_metadata(subrequest)
+        self.request.merge_metadata(subrequest)
         return OutputResult(done.replayed, done.time_ms)
 
     def _idempotency_for_step(self, number: int) -> Idempotency | None:
-        key = self._request.idempotency
+        key = self.request.idempotency
         return None if key is None else key._replace(key=_step_key(key.key, number))
 
 

@@ -52,6 +52,8 @@ class OutputStage:
     missing: WhenNotMatched = "insert"
     is_fed_back: bool = False
     """True if the pipeline reads its own target, so that after a partial write it would return a different result."""
+    sources: tuple[str, ...] = ()
+    """The collections and views in the target's database that the pipeline names."""
     finishes: str | None = None
     """The staging collection of an earlier `$out`, if this `$out` only copies it into the final target."""
     collation: Collation | None = None
@@ -91,12 +93,14 @@ def split_output_stage(pipeline: Any, database: str, collection: str = "") -> tu
     if name == "$out":
         output = OutputStage(name, pointer, *_parse_target(name, spec, pointer, database))
         staged = parse_staging_name(collection)
-        if not rest and staged is not None and (database, staged.target) == (output.database, output.collection):
+        is_saved = staged is not None and not staged.epoch and staged.target == output.collection
+        if not rest and is_saved and database == output.database:
             output = replace(output, finishes=collection)
     else:
         output = _parse_merge(spec, pointer, database)
-    is_read = output.database == database and output.collection in (collection, *joined_collections(rest))
-    return rest, replace(output, is_fed_back=is_read and not _can_resume_merge(output, rest))
+    sources = (collection, *joined_collections(rest)) if output.database == database else ()
+    is_fed_back = output.collection in sources and not _can_resume_merge(output, rest)
+    return rest, replace(output, sources=tuple(filter(None, sources)), is_fed_back=is_fed_back)
 
 
 def _can_resume_merge(output: OutputStage, pipeline: list[JsonValue]) -> bool:

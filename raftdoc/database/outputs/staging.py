@@ -1,10 +1,8 @@
-"""Saves the result of a multi-step `$out` in a staging collection first, if the pipeline reads its own target.
+"""The staging collections of `$out`: their names, their writes, and the results that cluster versions before 5 save.
 
-The steps destroy the pipeline's input, so a second run could not reproduce the result. The node cannot simply rename
-the staging collection, because the caller may own only some of the target's documents.
-
-A retry never finishes from the saved result automatically. It may arrive hours later, and would undo all writes since
-then.
+There, a multi-step `$out` that reads its own target saves its result first, because the steps destroy the pipeline's
+input. The node never finishes from a saved result automatically, which could undo hours of later writes, and never
+discards another request's, which may be the only complete one.
 """
 
 from __future__ import annotations
@@ -15,21 +13,22 @@ from typing import Final
 
 from raftdoc.access.grants import Verb
 from raftdoc.access.staging import UNRESTRICTED_SCOPE, StagingName, parse_staging_name
-from raftdoc.auth.permissions import grant_filter_of, may_read_own_writes, write_filter_digest
+from raftdoc.auth.permissions import grant_filter_of, write_filter_digest
 from raftdoc.database.outputs.progress import COMPLETED_SORT_KEY, STARTED_SORT_KEY, OutputProgress
 from raftdoc.database.outputs.results import OutputDocuments
 from raftdoc.database.outputs.spec import OutputStage
 from raftdoc.database.store import DocumentStore, suppress_missing_collection
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
-from raftdoc.document import JsonValue, format_id
-from raftdoc.errors import AccessDenied, InvalidName, RaftdocError, TooLarge, UnfinishedOutput
+from raftdoc.document import format_id
+from raftdoc.errors import InvalidName, RaftdocError, TooLarge, UnfinishedOutput
 from raftdoc.levels import Feature
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, COLLECTION_NAME_BYTES_MAX, LIST_BYTES_MAX, NS_PER_S
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.routing.outcomes import error_from_code, mark_errors_not_applied
 from raftdoc.routing.pacing import iter_cooperatively
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.documents.update_steps import BulkMode
 
 log = logging.getLogger("raftdoc.database")
@@ -48,23 +47,11 @@ class StagingCollection:
         self._bytes_max = bytes_max
         self._own: str | None = None
 
-    async def has_hidden_documents(self) -> bool:
-        """Return whether the caller's grants hide documents from the pipeline that its result would replace."""
-        request, database, target = self._progress.build_step_request(), self._output.database, self._output.collection
-        if not self._output.is_fed_back or may_read_own_writes(request, database, target):
-            return False
-        writable = grant_filter_of(request, Verb.WRITE, database, target) or {}
-        hidden: JsonValue = {"$and": [writable], "$nor": [grant_filter_of(request, Verb.READ, database, target)]}
-        return await self._progress.lease.renew_during(self._count_documents(target, hidden)) > 0
-
-    async def check_source(self, document_count: int, *, had_hidden: bool) -> None:
+    async def check_source(self, document_count: int) -> None:
         """Check that the pipeline has not read the partial result of an earlier `$out`. The caller must hold the lease.
-
-        `had_hidden` is the result of `has_hidden_documents` from before the pipeline ran.
 
         Raises:
             UnfinishedOutput: the pipeline may have read a partial result.
-            AccessDenied: the pipeline could not read some of the documents that its result would replace.
         """
         if self._output.finishes is not None:
             self._check_document_count(self._output.finishes, document_count)
@@ -73,7 +60,7 @@ class StagingCollection:
         request = self._progress.build_internal_request()
         for info in await self._store.list_collections(request, self._output.database):
             staged = parse_staging_name(info.name)
-            if staged is None or staged.target != target:
+            if staged is None or staged.epoch or staged.target != target:
                 continue
             # Only overlapping scopes count, so that one tenant does not block the others.
             overlaps = staged.scope == scope or UNRESTRICTED_SCOPE in (staged.scope, scope)
@@ -86,13 +73,17 @@ class StagingCollection:
                     f"an earlier $out may have left {target} with old and new documents. Its result is saved in "
                     f"{info.name}: $out from there into {target}, or drop it to keep {target} as it is"
                 )
-        # Safety: check both before and after, because another client may hide a document just before the pipeline
-        # reads, or reveal one just after.
-        if had_hidden or await self.has_hidden_documents():
-            raise AccessDenied(
-                f"this $out would delete documents of {target} that you may write but not read. Use $merge or an "
-                "update, or send it as a user who may read them"
+
+    def build_name(self, *, document_count: int = 0, epoch: int = 0) -> str:
+        """Return the name of this attempt's staging collection. Raises InvalidName if it would be too long."""
+        staged = StagingName(self._output.collection, document_count, self._write_grant_scope(), epoch)
+        name = staged.format_name(self._progress.lease.attempt)
+        if len(name.encode()) > COLLECTION_NAME_BYTES_MAX:
+            raise InvalidName(
+                f"a large $out writes its result to a staging collection first, and the name {name} is too long for "
+                "that. Write to a collection with a shorter name, and rename it"
             )
+        return name
 
     async def save(self, made: OutputDocuments | None) -> None:
         """Save the result, and record for other attempts that the target will now change.
@@ -107,14 +98,7 @@ class StagingCollection:
         if not made:
             await self._progress.record_checkpoint(STARTED_SORT_KEY)
             return
-        name = StagingName(self._output.collection, len(made), self._write_grant_scope()).format_name(
-            self._progress.lease.attempt
-        )
-        if len(name.encode()) > COLLECTION_NAME_BYTES_MAX:
-            raise InvalidName(
-                f"a large $out into its own source saves its result first, and the name {name} is too long for "
-                "that. Write to another collection, and then $out from there"
-            )
+        name = self.build_name(document_count=len(made))
         if made.byte_count > LIST_BYTES_MAX and self._store.level < Feature.RETAINED_RESULTS:
             # No pipeline could read it back.
             raise TooLarge("the result, with the ids that its documents get,", limit=LIST_BYTES_MAX)
@@ -131,7 +115,7 @@ class StagingCollection:
                 if self._progress.has_idempotency_key and batch[-1].sort_key == made.last_sort_key:
                     last = items.pop()
                 if items:
-                    await self._write_items(name, items)
+                    await self.write(self._progress.build_step_request(), name, items)
         self._progress.saved = name
         if last is not None:
             await self._write_last_document(name, last)
@@ -139,7 +123,7 @@ class StagingCollection:
     async def drop_all(self) -> None:
         """Drop the staging collections of all attempts. Call this once the target has the whole result."""
         for saved in dict.fromkeys([self._own, *self._progress.announced, self._output.finishes]):
-            await self._drop_collection(saved)
+            await self.drop(saved)
         self._progress.saved = None
 
     async def drop_after_error(self, error: RaftdocError) -> None:
@@ -149,7 +133,7 @@ class StagingCollection:
             if progress.written or error.outcome != "not_applied":
                 return
             progress.saved = None
-        await self._drop_collection(self._own)
+        await self.drop(self._own)
 
     def _check_document_count(self, name: str, document_count: int) -> None:
         staged = parse_staging_name(name)
@@ -172,10 +156,10 @@ class StagingCollection:
             )
         )
 
-    async def _count_documents(self, name: str, filter: JsonValue = None) -> int:
+    async def _count_documents(self, name: str) -> int:
         request = self._progress.build_internal_request()
         work = PreparedRead.from_request(
-            requests.parse_count(self._store.collations.with_binary_collation({"filter": filter})),
+            requests.parse_count(self._store.collations.with_binary_collation({})),
             answers.make_count_work,
         )
         with suppress_missing_collection():
@@ -190,24 +174,21 @@ class StagingCollection:
             return
         await self._progress.record_checkpoint(STARTED_SORT_KEY)
         if self._progress.sort_key != COMPLETED_SORT_KEY:
-            await self._write_items(name, [last])
+            await self.write(self._progress.build_step_request(), name, [last])
 
-    async def _write_items(self, name: str, items: Sequence[BulkItem]) -> None:
+    async def write(self, request: Request, name: str, items: Sequence[BulkItem]) -> None:
+        """Write documents to a staging collection, and raise if one of them is rejected."""
         await self._progress.renew_lease_if_due()
         bulk = await self._store.write_bulk(
-            self._progress.build_step_request(),
-            self._output.database,
-            name,
-            items,
-            mode=BulkMode.UNORDERED,
-            bytes_max=self._bytes_max,
+            request, self._output.database, name, items, mode=BulkMode.UNORDERED, bytes_max=self._bytes_max
         )
         for item, result in zip(items, bulk.results, strict=True):
             if result.code != "ok":
                 names = {"collection": self._output.collection, "document": format_id(item.id)}
                 raise error_from_code(result.code, names, result.reason)
 
-    async def _drop_collection(self, saved: str | None) -> None:
+    async def drop(self, saved: str | None) -> None:
+        """Drop a staging collection if it exists."""
         if saved is None:
             return
         # Use an internal request: `$out` does not require the right to drop collections, and a cancellation must not

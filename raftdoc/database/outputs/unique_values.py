@@ -35,8 +35,6 @@ class UniqueValueTracker:
         id key.
         """
         self.has_index = bool(self._indexes)
-        self.key_counts: dict[bytes, int] = {}
-        """The `count_keys` of each new document, by its id key."""
 
     def add(self, made: OutputDocument) -> None:
         """Record the unique values of a new document.
@@ -46,27 +44,18 @@ class UniqueValueTracker:
             NotIndexable: the document cannot be indexed.
         """
         document, work, owner = orjson.loads(made.text), IndexingBudget(len(made.text), self._level), id_key(made.id)
-        self.key_counts[owner] = 1
         for index, maker, owners in self._indexes:
             entries = maker.build_entries(document, work).entries
-            self.key_counts[owner] += len(entries)
             for key, exact in entries.items():
                 if index.rejects_duplicates and owners.setdefault(key, owner) != owner:
                     raise _duplicate_key_error(index, original_entry_values(maker, decode_values(key, exact), document))
 
-    def count_keys(self, document: dict[str, Any]) -> int:
-        """Return the number of keys that a document occupies: its own key, plus its entries in all indexes."""
-        return 1 + sum(len(_index_entries_or_empty(maker, document)) for _, maker, _ in self._indexes)
-
-    def find_new_owners(self, old: dict[str, Any]) -> set[bytes]:
-        """Return the id keys of the new documents that take over a unique value of an old document."""
-        return {
-            owners[key]
-            for index, maker, owners in self._indexes
-            if index.rejects_duplicates
-            for key in _index_entries_or_empty(maker, old)
-            if key in owners
-        }
+    def check_kept(self, text: bytes) -> None:
+        """Raise DuplicateKey if a new document has a unique value of this document, which the `$out` keeps."""
+        kept = orjson.loads(text)
+        for index, maker, owners in self._indexes:
+            if index.rejects_duplicates and not owners.keys().isdisjoint(_index_entries_or_empty(maker, kept)):
+                raise DuplicateKey(f"another document has this key of the unique index {index.name}", index=index.name)
 
 
 def _index_entries_or_empty(maker: KeyMaker, document: dict[str, Any]) -> dict[bytes, bytes]:

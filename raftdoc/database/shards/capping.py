@@ -107,7 +107,7 @@ class ShardedCappedConverter:
         options |= {each: source.options[each] for each in ("collation",) if each in source.options}
         await self._writes.write(own, database, commands.create_collection(name, options), collection=name)
         texts, read_count = await self._read_newest_documents(own, database, source.name, bytes_max)
-        items = [_build_insert_item(text) async for text in iter_cooperatively(texts)]
+        items = [build_insert_item(text) async for text in iter_cooperatively(texts)]
         if items:
             done = await self._bulks.write(own, OperationBulk(database, name, items, BulkMode.ORDERED))
             if not done.is_ok:
@@ -141,6 +141,6 @@ class ShardedCappedConverter:
             read = replace(read, query=resume_query_after(read.query, page.after))
 
 
-def _build_insert_item(text: bytes) -> BulkItem:
+def build_insert_item(text: bytes) -> BulkItem:
     id = id_from_stored_value(orjson.loads(id_json(text)))
     return BulkItem(id, insert_step(id, text), None, len(text))

@@ -77,7 +77,7 @@ from raftdoc.routing.requests import ConsistentSnapshot, Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.draft import Draft
-from raftdoc.statemachine.reader import DatabaseReader
+from raftdoc.statemachine.reader import CollectionReader, DatabaseReader
 from raftdoc.statemachine.shards.service import Distribution
 from raftdoc.telemetry.tracing import child_span
 
@@ -591,7 +591,7 @@ class ShardedQueries:
                     budget=_build_budget(shared, spill, is_on_loop=is_on_loop), gathered=gathered
                 )
                 self._queries.lend_caches(context.budget)
-                documents = reader.collection(collection, row_filter, taken_for=distribution)
+                documents = _open_collection(request, reader, collection, row_filter, distribution)
                 if documents.has_collation and needs_default_collation(*shared.value[:2]):
                     raise DefaultCollation.for_name(collection)
                 # Run one shard at a time. Concurrently they would be no faster, and other requests would wait for a
@@ -691,3 +691,12 @@ def _build_budget(shared: ShardRequest, spill: RequestSpillFiles, *, is_on_loop:
 def _add_chunks(pager: Pager, chunks: list[bytes]) -> None:
     for chunk in chunks:
         pager.add(chunk)
+
+
+def _open_collection(
+    request: Request, reader: DatabaseReader, name: str, row_filter: Filter | None, distribution: Distribution
+) -> CollectionReader:
+    # A consistent snapshot never changes, so waiting would not help. It checks that its shards agree instead.
+    if request.snapshot is None:
+        reader.check_readable(name)
+    return reader.collection(name, row_filter, taken_for=distribution)

@@ -104,7 +104,7 @@ class TransactionCommitter:
         )
         checks, writes = await beside(self._validate_and_restrict, request, database, checks, writes, limits)
         refusal = partial(_build_rejection_error, request, database, checks, writes)
-        caller = request.caller
+        caller = request.caller if request.lease is None else None
         if caller is not None and any(caller.rights.may_hide(database, check.collection) for check in checks):
             writes = await beside(_protect_hidden_documents, request, database, checks, writes)
             checks = await self._adapt_checks_to_row_filter(request, database, checks)
@@ -159,7 +159,9 @@ class TransactionCommitter:
     ) -> tuple[Sequence[TransactionCheck], Sequence[TransactionWrite]]:
         """Validate checks and writes, and return them restricted to the caller's rights. May run in a thread."""
         if request.caller is not None:
-            checks = [restrict_check_to_rights(request, database, check) for check in checks]
+            # The check of an `$out` is the node's own, and has to cover the documents that the caller cannot see.
+            if request.lease is None:
+                checks = [restrict_check_to_rights(request, database, check) for check in checks]
             writes = [_restrict_write_to_rights(request, database, write) for write in writes]
         limits.check_bytes(sum([write.item.byte_count for write in writes]))
         self._reject_impossible_checks(request, database, checks)

@@ -78,7 +78,7 @@ class DocumentHoldClient:
                 )
         return None if ticket is None else HoldHandle(database, group, ticket)
 
-    async def admit(self, request: Request, reserved: HoldHandle, id_key: bytes, revision: int) -> None:
+    async def admit(self, request: Request, reserved: HoldHandle, id_key: bytes | str, revision: int) -> None:
         await self._send(ADMIT_HOLDER_COMMAND, reserved, request.deadline_ns, id_key, revision)
 
     def release(self, reserved: HoldHandle) -> None:
@@ -149,6 +149,10 @@ class DocumentReservation:
 
         if self._reserved:
             await fan_out(map(admit, self._reserved))
+
+    async def admit_lease(self, epoch: int) -> None:
+        """Let the commands that are fenced by this lease on the collection pass the holds."""
+        await fan_out(self._rpcs.admit(self._request, each, self._collection, epoch) for each in self._reserved)
 
     def release(self) -> None:
         """Let the other writes continue."""

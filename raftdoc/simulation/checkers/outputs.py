@@ -5,7 +5,8 @@ The key of an operation is its collection. There are two kinds:
     out       one request with all its attempts. Its value is a `OutGeneration`
     survey    a read of all documents in a consistent snapshot. Its result has a `GenerationSummary` for each generation
 
-A request with an unknown outcome may take effect at any later time, and may stop between its steps.
+A request with an unknown outcome may take effect at any later time. Each takes effect completely or not at all, which
+needs cluster version 5 if it is large.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from raftdoc.simulation.history import Operation
 OUT: Final = "out"
 SUMMARY_READ: Final = "survey"
 ATOMIC_WRITES_MAX: Final = 4096
-"""The documented maximum number of writes and deletions that `$out` performs in one atomic step."""
+"""The documented maximum number of writes and deletions that `$out` performs as one transaction."""
 SUMMARY_STAGE: Final[dict[str, Any]] = {
     "$group": {"_id": "$generation", "first": {"$min": "$_id"}, "last": {"$max": "$_id"}, "size": {"$sum": 1}}
 }
@@ -58,15 +59,11 @@ def check_outputs(history: Sequence[Operation]) -> CheckReport:
     for own in by_key.values():
         outs = {OutGeneration(*one.value).generation: one for one in own if one.f == OUT and one.type != "fail"}
         surveys = [one for one in own if one.f == SUMMARY_READ and one.type == "ok"]
-        has_steps = any(OutGeneration(*one.value).last >= ATOMIC_WRITES_MAX for one in outs.values())
         for survey in surveys:
             begun = {generation: one for generation, one in outs.items() if not precedes(survey, one)}
-            if why := _find_unexplained_documents(survey, begun) or _find_incomplete_result(
-                survey, begun, has_steps=has_steps
-            ):
+            if why := _find_unexplained_documents(survey, begun) or _find_incomplete_result(survey, begun):
                 illegal.append(f"{why}: {survey}")
-        if not has_steps:
-            illegal += _find_reappeared_generations(surveys)
+        illegal += _find_reappeared_generations(surveys)
         illegal += find_mark_errors(own)
     return build_report("outputs", illegal)
 
@@ -86,21 +83,15 @@ def _find_unexplained_documents(survey: Operation, outs: Mapping[int, Operation]
     return None
 
 
-def _find_incomplete_result(survey: Operation, outs: Mapping[int, Operation], *, has_steps: bool) -> str | None:
-    """Return an error if a survey had to find the whole result of one request but did not, else None."""
-    acknowledged = {generation: one for generation, one in outs.items() if one.type == "ok"}
-    if has_steps and not all(precedes(one, survey) for one in acknowledged.values()):
-        return None
-    sizes = {share.generation: share.size for share in map(GenerationSummary._make, survey.result)}
-    if len(sizes.keys() & acknowledged.keys() if has_steps else sizes) > 1:
-        return "results are mixed"
-    # A request writes before it deletes, so one that stopped between its steps leaves some of its own documents.
-    if has_steps and sizes.keys() - acknowledged.keys():
-        return None
-    if not sizes:
+def _find_incomplete_result(survey: Operation, outs: Mapping[int, Operation]) -> str | None:
+    """Return an error if a survey did not find the whole result of one request, else None."""
+    if not survey.result:
         return "all documents are lost" if any(precedes(one, survey) for one in outs.values()) else None
-    results = [OutGeneration(*outs[generation].value) for generation in sizes]
-    return None if any(sizes[one.generation] == one.last - one.first + 1 for one in results) else "no result is whole"
+    share, *others = map(GenerationSummary._make, survey.result)
+    if others:
+        return "results are mixed"
+    _, first, last = outs[share.generation].value
+    return None if share.size == last - first + 1 else "no result is whole"
 
 
 def _find_reappeared_generations(surveys: Sequence[Operation]) -> Iterator[str]:

@@ -106,9 +106,12 @@ def _effects_to_resolve(world: World) -> dict[str, list[RaftPosition]]:
     effects = {}
     for key, positions in world.watch.effects.items():
         if key in made or key.partition(DERIVED_KEY_SEPARATOR)[0] in sent:
-            # The shards of a database apply their shares of a bulk write under the same key. `check_swaps` counts what
-            # they wrote.
-            is_once = len(positions) == 1 or bool(world.plan.swapped_shard_counts or world.plan.split_counts)
+            # The shards of a database apply their shares of a bulk write under the same key. `check_swaps` and
+            # `check_outputs` count what they wrote.
+            is_staged = key in made and world.plan.has_outs_in_shards and not world.plan.has_merges
+            is_once = (
+                len(positions) == 1 or is_staged or bool(world.plan.swapped_shard_counts or world.plan.split_counts)
+            )
             require(is_once, "I13: a step of a pipeline took effect twice", key, positions)
         else:
             effects[key] = positions

@@ -148,6 +148,8 @@ def _group_operations(process: SimulatedProcess, replica: Replica) -> Iterator[B
                 yield BackgroundOperation(INDEX_BUILD, f"{collection.name}.{index.name} #{index.id} in group {group}")
     for name in load_dropped_ranges(process.machine.disk.engine, GroupKeys(group, replica.incarnation)):
         yield BackgroundOperation(DROP, f"{name} in group {group}")
+    for name in machine.alignment.staging_collections():
+        yield BackgroundOperation(DROP, f"staging collection {name} in group {group}")
     for id in (*machine.transactions.list_prepared(), *(id for id, _ in machine.transactions.list_committed())):
         yield BackgroundOperation(TRANSACTION, f"{id.hex()} in group {group}")
 

@@ -17,7 +17,14 @@ from raftdoc.limits import MIB
 from raftdoc.query.reads.answers import make_aggregate_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_aggregate
-from raftdoc.simulation.checkers.outputs import OUT, SUMMARY_READ, SUMMARY_STAGE, OutGeneration, to_generation_summaries
+from raftdoc.simulation.checkers.outputs import (
+    ATOMIC_WRITES_MAX,
+    OUT,
+    SUMMARY_READ,
+    SUMMARY_STAGE,
+    OutGeneration,
+    to_generation_summaries,
+)
 from raftdoc.simulation.nodes.clients import (
     DATABASE,
     PROCESS_NUMBER_STRIDE,
@@ -49,6 +56,7 @@ class OutStageClient(ShardedClientBase):
         self.database = SHARDED_DATABASE if world.plan.has_outs_in_shards else DATABASE
         self._has_database = self.database == DATABASE
         self._plan = replace(world.plan, attempts_max=1, deadline_ms=DEADLINE_MS, timeout_ns=DEADLINE_MS * MS)
+        self._write_count = 0
         self._attempts: list[asyncio.Task[ClientResult]] = []
 
     async def run(self) -> None:
@@ -70,6 +78,9 @@ class OutStageClient(ShardedClientBase):
 
     async def _write_once(self) -> None:
         result = OutGeneration(self._new_unique_number(), *sorted(self._random.sample(range(ID_COUNT), 2)))
+        self._write_count += 1
+        if self._write_count == self._plan.large_out_position:
+            result = result._replace(last=result.first + ATOMIC_WRITES_MAX)
         documents = [{"_id": id, "generation": result.generation} for id in range(result.first, result.last + 1)]
         await self._send_with_retries(
             OUT, list(result), partial(self._run_output_stage, {"$out": REPORT_COLLECTION}, documents)

@@ -117,6 +117,8 @@ class NodeRunPlan:
     out_client_count: int = 0
     """The number of additional clients that replace the documents of one collection with `$out`."""
     has_outs_in_shards: bool = False
+    large_out_position: int = 0
+    """Which `$out` of each such client is too large for a transaction, counted from 1. Only one is, to save time."""
     has_merges: bool = False
     """Whether the `$out` clients add to the documents with `$merge` instead."""
     swapped_shard_counts: tuple[int, ...] = ()
@@ -290,6 +292,7 @@ def random_out_plan(random: Random) -> NodeRunPlan:
         client_count=1,
         out_client_count=3,
         has_outs_in_shards=random.random() < 0.5,
+        large_out_position=3,
         think_ns=300 * MS,
         fault_interval_ns=random.choice((1_000, 3_000)) * MS,
         faults=("long_pause", *random.sample(FAULTS, 4)),

@@ -4,6 +4,7 @@
     reads          opens the log and reports its settings: `DatabaseMachine.changes`
     retention      the log's settings, and the trimming of old changes
     handlers       SET_CHANGES
+    replacements   logs the switch of a large `$out` for the feeds of its target
     since          checks whether later changes have invalidated a query's result
     rewind         undoes changes, for snapshot reads
     times          maps an operation time to a position in the log

@@ -66,6 +66,10 @@ OPERATIONS: Final = (
     "rename_collection",
 )
 """The operation names, indexed by the number stored in a record. The meaning of a number never changes."""
+FOR_COLLECTION_FEEDS: Final = 32
+FOR_DATABASE_FEEDS: Final = 64
+"""Flags in the number of an operation: see `LoggedChange.feeds`."""
+_FEED_FLAGS: Final = FOR_COLLECTION_FEEDS | FOR_DATABASE_FEEDS
 TRANSACTION_ID_BYTES: Final = 16
 TIME_BYTES: Final = 8
 RECORDS_PER_YIELD: Final = 128
@@ -101,6 +105,8 @@ class LoggedChange(NamedTuple):
     """The document's insertion sequence number, if its collection keeps that order."""
     session: bytes = b""
     """If a driver's transaction made the change, the UUID of its session and its number (8 bytes, signed)."""
+    feeds: int = 0
+    """The only kind of feed that reports the change, or 0 for both kinds. See `changes.replacements`."""
 
     @property
     def byte_count(self) -> int:
@@ -141,7 +147,7 @@ class ChangeWriter:
     ) -> None:
         """Append a change. `old` is the previous stored value. For `order`, see `LoggedChange`."""
         staged.charge_effort(CHANGE_LOG_EFFORT)
-        if operation == DELETE and old is not None and not self._keeps_old:
+        if document is None and old is not None and not self._keeps_old:
             # The key does not distinguish 1 from 1.0, or different spellings of a date. Readers look up their copy of
             # the document by the id's JSON, so log that.
             id = leading_id_json(memoryview(old)[DOCUMENT_HEADER.size :])
@@ -326,6 +332,7 @@ def decode_change(position: int, value: bytes) -> tuple[LoggedChange, int]:
     try:
         operation, collection_id, name, id_key, revision, time_ms, command, document, *old = msgpack.unpackb(value)
         number, transaction, *optional = command if isinstance(command, list) else (command, b"")
+        feeds, operation = operation & _FEED_FLAGS, operation & ~_FEED_FLAGS
         change = LoggedChange(
             position,
             OPERATIONS[operation],
@@ -343,7 +350,7 @@ def decode_change(position: int, value: bytes) -> tuple[LoggedChange, int]:
         )
     except (ValueError, TypeError, IndexError) as error:
         raise StateCorrupt(f"the change at position {position} cannot be read: {error}") from error
-    return change, number
+    return change._replace(feeds=feeds) if feeds else change, number
 
 
 def _with_transaction_size(together: list[LoggedChange], after: int) -> Iterator[LoggedChange]:

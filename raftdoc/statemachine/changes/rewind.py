@@ -95,6 +95,7 @@ def _find_old_documents(
         keys = wanted.get(change.collection, ())
         if (
             change.id_key
+            and not change.feeds
             and (keys is None or change.id_key in keys)
             and (change.collection, change.id_key) not in found
         ):

@@ -76,8 +76,32 @@ def rename_collection(
     return encode(Op.RENAME_COLLECTION, idempotency, name, to, drop_target)
 
 
+def watch_collection(name: str) -> bytes:
+    """Watch a collection for changes. Outcome: ok, data = (log index, its watch or 0 if it does not exist)."""
+    return encode(Op.WATCH_COLLECTION, None, name)
+
+
+def create_staging(name: str, model: str, *, idempotency: Idempotency | None = None) -> bytes:
+    """Create a collection with the options and indexes of `model`. Outcome: as for `create_collection`."""
+    return encode(Op.CREATE_STAGING, idempotency, name, model)
+
+
+def switch_collection(
+    name: str, to: str, id: int, epoch: int, watch: int | None, answer: bytes, *, idempotency: Idempotency | None = None
+) -> bytes:
+    """Replace the collection `to` with the staging collection that has this name and id, under the lease `epoch`.
+
+    Outcome: as for an empty transaction with this `answer`. It is transaction_conflict if the two differ in options or
+    indexes, and moved if `to` has lost its `watch` or the shards have yet to close both collections.
+    """
+    return encode(Op.SWITCH_COLLECTION, idempotency, name, to, id, epoch, watch, answer)
+
+
 def sweep(keys_max: int) -> bytes:
-    """Delete up to `keys_max` keys of dropped collections and indexes. Outcome: ok, data = whether any remain."""
+    """Delete up to `keys_max` keys of dropped collections and indexes, or log that many replaced documents.
+
+    Outcome: ok, data = whether any work remains; created if it has logged documents.
+    """
     return encode(Op.SWEEP, None, keys_max)
 
 

@@ -311,6 +311,11 @@ class Op(IntEnum):
     TAKE_LEASE = OpSpec(53, "collection owner attempt lease_ms stale_version", Feature.OUTPUT_LEASES)
     RENEW_LEASE = OpSpec(54, "collection owner attempt lease_ms epoch", Feature.OUTPUT_LEASES)
     RAISE_EPOCH = OpSpec(55, "collection epoch", Feature.OUTPUT_LEASES)
+    WATCH_COLLECTION = OpSpec(116, "collection", Feature.ATOMIC_OUTPUTS)
+    CREATE_STAGING = OpSpec(117, "collection model", Feature.ATOMIC_OUTPUTS, OpTrait.DEFINES)
+    SWITCH_COLLECTION = OpSpec(
+        118, "collection new_name collection_id epoch watch answer", Feature.ATOMIC_OUTPUTS, OpTrait.DEFINES
+    )
     REMEMBER = OpSpec(56, "value", Feature.AGREED_IDS)
     """Changes no data. Every retry gets the first attempt's value from the idempotency record."""
     REBUILD_INDEX = OpSpec(57, "collection index_name tables", Feature.COLLATIONS, OpTrait.DEFINES)

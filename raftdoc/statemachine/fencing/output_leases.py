@@ -18,7 +18,8 @@ from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import RetryableConflict
-from raftdoc.storage.keyspace import prefix_stop
+from raftdoc.storage.engine import Engine
+from raftdoc.storage.keyspace import GroupKeys, prefix_stop
 
 LEASE_SLOT_COUNT: Final = 1024
 """The number of META records for leases. Collections share them by a hash of their names, so they need no cleanup."""
@@ -98,8 +99,19 @@ def inherit_epochs(target: DatabaseSlice, epochs: Iterable[tuple[str, int]]) -> 
         target.staged.put_meta(target.staged.keys.meta_key(name), msgpack.packb(_Lease(epoch=epoch)))
 
 
+def lease_end_ms(engine: Engine, keys: GroupKeys, collection: str, epoch: int) -> int:
+    """Return the log time at which the lease with this epoch ends, or 0 if it has been superseded."""
+    stored = engine.get(_lease_key(keys, collection))
+    lease = _Lease() if stored is None else _Lease(*msgpack.unpackb(stored))
+    return lease.until_ms if lease.epoch == epoch else 0
+
+
+def _lease_key(keys: GroupKeys, collection: str) -> bytes:
+    return keys.meta_key(f"{_PREFIX}{xxh3_64_intdigest(collection.encode()) % LEASE_SLOT_COUNT}")
+
+
 def _load_lease(target: DatabaseSlice, collection: str) -> tuple[bytes, _Lease]:
-    key = target.staged.keys.meta_key(f"{_PREFIX}{xxh3_64_intdigest(collection.encode()) % LEASE_SLOT_COUNT}")
+    key = _lease_key(target.staged.keys, collection)
     stored = target.staged.get(key)
     return key, _Lease() if stored is None else _Lease(*msgpack.unpackb(stored))
 

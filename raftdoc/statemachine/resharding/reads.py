@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftdoc.ids import Index
+from raftdoc.statemachine.database_slice import REPLACED_MARK
 from raftdoc.statemachine.database_state import DatabaseState, should_evict_records
 from raftdoc.statemachine.idempotency.archive import ArchivePage, IdempotencyArchive, RetiredShardInfo, read_page
 from raftdoc.statemachine.resharding.export import SplitExport
@@ -34,7 +35,8 @@ class SplitReads:
             (),
             state.next_collection_id,
             state.has_locks,
-            service is None or not (service.unsettled or service.closed),
+            (service is None or not (service.unsettled or service.closed))
+            and not any(REPLACED_MARK in name for name in state.dropped),
             state.progress.request_count,
             scope,
         )

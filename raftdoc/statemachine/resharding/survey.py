@@ -46,7 +46,7 @@ class GroupSurvey(NamedTuple):
     next_collection_id: int
     has_locks: bool
     is_settled: bool
-    """Whether no collection change is still being propagated to the shards."""
+    """Whether no collection change is still being propagated to the shards, or logged for feeds."""
     request_count: int
     scope: tuple[str, ...] | None = None
     """The names of the collections that this survey covers, including dropped ones, or None if it covers all."""

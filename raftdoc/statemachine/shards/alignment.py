@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from raftdoc.access.staging import TEMPORARY_MARK, parse_staging_name
 from raftdoc.document.json_writer import encode_json
 from raftdoc.statemachine.commands import CollectionDescription
+from raftdoc.statemachine.database_slice import STAGING_PREFIX
 from raftdoc.statemachine.database_state import DatabaseState
+from raftdoc.statemachine.fencing.output_leases import lease_end_ms
 from raftdoc.statemachine.outcome import CollectionInfo
 from raftdoc.statemachine.shards.handlers import describe_change_log, describe_collection
 from raftdoc.statemachine.shards.service import ALIGN_BYTES_MAX, ALIGN_COLLECTIONS_MAX, ALL_COLLECTIONS, LOG_SETTINGS
@@ -53,3 +56,13 @@ class AlignmentReads:
         if state.service is None or state.service.span is not None or state.is_closed:
             return []
         return [collection.info() for name, collection in state.collections.items() if name.startswith(prefix)]
+
+    def staging_collections(self) -> dict[str, int]:
+        """Return the staging collections that `$out` requests fill, each with the log time at which its lease ends."""
+        state = self._state
+        names = [name for name in state.collections if TEMPORARY_MARK in name and not state.is_closed]
+        return {
+            name: lease_end_ms(state.engine, state.keys, staged.target, staged.epoch)
+            for name in names
+            if (staged := parse_staging_name(name)) and state.engine.get(state.keys.meta_key(STAGING_PREFIX + name))
+        }

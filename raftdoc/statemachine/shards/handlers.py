@@ -14,6 +14,7 @@ from raftdoc.levels import Feature
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine.changes.handlers import configure_log, set_changes
+from raftdoc.statemachine.changes.replacements import rename_over
 from raftdoc.statemachine.changes.retention import ChangeLog
 from raftdoc.statemachine.claims.guard import run_with_claim_ledger
 from raftdoc.statemachine.collection import Collection
@@ -329,6 +330,10 @@ def settle_collections(target: DatabaseSlice, command: Command) -> Outcome:
     service = target.service
     assert service is not None, command
     left = {name: index for name, index in service.unsettled.items() if index > command.as_of or name not in names}
+    for name in sorted(service.closed & (service.unsettled.keys() - left.keys())):
+        # Safety: a switch may now proceed, so its proposer must check the watches of the closed shards again.
+        if (collection := target.collection(name)) is not None and not distribution_of(collection.options).is_whole:
+            collection.end_watch()
     if len(left) < len(service.unsettled):
         requested = frozenset([each for each in service.requested if each[0] in left])
         # Every shard now has these collections. Mark them unsettled once more, so that the shards open them.
@@ -422,15 +427,17 @@ def align_collections(target: DatabaseSlice, command: Command) -> Outcome:
         # Safety: apply the settings only once. A repeated STOP would delete a log that a reader has enabled since.
         if (command.epoch, decided) > (service.epoch, service.aligned):
             configure_log(target, *orjson.loads(fields))
-    closed = set(service.closed)
-    if not _lacks_claims(target):
-        _follow_renames(target, collections)
+    closed, arriving = set(service.closed), set(service.arriving)
+    renamed = [] if _lacks_claims(target) else _follow_renames(target, collections)
+    if target.staged.progress.feature_level >= Feature.ATOMIC_OUTPUTS:
+        arriving.update(renamed)
     for name, described in collections:
         align_collection(target, name, described)
         closed.discard(name)
         if described is not None and described[4]:
             closed.add(name)
-    target.set_shard_role(ShardRole(service.span, command.as_of, unsettled, command.epoch, frozenset(closed)))
+    role = ShardRole(service.span, command.as_of, unsettled, command.epoch, frozenset(closed))
+    target.set_shard_role(role._replace(arriving=role.closed & arriving))
     if target.writer is not None:
         target.writer.add_alignment(target.staged, command.as_of)
     return Outcome(OK, time_ms=time_ms)
@@ -457,18 +464,20 @@ def _check_dropped_data_swept(
         raise RetryableConflict(Outcome(LOCKED, time_ms=target.staged.time_ms))
 
 
-def _follow_renames(target: DatabaseSlice, collections: Iterable[tuple[str, CollectionDescription | None]]) -> None:
-    """Rename collections to the names that their ids have in the primary shard.
+def _follow_renames(
+    target: DatabaseSlice, collections: Iterable[tuple[str, CollectionDescription | None]]
+) -> list[str]:
+    """Rename collections to the names that their ids have in the primary shard, and return the new names.
 
     A collection's old name never arrives in an earlier ALIGN than its new name.
     """
-    names = {collection.id: name for name, collection in target.collections().items()}
+    names, renamed = {collection.id: name for name, collection in target.collections().items()}, []
     for name, described in collections:
         old = name if described is None else names.get(described[0], name)
         if old != name and (collection := target.collection(old)) is not None:
-            if (other := target.collection(name)) is not None:
-                target.drop_collection(other)
-            target.rename_collection(collection, name)
+            rename_over(target, collection, name)
+            renamed.append(name)
+    return renamed
 
 
 def align_collection(target: DatabaseSlice, name: str, described: CollectionDescription | None) -> None:

@@ -20,7 +20,8 @@ in other groups do not exist.
 
 A rename combines both procedures: the collection and the one that it replaces are closed first, and the new name is
 then `arriving`. Shards identify the collection by its id. So a write never reaches a shard that still uses the old
-name, and a read that sees two different collections under the new name is retried.
+name, and a read that sees two different collections under the new name is retried. So is a read of a collection that is
+still arriving, because a later read of another shard could see the previous one.
 
 If a group has lost the end of its log (BEGIN_EPOCH), the primary shard and the shards may have different collections.
 The primary shard then starts a new epoch, whose log indexes count as later than all earlier ones, and fully realigns
@@ -38,6 +39,7 @@ import msgpack
 import orjson
 
 from raftdoc.document.shard_hash import HashRange, hash_of
+from raftdoc.errors import Moved
 from raftdoc.ids import Index
 from raftdoc.limits import KIB
 from raftdoc.storage.engine import Engine
@@ -106,7 +108,7 @@ class ShardRole(NamedTuple):
     """The collections that are about to be dropped; in a shard, also those that are arriving."""
     arriving: frozenset[str] = frozenset()
     """In the primary shard, the new `near` and `whole` collections and the renamed collections that a shard may still
-    lack. All of them are also in `unsettled`.
+    lack. All of them are also in `unsettled`. In a shard, from cluster version 5 on, those that it has renamed.
     """
     requested: frozenset[tuple[str, str]] = frozenset()
     """In the primary shard, (collection, index) for each CREATE_INDEX that is not settled. The primary shard does not
@@ -116,6 +118,12 @@ class ShardRole(NamedTuple):
     def is_closed(self, name: str) -> bool:
         """Return whether writes and checks of a collection's documents are currently rejected."""
         return name in self.closed or name in self.arriving
+
+    def check_readable(self, name: str, options: bytes) -> None:
+        """Raise Moved if this shard has renamed a collection to `name`, and others may still have the previous one."""
+        if self.span is not None and name in self.arriving:
+            distribution = distribution_of(options)
+            raise Moved(distribution.near, is_whole=distribution.is_whole)
 
     def can_drop(self, name: str) -> bool:
         """Return whether every shard has closed a collection, as far as the primary shard knows."""

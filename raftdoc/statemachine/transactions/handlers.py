@@ -17,7 +17,7 @@ from raftdoc.levels import Feature
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.statemachine.changes.since import build_read_to_validate, find_outdated_queries
-from raftdoc.statemachine.collection import decode_stored_document
+from raftdoc.statemachine.collection import decode_stored_document, has_watch
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.documents.searches import is_search_valid
@@ -95,9 +95,10 @@ def validate_checks(target: DatabaseSlice, command: Command) -> Outcome | None:
                     # but a capped collection is read in insertion order.
                     condition = None
                 read = dict(argument).get(staged.keys.group)
-                if not isinstance(read, tuple):
-                    queries.append(build_read_to_validate(position, name, condition, read))
-                elif not is_search_valid(target, name, condition, read):
+                if (is_valid := _is_read_valid(target, name, condition, read)) is None:
+                    index = read[0] if isinstance(read, tuple) else read
+                    queries.append(build_read_to_validate(position, name, condition, index))
+                elif not is_valid:
                     failed.add(position)
             elif not _is_check_satisfied(target, name, check):
                 failed.add(position)
@@ -111,6 +112,16 @@ def validate_checks(target: DatabaseSlice, command: Command) -> Outcome | None:
     if queries:
         failed |= find_outdated_queries(target, queries)
     return Outcome(CONFLICT, data={"failed": tuple(sorted(failed))}, time_ms=staged.time_ms) if failed else None
+
+
+def _is_read_valid(target: DatabaseSlice, name: str, condition: bytes | None, read: Any) -> bool | None:
+    """Return whether a SINCE check holds, or None if only the change log can tell. See `checks` for `read`."""
+    match read:
+        case (_, watch):
+            return has_watch(target.peek_collection(name), watch) or (False if condition is None else None)
+        case tuple():
+            return is_search_valid(target, name, condition, read)
+    return None
 
 
 def _is_check_satisfied(target: DatabaseSlice, name: str, check: Sequence[Any]) -> bool:

@@ -21,6 +21,7 @@ from raftdoc.database.outputs.replacing import OutStageExecutor
 from raftdoc.database.outputs.results import OutputDocuments
 from raftdoc.database.outputs.spec import split_output_stage
 from raftdoc.database.outputs.staging import StagingCollection
+from raftdoc.database.outputs.target import OutTarget
 from raftdoc.database.store import find_first_page, find_first_page_raw, get_document_or_none
 from raftdoc.database.transactions import intent_resolver
 from raftdoc.database.transactions.coordinator import TwoPhaseCoordinator
@@ -31,6 +32,7 @@ from raftdoc.database.updates.search import UpdateTargetSearch
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.errors import DeadlineExceeded, NoLeader, NotFound, PreconditionFailed, RaftdocError
 from raftdoc.limits import MIB
+from tests.database.virtual_time import let_pass
 from tests.database.world import InProcessCluster
 
 OLD, NEW = [1, 2, 3, 4], [101, 102, 103, 104, 105]
@@ -202,7 +204,7 @@ async def test_out_does_not_drop_the_saved_result_of_a_swapped_in_database(world
     saved = "c.out-1-000000009c61be27"
     for name in ("shop", "twin"):
         await world.database("n1").create_document(world.request(), name, saved, 1, b'{"_id":1,"n":7}')
-    after(OutStageExecutor, "run", 1, partial(swap_databases, world))
+    after(OutStageExecutor, "_replace", 1, partial(swap_databases, world))
     await write_output(world, {"$out": "c"}, source=saved)
     assert (await read_n_values(world, "twin"), await read_n_values(world)) == ([7], NEW)
     assert await read_n_values(world, collection=saved) == [7]
@@ -309,7 +311,7 @@ async def test_out_is_not_validated_against_the_schema_of_a_swapped_in_database(
     monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_STEPS_MAX", 1)
     schema = {"properties": {"n": {"minimum": NEW[0]}}}
     await world.database("n1").create_collection(world.request(), "twin", "twin", {"schema": schema})
-    after(OutStageExecutor, "_list_existing_ids", 1, partial(swap_databases, world))
+    after(OutTarget, "get_info", 1, partial(swap_databases, world))
     with pytest.raises(NotFound):
         await write_output(world, {"$out": "twin"})
 
@@ -399,6 +401,7 @@ def swap_after_a_repeated_commit(
     async def commit_twice(*arguments: Any, **options: Any) -> Any:
         patch.setattr(database, "commit_transaction", commit)
         await commit(*arguments, **options)
+        await let_pass(0.05)
         replayed = await commit(*arguments, **options)
         await swap_databases(world)
         if failure is not None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import count
@@ -42,7 +42,14 @@ from raftdoc.statemachine.idempotency.records import IdempotencyLimits
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.transactions import transaction_limits
 from tests.database.world import DayOffsetClock, InProcessCluster
-from tests.database.writing_outputs import CommitHookDatabase, WriteHookDatabase, pipeline_returning, write
+from tests.database.writing_outputs import (
+    CommitHookDatabase,
+    WriteHookDatabase,
+    pipeline_returning,
+    shrink_out_steps,
+    stepwise,
+    write,
+)
 
 ADD = [{"$set": {"n": {"$add": ["$n", "$$new.n"]}}}]
 MADE = [{"_id": "a", "n": 1}, {"_id": "b", "n": 5}, {"_id": "a", "n": 10}, {"_id": "a", "n": 100}]
@@ -58,9 +65,16 @@ def options(request: pytest.FixtureRequest) -> dict[str, object]:
     return dict(request.param)
 
 
+@pytest.fixture
+def create_cluster() -> Callable[[int], InProcessCluster]:
+    return InProcessCluster
+
+
 @pytest_asyncio.fixture
-async def world(options: dict[str, object]) -> AsyncIterator[InProcessCluster]:
-    async with InProcessCluster(1) as world:
+async def world(
+    options: dict[str, object], create_cluster: Callable[[int], InProcessCluster]
+) -> AsyncIterator[InProcessCluster]:
+    async with create_cluster(1) as world:
         await world.database("n1").create_database(world.request(), "shop", options)
         await put(world, {"_id": "a", "n": 0, "note": "kept"})
         yield world
@@ -170,13 +184,13 @@ def test_output_into_its_source_is_fed_back_unless_a_merge_keeps_every_id(
         *[("$merge", at, False) for at in range(4)],
     ],
 )
+@stepwise
 async def test_retried_pipeline_that_writes_to_its_source_changes_no_document_twice(
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch, stage: str, at: int, is_refused: bool
 ) -> None:
     """Regression test: the retry read what the first attempt had written, and incremented it again."""
     monkeypatch.setattr("raftdoc.database.outputs.outputs.MERGE_STEP_DOCUMENTS_MAX", 2)
-    for name in ("ATOMIC_STEPS_MAX", "WRITES_PER_BULK", "STEP_WRITES_MAX"):
-        monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 2)
+    shrink_out_steps(monkeypatch, 2)
     for id in "bcde":
         await put(world, {"_id": id, "n": 0})
     _, output = split_output_stage([{"$set": {"n": {"$add": ["$n", 1]}}}, {stage: "report"}], "shop", "report")
@@ -219,12 +233,12 @@ async def test_step_resent_by_the_same_node_is_not_mistaken_for_another_attempt(
 
 
 @pytest.mark.parametrize("at", [1, 2])
+@stepwise
 async def test_out_fails_if_its_database_is_dropped_and_recreated_between_steps(
     world: InProcessCluster, options: dict[str, object], monkeypatch: pytest.MonkeyPatch, at: int
 ) -> None:
     """Regression test: the `$out` reported success, but its first documents were lost with the old database."""
-    for name in ("ATOMIC_STEPS_MAX", "STEP_WRITES_MAX"):
-        monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 2)
+    shrink_out_steps(monkeypatch, 2)
     database, made = world.database("n1"), [{"_id": id} for id in "wxyz"]
 
     async def recreate_database() -> None:
@@ -286,6 +300,7 @@ async def test_cancelled_merge_stops_before_its_next_step(world: InProcessCluste
 
 
 @pytest.mark.parametrize(("name", "advice"), [("$merge", "it continues from there"), ("$out", "it begins again")])
+@stepwise
 async def test_error_between_steps_says_whether_a_retry_resumes_or_restarts(
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch, name: str, advice: str
 ) -> None:
@@ -293,8 +308,7 @@ async def test_error_between_steps_says_whether_a_retry_resumes_or_restarts(
         raise DeadlineExceeded("the deadline has passed", outcome="not_applied")
 
     monkeypatch.setattr("raftdoc.database.outputs.outputs.MERGE_STEP_DOCUMENTS_MAX", 1)
-    for limit in ("ATOMIC_STEPS_MAX", "STEP_WRITES_MAX"):
-        monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{limit}", 1)
+    shrink_out_steps(monkeypatch, 1)
     with pytest.raises(DeadlineExceeded) as late:
         await write(
             world,
@@ -480,11 +494,11 @@ async def test_key_that_expires_during_its_lookup_is_not_treated_as_a_new_write(
 
 
 @pytest.mark.parametrize("at", range(3))
+@stepwise
 async def test_stalled_multi_step_out_writes_nothing_after_its_retry_has_finished(
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch, at: int
 ) -> None:
-    for name in ("ATOMIC_STEPS_MAX", "WRITES_PER_BULK", "STEP_WRITES_MAX"):
-        monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 1)
+    shrink_out_steps(monkeypatch, 1)
     stage, made = {"$out": "report"}, [{"_id": "b"}, {"_id": "c"}]
     later = [{"_id": id, "is_later": True} for id in "abc"]
 
@@ -513,6 +527,7 @@ async def test_retry_with_an_empty_result_stops_the_first_attempt(world: InProce
     assert await get_document_or_none(world.database("n1"), world.request(), "shop", "empty", "a") is None
 
 
+@stepwise
 async def test_stalled_out_does_not_use_a_fallback_write_after_its_retry_has_finished(
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -533,6 +548,7 @@ async def test_stalled_out_does_not_use_a_fallback_write_after_its_retry_has_fin
     assert await find_first_page(database, world.request(), "shop", "ranks", {}) == ([], False)
 
 
+@stepwise
 async def test_out_continues_if_another_attempt_was_rejected_under_the_same_step_key(world: InProcessCluster) -> None:
     database, stage = world.database("n1"), {"$out": "report"}
     await database.set_collection_options(
@@ -547,6 +563,7 @@ async def test_out_continues_if_another_attempt_was_rejected_under_the_same_step
     assert await read_report(world) == []
 
 
+@stepwise
 async def test_oversized_out_step_is_split(world: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_BATCH_BYTES_MAX", 20)
     monkeypatch.setattr(transaction_limits, "LARGE_LIMITS", transaction_limits.LARGE_LIMITS._replace(byte_count=20))
@@ -593,8 +610,7 @@ async def test_concurrent_out_attempts_with_different_results_leave_exactly_one_
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch, second: str, at: int
 ) -> None:
     """The first attempt resumes while the retry is running, and the source has changed between the attempts."""
-    for name in ("ATOMIC_STEPS_MAX", "WRITES_PER_BULK", "STEP_WRITES_MAX"):
-        monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 1)
+    shrink_out_steps(monkeypatch, 1)
     database, stage = world.database("n1"), {"$out": "runs"}
     results = [[{"_id": id, "run": run} for id in ids] for run, ids in enumerate(("abcd", second))]
     has_stopped, may_go_on = asyncio.Event(), asyncio.Event()
@@ -738,11 +754,11 @@ async def test_merge_is_reported_unfinished_only_after_its_first_successful_step
 @pytest.mark.parametrize("key", [None, "k"])
 @pytest.mark.parametrize("is_new", [False, True])
 @pytest.mark.parametrize("at", [1, 2])
+@stepwise
 async def test_multi_step_out_reports_that_its_target_was_dropped(
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch, key: str | None, is_new: bool, at: int
 ) -> None:
-    for name in ("ATOMIC_STEPS_MAX", "WRITES_PER_BULK", "STEP_WRITES_MAX"):
-        monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 1)
+    shrink_out_steps(monkeypatch, 1)
     database, out, made = world.database("n1"), {"$out": "report"}, [{"_id": id} for id in "abc"]
     if not is_new:
         await write(world, out, made)
@@ -754,11 +770,11 @@ async def test_multi_step_out_reports_that_its_target_was_dropped(
     assert (await find_first_page(database, world.request(), "shop", "report", {}))[0] == made
 
 
+@stepwise
 async def test_out_into_its_own_dropped_source_warns_against_running_again(
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("ATOMIC_STEPS_MAX", "WRITES_PER_BULK"):
-        monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 1)
+    shrink_out_steps(monkeypatch, 1)
     database, made = world.database("n1"), [{"_id": id} for id in "abc"]
     store = WriteHookDatabase(database, 1, partial(database.drop_collection, world.request(), "shop", "report"))
     with pytest.raises(Conflict, match=r"A second run would read only that part$"):

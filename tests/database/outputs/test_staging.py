@@ -1,4 +1,4 @@
-"""A multi-step `$out` into its own source keeps either the old documents or the result, wherever it fails."""
+"""Before cluster version 5, a large `$out` into its own source keeps the old documents or the result if it fails."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from raftdoc.levels import CLUSTER_VERSION_MAX
 from raftdoc.limits import MIB
 from raftdoc.routing.requests import Request
 from tests.database.world import InProcessCluster
-from tests.database.writing_outputs import write
+from tests.database.writing_outputs import cluster_with_stepwise_out, shrink_out_steps, write
 
 OUT = {"$out": "stock"}
 OLD = [{"_id": number, "sku": sku} for number, sku in enumerate("abcdef")]
@@ -48,15 +48,13 @@ rewrite = partial(write, source="stock")
 
 @pytest_asyncio.fixture(params=[{}, {"parts": 2}], ids=["whole", "parts"])
 async def world(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
-    async with InProcessCluster(1) as world:
+    async with cluster_with_stepwise_out() as world:
         database = world.database("n1")
         await database.create_database(world.request(), "shop", request.param)
         await database.create_collection(world.request(), "shop", "stock", {"whole": True})
         await database.create_index(world.request(), "shop", "stock", {"fields": {"sku": 1}, "unique": True})
         await write(world, OUT, OLD)
-        for name in ("ATOMIC_STEPS_MAX", "STEP_WRITES_MAX", "WRITES_PER_BULK"):
-            monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 4)
-        monkeypatch.setattr("raftdoc.database.outputs.results.BATCH_DOCUMENTS_MAX", 4)
+        shrink_out_steps(monkeypatch, 4)
         yield world
 
 
@@ -206,15 +204,15 @@ async def test_two_concurrent_attempts_leave_one_result_and_no_staging_collectio
 
 
 @each_key
-async def test_staged_result_is_kept_after_a_duplicate_key_with_a_document_of_another_user(
+async def test_out_with_a_unique_value_of_another_user_changes_nothing(
     world: InProcessCluster, key: str | None
 ) -> None:
-    await write(world, OUT, [*OLD, {"_id": 99, "sku": "D", "of": "ada"}])
+    old = [*OLD, {"_id": 99, "sku": "D", "of": "ada"}]
+    await write(world, OUT, old)
     with pytest.raises(DuplicateKey) as refused:
         await rewrite(world, OUT, NEW, request=as_bob(world, key))
-    (name,) = (await read_all_collections(world)).keys() - {"stock"}
-    assert name in refused.value.detail
-    assert (await find_first_page(world.database("n1"), as_bob(world), "shop", name, {}))[0] == NEW
+    assert refused.value.outcome == "not_applied"
+    assert await read_all_collections(world) == {"stock": old}
 
 
 @each_key
@@ -230,7 +228,7 @@ async def test_out_with_a_document_that_the_caller_may_not_write_changes_nothing
 async def test_out_is_rejected_if_the_target_name_is_too_long_for_the_staging_suffix(world: InProcessCluster) -> None:
     name = "n" * 245
     await write(world, {"$out": name}, OLD)
-    with pytest.raises(InvalidName, match="Write to another collection"):
+    with pytest.raises(InvalidName, match="with a shorter name"):
         await write(world, {"$out": name}, NEW, source=name)
     assert await read_all_collections(world) == {"stock": OLD, name: OLD}
 
@@ -238,7 +236,7 @@ async def test_out_is_rejected_if_the_target_name_is_too_long_for_the_staging_su
 async def test_schema_validation_in_time_slices_checks_every_document(
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftdoc.database.outputs.replacing.VALIDATION_SLICE_NS", 0)
+    monkeypatch.setattr("raftdoc.database.outputs.legacy.VALIDATION_SLICE_NS", 0)
     await world.database("n1").set_collection_options(
         world.request(), "shop", "stock", {"schema": {"required": ["sku"]}}
     )

@@ -1,4 +1,4 @@
-"""A multi-step `$out` never deletes a document to make way for a replacement that it then cannot write."""
+"""A large `$out` can move unique values between documents, and changes nothing if an index rejects its result."""
 
 from __future__ import annotations
 
@@ -17,10 +17,9 @@ from raftdoc.database.store import find_first_page
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.errors import DeadlineExceeded, DuplicateKey, NotIndexable, RaftdocError, SchemaViolation
 from raftdoc.query.reads.requests import parse_find
-from raftdoc.statemachine.documents import updates
 from raftdoc.statemachine.indexes.work import IndexWorkReads
 from tests.database.world import InProcessCluster
-from tests.database.writing_outputs import CommitHookDatabase, write
+from tests.database.writing_outputs import WriteHookDatabase, cluster_with_stepwise_out, shrink_out_steps, write
 from tests.query.unindexable import TOO_MANY_VALUES
 
 OUT = {"$out": "stock"}
@@ -30,11 +29,19 @@ NEW = [{"_id": sku, "sku": sku} for sku in "abcdef"]
 pytestmark = pytest.mark.parametrize("key", [None, "k"], ids=["without a key", "with a key"])
 
 
-@pytest_asyncio.fixture(params=[{}, {"parts": 2}], ids=["whole", "parts"])
+@pytest_asyncio.fixture(
+    params=[
+        (InProcessCluster, {"parts": 2}),
+        (cluster_with_stepwise_out, {}),
+        (cluster_with_stepwise_out, {"parts": 2}),
+    ],
+    ids=["switch", "steps", "steps in parts"],
+)
 async def world(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
-    async with InProcessCluster(1) as world:
+    create_cluster, options = request.param
+    async with create_cluster(1) as world:
         database = world.database("n1")
-        await database.create_database(world.request(), "shop", request.param)
+        await database.create_database(world.request(), "shop", options)
         await database.create_collection(world.request(), "shop", "stock", {"whole": True})
         indexes: list[dict[str, object]] = [
             {"fields": {"sku": 1}, "unique": True},
@@ -44,32 +51,13 @@ async def world(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
         for index in indexes:
             await database.create_index(world.request(), "shop", "stock", index)
         await write(world, OUT, OLD)
-        monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_STEPS_MAX", 4)
-        monkeypatch.setattr("raftdoc.database.outputs.replacing.STEP_WRITES_MAX", 4)
+        shrink_out_steps(monkeypatch, 2)
         yield world
 
 
 async def read_stock(world: InProcessCluster) -> list[dict[str, Any]]:
     found, _ = await find_first_page(world.database("n1"), world.request(), "shop", "stock", {})
     return found
-
-
-class RecordingStore:
-    """Wraps a database, and records the set of `sku` values after each write."""
-
-    def __init__(self, world: InProcessCluster) -> None:
-        self._world = world
-        self.states: set[str] = set()
-
-    def __getattr__(self, name: str) -> Any:
-        method = getattr(self._world.database("n1"), name)
-
-        async def watched(*arguments: Any, **options: Any) -> Any:
-            result = await method(*arguments, **options)
-            self.states.add("".join(sorted(each["sku"] for each in await read_stock(self._world))))
-            return result
-
-        return watched if name in ("write_bulk", "commit_transaction") else method
 
 
 @pytest.mark.parametrize(
@@ -108,15 +96,6 @@ async def test_out_succeeds_if_the_violated_schema_only_warns(world: InProcessCl
     assert await read_stock(world) == NEW
 
 
-async def test_every_unique_value_is_present_after_each_step_of_an_out(
-    world: InProcessCluster, key: str | None
-) -> None:
-    store = RecordingStore(world)
-    await write(world, OUT, NEW, key=key, store=store)
-    assert store.states == {"abcdef"}
-    assert await read_stock(world) == NEW
-
-
 async def test_new_document_can_take_over_unique_values_from_two_old_documents(
     world: InProcessCluster, key: str | None
 ) -> None:
@@ -136,7 +115,7 @@ async def test_out_succeeds_if_an_old_document_is_deleted_concurrently(
             world.request(), "shop", "stock", UpdateSpec(filter={"_id": 3}, is_delete=True)
         )
 
-    await write(world, OUT, NEW, key=key, store=CommitHookDatabase(world.database("n1"), at, delete))
+    await write(world, OUT, NEW, key=key, store=WriteHookDatabase(world.database("n1"), at, delete))
     assert await read_stock(world) == NEW
 
 
@@ -146,11 +125,9 @@ async def test_retry_completes_an_interrupted_out(world: InProcessCluster, key: 
     async def lose_response() -> None:
         raise DeadlineExceeded("the answer was lost", outcome="unknown")
 
-    # With an idempotency key, the first four transactions are only trial runs of the new documents.
-    store = CommitHookDatabase(world.database("n1"), at + 4 * bool(key), lose_response, is_done=True)
+    store = WriteHookDatabase(world.database("n1"), at, lose_response)
     with pytest.raises(DeadlineExceeded):
         await write(world, OUT, NEW, key=key, store=store)
-    assert len(await read_stock(world)) == len(OLD)
     await write(world, OUT, NEW, key=key)
     assert await read_stock(world) == NEW
 
@@ -165,13 +142,10 @@ async def test_out_can_shift_unique_values_along_a_long_chain_of_documents(
     assert await read_stock(world) == new
 
 
-async def test_out_with_too_many_unique_value_swaps_is_rejected_before_deleting_anything(
-    world: InProcessCluster, key: str | None
-) -> None:
-    with pytest.raises(DuplicateKey) as refused:
-        await write(world, OUT, [{"_id": number, "sku": sku} for number, sku in enumerate("badc")], key=key)
-    assert await read_stock(world) == OLD
-    assert refused.value.outcome == "not_applied"
+async def test_out_can_swap_more_unique_values_than_fit_in_one_step(world: InProcessCluster, key: str | None) -> None:
+    new = [{"_id": number, "sku": sku} for number, sku in enumerate("badc")]
+    await write(world, OUT, new, key=key)
+    assert await read_stock(world) == new
 
 
 @pytest.mark.parametrize("change", [{"sku": "z"}, {"code": 7}])
@@ -179,27 +153,11 @@ async def test_out_deletes_nothing_for_a_document_that_conflicts_with_another_us
     world: InProcessCluster, key: str | None, change: dict[str, Any]
 ) -> None:
     await write(world, OUT, [*OLD, {"_id": 9, "sku": "z", "code": 7, "of": "ada"}])
-    rights = Rights("bob", [Grant("shop", "stock", {Verb.WRITE: {"of": None}})])
+    rights = Rights("bob", [Grant("shop", "stock", {Verb.READ: {"of": None}, Verb.WRITE: {"of": None}})])
     request = replace(world.request(key=key), caller=Caller(Identity("bob", "password"), rights, 0))
     with pytest.raises(DuplicateKey):
         await write(world, OUT, [NEW[0] | change, *NEW[1:]], request=request)
     assert sorted(each["sku"] for each in await read_stock(world)) == list("abcdefz")
-
-
-@pytest.mark.parametrize("limit", ["bytes", "entries"])
-async def test_size_of_old_documents_counts_towards_the_limit_for_unique_value_swaps(
-    world: InProcessCluster, key: str | None, monkeypatch: pytest.MonkeyPatch, limit: str
-) -> None:
-    old = [each | {"sizes": list(range(100))} for each in OLD]
-    await write(world, OUT, old)
-    if limit == "bytes":
-        monkeypatch.setattr(updates, "ATOMIC_LIMIT", updates.ATOMIC_LIMIT._replace(work_bytes=500))
-    else:
-        monkeypatch.setattr("raftdoc.statemachine.documents.atomic_limit.ATOMIC_KEYS_MAX", 150)
-    with pytest.raises(DuplicateKey) as refused:
-        await write(world, OUT, [{"_id": 0, "sku": "b"}, {"_id": 1, "sku": "a"}], key=key)
-    assert await read_stock(world) == old
-    assert refused.value.outcome == "not_applied"
 
 
 class FinishingBuildStore:
@@ -233,22 +191,19 @@ async def write_during_build(
 @pytest.mark.parametrize(
     ("made", "error"),
     [
-        ([{"_id": 0, "sku": "b"}, {"_id": 1, "sku": "a"}], DuplicateKey),
         ([{"_id": 0, "sku": "a", "tags": "x"}, {"_id": 1, "sku": "b", "tags": "x"}], DuplicateKey),
         ([NEW[0], NEW[1] | {"tags": TOO_MANY_VALUES}, {"_id": "z", "sku": "z"}], NotIndexable),
     ],
-    ids=["too many entries", "a value twice", "a long key"],
+    ids=["a value twice", "a long key"],
 )
 async def test_out_checks_an_index_that_is_still_building_before_deleting_anything(
     world: InProcessCluster,
     key: str | None,
-    monkeypatch: pytest.MonkeyPatch,
     made: list[Any],
     error: type[RaftdocError],
 ) -> None:
     old = [each | {"tags": [f"{each['sku']}{number}" for number in range(100)]} for each in OLD]
     await write(world, OUT, old)
-    monkeypatch.setattr("raftdoc.statemachine.documents.atomic_limit.ATOMIC_KEYS_MAX", 150)
     with pytest.raises(error) as refused:
         await write_during_build(world, key, {"fields": {"tags": 1}, "unique": True, "sparse": True}, made)
     assert await read_stock(world) == old
