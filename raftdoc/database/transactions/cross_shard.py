@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -60,7 +60,7 @@ from raftdoc.statemachine.commands.inspection import DocumentWrite
 from raftdoc.statemachine.documents.update_steps import StepResult, creates_document, encode_results, error_to_reason
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.shards.service import RESHARDED, Distribution, is_claim_outcome
-from raftdoc.statemachine.transactions.checks import Check, CheckKind, with_near_option
+from raftdoc.statemachine.transactions.checks import Check, CheckKind, has_read_set, with_near_option
 
 NOT_ATTEMPTED_CODE: Final = "kept"
 """The code for a transaction that was not attempted, because a shard may already have
@@ -382,9 +382,11 @@ def _divide_read_check(layout: _CollectionPlacement, check: Check) -> list[tuple
     assert kind == CheckKind.SINCE, kind
     # Send each group only its own index. Sending all indexes would make the total size quadratic in the shard count.
     own = {group: ((group, index),) for group, index in since}
+    groups: Iterable[GroupId] = own
+    if not has_read_set(check):
+        groups = [each.group for each in _queried_groups(layout.placements, layout.distribution, condition, own)]
     return [
-        (placement.group, with_near_option((kind, condition, own.get(placement.group, ())), layout.distribution.near))
-        for placement in _queried_groups(layout.placements, layout.distribution, condition, own)
+        (group, with_near_option((kind, condition, own.get(group, ())), layout.distribution.near)) for group in groups
     ]
 
 

@@ -49,6 +49,7 @@ from raftdoc.errors import (
     Unavailable,
 )
 from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.reads.answers import make_find_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
@@ -247,17 +248,17 @@ class ShardedSingleUpdates:
             match = ShardedMatch(await self._query_first_match(request, database, collection, plan, reservation), {})
         if match is None:
             return Outcome(PreconditionFailed.code)
-        found, read_sets = match
+        found, read_sets, _ = match
         checks, undecided = list[TransactionCheck](), STALE_MATCH_CODES
         if read_sets:
             check = search_check(plan.build_search_condition(found), read_sets)
             checks, undecided = [TransactionCheck(collection, None, check)], SEARCH_AGAIN_CODES
-        commit = partial(self._transactions.commit, request, database, checks, bytes_max=spec.bytes_max)
+        commit = partial(self._transactions.commit, request, database, bytes_max=spec.bytes_max)
         if found is None and not spec.upsert:
             if request.idempotency is None and not checks:
                 return Outcome(OK, data={"results": ()})
             await reservation.admit_search(read_sets)
-            return await commit([], answer=None, undecided=undecided if checks else ())
+            return await commit(checks, [], answer=None, undecided=undecided if checks else ())
         size = plan.estimated_growth_bytes + (0 if found is None else found.size)
         step, id, after = await self._queries.run_in_thread_if_large(
             size, plan.compute_replacement, found, is_brief=plan.is_entirely_cheap
@@ -274,10 +275,14 @@ class ShardedSingleUpdates:
             # document or took a unique value first.
             return Outcome(PreconditionFailed.code)
         write = TransactionWrite(collection, BulkItem(id, step, None, len(after)))
+        is_small = len(after) <= LARGE_DOCUMENT_BYTES
+        if match.is_unique and not attempts.failed_count and is_small and plan.competes_for(decode_json(after)):
+            # The index rejects this document if another match appears, so the other shards need no locks.
+            checks, undecided = [], STALE_MATCH_CODES
         await (reservation.admit_search(read_sets) if checks else reservation.admit([step]))
         looks_again = found is None and attempts.duplicate_count < UPSERT_RETRIES_MAX
         outcome = await commit(
-            [write], answer=remembered, undecided={*undecided, DuplicateKey.code} if looks_again else undecided
+            checks, [write], answer=remembered, undecided={*undecided, DuplicateKey.code} if looks_again else undecided
         )
         if looks_again and outcome.code == DuplicateKey.code and not outcome.replayed:
             attempts.duplicate_count += 1

@@ -43,6 +43,8 @@ class FirstMatch(NamedTuple):
     """The snapshot's position in the collection's writes, if a repeated search can catch up from there."""
     revision: int = 0
     """The document's revision in the snapshot. It is set only for a shard's share."""
+    is_unique: bool = False
+    """Whether all matches have the same key in a unique index."""
 
 
 def find_first_match(
@@ -84,9 +86,9 @@ def find_first_match(
         rank = position.first + first.key if is_sorted else _rank_of(plan, chosen, reader, first.key, first.body)
         first = first._replace(rank=rank)
     revision = next(reader.iter_versions([first.key]))[1] if is_share and first.key is not None else 0
-    yield FirstMatch(
-        first.key, first.body, read_set, first.rank, snapshot if read_set.searched is None else None, revision
-    )
+    is_unique = chosen.index is not None and chosen.has_unique_points and len(chosen.ranges) == 1
+    snapshot = snapshot if read_set.searched is None else None
+    yield FirstMatch(first.key, first.body, read_set, first.rank, snapshot, revision, is_unique)
 
 
 def describe_read_set(

@@ -30,6 +30,7 @@ class ShardMatch(NamedTuple):
     revision: int = 0
     body: bytes = b""
     rank: bytes = b""
+    is_unique: bool = False
 
 
 def _encode_update_result(changed: FilterUpdateResult) -> MsgpackValue:

@@ -37,6 +37,8 @@ class ShardedMatch(NamedTuple):
     found: MatchedDocument | None
     read_sets: Mapping[GroupId, SearchReadSet]
     """The read set of each shard, or nothing if the write does not depend on other documents."""
+    is_unique: bool = False
+    """Whether nothing matches, and a unique index allows at most one match."""
 
     @property
     def needs_unchanged_collection(self) -> bool:
@@ -87,7 +89,7 @@ class ShardedSearch:
         }
         if first is None:
             is_final = not spec.upsert and await self._are_unchanged(reading, database, collection, groups)
-            return ShardedMatch(None, {} if is_final else read_sets)
+            return ShardedMatch(None, {} if is_final else read_sets, all(match.is_unique for match in matches))
         document = await self._queries.run_in_thread_if_large(len(first.body), decode_json, first.body)
         found = MatchedDocument(first.id_key, first.revision, document, len(first.body))
         return ShardedMatch(found, read_sets if plan.has_sort else {})
@@ -124,4 +126,4 @@ class ShardedSearch:
             left_s = (request.deadline_ns - self._reads.now_ns()) / NS_PER_S
             asyncio.get_running_loop().call_later(left_s, self._retained.pop, name, None)
         assert first.read_set is not None, collection
-        return ShardMatch(first.read_set, first.key or b"", first.revision, first.body, first.rank)
+        return ShardMatch(first.read_set, first.key or b"", first.revision, first.body, first.rank, first.is_unique)

@@ -48,16 +48,27 @@ async def list_documents(shop: RaceHarness, filter: Any) -> list[dict[str, Any]]
 @pytest.mark.parametrize("parts", [1, 3])
 @pytest.mark.parametrize(
     "case",
-    ["no collection", "scan", "long scan", "index", "collation", "expression", "pipeline", "multi", "atomic", "batch"],
+    [
+        "no collection",
+        "scan",
+        "long scan",
+        "index",
+        "unique",
+        "collation",
+        "expression",
+        "pipeline",
+        "multi",
+        "atomic",
+        "batch",
+    ],
 )
 async def test_concurrent_upserts_of_one_key_create_one_document(
     shop: RaceHarness, monkeypatch: pytest.MonkeyPatch, parts: int, case: str
 ) -> None:
-    await shop.create(*[{"_id": number, "n": 0} for number in range(30)], parts=parts)
+    index = {"fields": {"user": 1}, "sparse": True, "unique": case == "unique"} if case in ("index", "unique") else None
+    await shop.create(*[{"_id": number, "n": 0} for number in range(30)], parts=parts, index=index)
     if case == "no collection":
         await shop.world.database("n1").drop_collection(shop.world.request(), "shop", "jobs")
-    elif case == "index":
-        await shop.world.database("n1").create_index(shop.world.request(), "shop", "jobs", {"fields": {"user": 1}})
     elif case == "long scan":
         monkeypatch.setattr(first_match, "VALIDATED_KEYS_MAX", 0)
     ids, users, nodes = count(100), ["ada", "bob", "cy"], shop.world.ids * 2
@@ -77,6 +88,23 @@ async def test_concurrent_upserts_of_one_key_create_one_document(
     await asyncio.gather(*[upsert(node, user) for user in users for node in nodes])
     found = await list_documents(shop, {"user": {"$exists": True}})
     assert sorted((each["user"].lower(), each["n"]) for each in found) == [(user, len(nodes)) for user in users]
+
+
+@pytest.mark.parametrize(("update", "is_checked"), [(ADD, False), ({"$set": {"user": "bob"}}, True)])
+async def test_an_upsert_locks_no_other_shard_if_a_unique_index_would_reject_a_second_match(
+    shop: RaceHarness, monkeypatch: pytest.MonkeyPatch, update: Any, is_checked: bool
+) -> None:
+    documents = [{"_id": number, "user": number} for number in range(30)]
+    await shop.create(*documents, parts=3, index={"fields": {"user": 1}})
+    commit, checked = CrossShardTransactions.commit, []
+
+    def record_checks(self: Any, request: Any, database: str, checks: Any, *arguments: Any, **options: Any) -> Any:
+        checked.append(bool(checks))
+        return commit(self, request, database, checks, *arguments, **options)
+
+    monkeypatch.setattr(CrossShardTransactions, "commit", record_checks)
+    await shop.change(filter={"user": "ada"}, update=update, upsert=True, new_id="new")
+    assert checked == [is_checked]
 
 
 @pytest.mark.parametrize("parts", [1, 3])
