@@ -248,13 +248,13 @@ async def test_an_error_that_persists_ends_the_copy(
 async def test_a_copy_through_mongos_never_waits_for_an_idle_shard(scene: CopyScenario) -> None:
     mongodb = scene.mongodb
     mongodb.make_sharded()
-    for number in range(6):
+    for number in range(8):
         mongodb.insert(f"c{number}", {"_id": 1})
     await scene.copy(lambda: mongodb.insert("c0", *documents_with_ids(2, 3, 4)))
     await scene.assert_equal()
     assert (mongodb.counts["periodic no-op"], mongodb.counts["open streams"]) == (0, 1)
     assert mongodb.counts["shardingState"] == 0, "mongos does not have this command"
-    assert mongodb.counts["linearizable"] < 7, "the barriers do not grow with the collections"
+    assert mongodb.counts["linearizable"] < 9, "the barriers do not grow with the collections"
 
 
 @pytest.mark.parametrize("twin", [3, 1, 2.0])
@@ -380,7 +380,8 @@ async def test_only_deletions_of_expired_documents_let_the_switch_end(
     mongodb.create_index("sessions", "at", **index)
     copy = scene.copy(lambda: delete_at_each_barrier(mongodb, "sessions"), tuning=FAST._replace(quiet_timeout_s=0))
     if is_expiry:
-        assert await copy == len(mongodb.documents("sessions")) == 6
+        # The two final checks apply nothing, so the copy still has the documents that expired at their barriers.
+        assert await copy == len(mongodb.documents("sessions")) + 2 == 6
     else:
         with pytest.raises(ArchiveError, match="still written to after 0 s: sessions"):
             await copy
@@ -393,7 +394,7 @@ async def test_only_the_expiry_of_a_time_series_lets_the_switch_end(scene: CopyS
     mongodb.insert("weather", *({"_id": id, "at": DatetimeMS(at_ms)} for id in range(8)))
     copy = scene.copy(lambda: delete_at_each_barrier(mongodb, "weather"), tuning=FAST._replace(quiet_timeout_s=0))
     if at_ms == 0:
-        assert await copy == len(mongodb.documents("weather")) == 6
+        assert await copy == len(mongodb.documents("weather")) + 2 == 6
     else:
         with pytest.raises(ArchiveError, match="still written to"):
             await copy
@@ -466,8 +467,9 @@ async def test_every_scan_applies_changes_between_its_pages(scene: CopyScenario)
         *[("scan", "hello getMore")] * 4,
         ("find", "hello getMore"),
     ]
-    # One each for the survey, the copy, the copy's check of the collection, and the two rounds of the switch.
-    assert requests.count("listCollections") == 5
+    # One each for the survey, the copy, the copy's check of the collection, the two rounds of the switch, and the two
+    # final checks.
+    assert requests.count("listCollections") == 7
 
 
 # What cannot be copied ------------------------------------------------------------------------------
