@@ -9,6 +9,7 @@ Only `installed` is imported at node startup. It loads a library when the node f
     ranked_index     `$search`: its operators, BM25 and highlights
     ranked_segments  the segments of its indexes; `ranked_fields` extracts the indexed fields of a document
     analysers        the analysers of its fields; `highlights` finds the passages with a hit
+    normalized       the analyser that also finds words without their accents, and compounds by their parts
     sequences        finds phrases in a segment, exactly or with a slop
     synonyms         finds the words of a query that have synonyms
     facets        the counts of `$searchMeta` for each value or range

@@ -6,8 +6,9 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Final, Protocol
 
-from raftdoc.query.indexes.ranked import KEYWORD_ANALYZER, SIMPLE_ANALYZER, WHITESPACE_ANALYZER
+from raftdoc.query.indexes.ranked import ARABIC_ANALYZER, KEYWORD_ANALYZER, SIMPLE_ANALYZER, WHITESPACE_ANALYZER
 from raftdoc.query.values.languages import LANGUAGES, NO_LANGUAGE
+from raftdoc.search.normalized import NormalizedAnalyser
 from raftdoc.search.unspaced import fold_variants
 from raftdoc.search.words import TextAnalyser, fold_text
 
@@ -72,15 +73,16 @@ _LITERAL_RULES: Final[dict[str, tuple[Callable[[str], list[str]], Callable[[str]
 
 
 class Analysers:
-    """The analysers of all search indexes with the same `segmented` option. Each is created on first use."""
+    """The analysers of all search indexes with the same `analysis`. Each is created on first use."""
 
-    def __init__(self, *, is_segmented: bool) -> None:
-        self.is_segmented = is_segmented
+    def __init__(self, *, is_segmented: bool, is_normalized: bool) -> None:
+        self._is_segmented = is_segmented
+        self._is_normalized = is_normalized
         self._by_name: dict[str, tuple[Analyser, Analyser]] = {}
 
     def get(self, name: str) -> tuple[Analyser, Analyser]:
         """Return the analyser with this name, and its counterpart for autocomplete, which folds but does not stem."""
-        if name not in LANGUAGES and name not in _LITERAL_RULES:
+        if name not in LANGUAGES and name not in _LITERAL_RULES and name != ARABIC_ANALYZER:
             # The languages without spaces need no rules of their own, because every language's analyser segments.
             name = NO_LANGUAGE
         return self._by_name.get(name) or self._by_name.setdefault(name, self._create(name))
@@ -89,5 +91,9 @@ class Analysers:
         if name in _LITERAL_RULES:
             split, fold = _LITERAL_RULES[name]
             return LiteralAnalyser(split, fold), LiteralAnalyser(split, _fold_for_autocomplete)
-        analyser = TextAnalyser(name, is_ranked=True, is_segmented=self.is_segmented)
-        return analyser, analyser if name == NO_LANGUAGE else self.get(NO_LANGUAGE)[0]
+        plain = None if name == NO_LANGUAGE else self.get(NO_LANGUAGE)[0]
+        if self._is_normalized:
+            analyser: Analyser = NormalizedAnalyser(name, plain.term_of if plain else None)
+        else:
+            analyser = TextAnalyser(name, is_ranked=True, is_segmented=self._is_segmented)
+        return analyser, plain or analyser

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from raftdoc.query.indexes.ranked import EDGE_GRAM, N_GRAM, RIGHT_EDGE_GRAM
 from raftdoc.search.analysers import Analyser
+from raftdoc.search.normalized import NormalizedAnalyser
 from raftdoc.search.unspaced import is_run, map_folded_offsets
 
 _SENTENCE_BOUNDARY: Final = re.compile(r"(?<=[.!?])\s+")
@@ -83,12 +84,19 @@ class Highlighter:
             if not (words.is_segmented and is_run(word)):
                 start = text.index(word, stop)
                 stop = start + len(word)
-                if words.term_of(word) in self._sought.terms or self._has_sought_part(word):
+                if any(term in self._sought.terms for term in _terms_of(words, word)) or self._has_sought_part(word):
                     yield start, stop
 
     def _has_sought_part(self, word: str) -> bool:
         if not (self._prefixes or self._suffixes or self._sought.infixes):
             return False
-        term = self._unstemmed.term_of(word)
-        is_at_edge = term.startswith(self._prefixes) or term.endswith(self._suffixes)
-        return is_at_edge or any(infix in term for infix in self._sought.infixes)
+        terms = _terms_of(self._unstemmed, word)
+        is_at_edge = any(term.startswith(self._prefixes) or term.endswith(self._suffixes) for term in terms)
+        return is_at_edge or any(infix in term for infix in self._sought.infixes for term in terms)
+
+
+def _terms_of(analyser: Analyser, word: str) -> list[str]:
+    """Return all terms by which the index finds a word."""
+    if not isinstance(analyser, NormalizedAnalyser):
+        return [analyser.term_of(word)]
+    return [*map(analyser.term_of, (word, *analyser.parts_of(word))), *analyser.extra_terms_of(word)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import Any, Final
 
 from raftdoc.document.path import is_object
@@ -23,8 +24,11 @@ GRAMS_NAMESPACE: Final = "\4"
 """The namespace for the grams of runs: see `unspaced.positional_grams`."""
 VECTOR_LENGTH_MIN: Final = 64
 """An array of at least this many floats is assumed to be an embedding, and is not indexed."""
+PREFIXES_CACHED_MAX: Final = 1024
+"""Enough for the paths of most collections. A writer needs four prefixes for every string."""
 
 
+@lru_cache(PREFIXES_CACHED_MAX)
 def namespace_prefix(path: str, space: str) -> str:
     """Return the prefix of all terms for a path and namespace. Control characters in the path are escaped."""
     return path.encode("unicode_escape").decode() + space
@@ -37,6 +41,7 @@ class RankedFieldExtractor:
         self._parents = {path[:at] for path in self._languages for at, letter in enumerate(path) if letter == "."}
         self._analysers = analysers
         self.is_segmented = index.segmented
+        self.is_normalized = index.normalized
         self._tokenizations = field_tokenizations(index)
 
     def analyzer_name(self, path: str) -> str:

@@ -41,6 +41,7 @@ from raftdoc.search.arrays import ArrayFile, encode_arrays
 from raftdoc.search.facets import count_facet
 from raftdoc.search.highlights import Highlighter, SoughtWords
 from raftdoc.search.memo import MemoizingDict
+from raftdoc.search.normalized import STOP_WORD_MARK, NormalizedAnalyser, find_korean_noun
 from raftdoc.search.postings import RowScores, sum_scores, union_row_mask
 from raftdoc.search.ranked_fields import (
     GRAMS_NAMESPACE,
@@ -64,6 +65,8 @@ POSTINGS_FILE: Final = "postings"
 BM25_K1: Final = 1.2
 BM25_B: Final = 0.75
 """The BM25 parameters: term frequency saturation (k1) and length normalisation (b)."""
+VARIANT_WEIGHT: Final = 0.5
+"""What a variant of a query's word counts, so that the spelling of the query ranks higher."""
 FUZZY_TERMS_PER_STEP: Final = 8192
 """The number of terms to compare with a word between two yield points."""
 SYNONYM_TABLES_MAX: Final = 8
@@ -80,12 +83,12 @@ class RankedIndexLibrary:
     format_version = f"1, tantivy {stems.VERSION}, Unicode {unicodedata.unidata_version}"
 
     def __init__(self) -> None:
-        self._analysers = {each: Analysers(is_segmented=each) for each in (False, True)}
+        self._analysers = [Analysers(is_segmented=each > 0, is_normalized=each > 1) for each in range(3)]
         self._get_synonyms = cast(SynonymLookup, lru_cache(SYNONYM_TABLES_MAX)(SynonymTable))
         """The key is the JSON of the source documents, so an entry is never stale."""
 
     def _fields_of(self, index: IndexDefinition) -> RankedFieldExtractor:
-        return RankedFieldExtractor(index, self._analysers[index.segmented])
+        return RankedFieldExtractor(index, self._analysers[index.analysis])
 
     def create_writer(self, index: IndexDefinition, folder: str) -> RankedWriter:
         return RankedWriter(self._fields_of(index), Path(folder, POSTINGS_FILE))
@@ -189,26 +192,80 @@ class RankedQueryScorer:
             variants = self._expand_phrase(operator, path, text)
             return self._score_bm25(path, (yield from self._phrase_counts(path, variants, operator.slop)))
         if operator.is_sequential:
-            return self._score_bm25(path, (yield from self._sequence_counts(operator, path, text)))
+            return (yield from self._score_exact_first(operator, path, partial(self._sequence_counts, text=text)))
         (words, plain), is_partial = self._fields.analysers_for(path), operator.operator == "autocomplete"
         text, synonym_groups = self._extract_synonyms(operator, path, text)
         substrings = find_query_words(text) if words.is_segmented else []
-        wanted: list[str | frozenset[str]] = [*sorted({*(plain if is_partial else words).terms(text), *substrings})]
-        wanted += synonym_groups
+        analyser = plain if is_partial else words
+        if isinstance(analyser, NormalizedAnalyser):
+            by_term = analyser.group_query_words(text)
+            # Next to words with synonyms, stop words stay ignored.
+            by_term = {term: spellings for term, spellings in by_term.items() if spellings or not synonym_groups}
+        else:
+            by_term = {term: set() for term in analyser.terms(text)}
+        wanted: list[str | frozenset[str]] = [*sorted({*by_term, *substrings}), *synonym_groups]
         total, counts = self._sum_scores([]), self._sum_scores([])
         for each in wanted:
             yield None
             if isinstance(each, frozenset):
-                found = yield from self._phrase_counts(path, sorted(each), 0)
+                found = self._score_bm25(path, (yield from self._phrase_counts(path, sorted(each), 0)))
             elif words.is_segmented and is_run(each):
-                found = self._substring_counts(path, each, operator.fuzzy)
+                found = self._score_bm25(path, self._run_counts(path, each, operator.fuzzy))
             else:
-                found = yield from self._word_counts(operator, path, each)
-            total = self._sum_scores([total, self._score_bm25(path, found)])
+                count = partial(self._spelling_counts, term=each, spellings=sorted(by_term[each]))
+                found = yield from self._score_exact_first(operator, path, count)
+            total = self._sum_scores([total, found])
             if operator.needs_all:
                 counts = self._sum_scores([counts, RowScores(found.rows, np.ones(len(found)))])
         total = total.where(counts.values == len(wanted)) if operator.needs_all else total
         return (yield from self._add_bridging_scores(path, text, substrings, total)) if substrings else total
+
+    def _score_exact_first(
+        self, operator: TextSearchOperator, path: str, count: Callable[[TextSearchOperator, str], ScoringSteps]
+    ) -> ScoringSteps:
+        """Score the rows that `count` finds. In a normalized index, an exact match ranks above every fuzzy one."""
+        found = yield from count(operator, path)
+        if operator.fuzzy is None or not self._fields.is_normalized:
+            return self._score_bm25(path, found)
+        exact = yield from count(operator._replace(fuzzy=None), path)
+        # BM25 stays below the rarity, however often a row has the word.
+        bonus = RowScores(exact.rows, np.full(len(exact), self._rarity(path, len(found))))
+        return self._sum_scores([self._score_bm25(path, found), bonus])
+
+    def _spelling_counts(
+        self, operator: TextSearchOperator, path: str, term: str, spellings: list[str]
+    ) -> ScoringSteps:
+        """Return how often each row has a term, a variant of its spellings in the query, or their parts in a row."""
+        (words, plain), is_partial = self._fields.analysers_for(path), operator.operator == "autocomplete"
+        analyser, others = plain if is_partial else words, list[RowScores]()
+        is_stop_word = self._fields.is_normalized and term.endswith(STOP_WORD_MARK)
+        found = yield from self._word_counts(operator._replace(fuzzy=None) if is_stop_word else operator, path, term)
+        if isinstance(analyser, NormalizedAnalyser):
+            for variant in sorted(set[str]().union(*map(analyser.find_variants, spellings))):
+                others.append(self._pattern_counts(self._build_pattern(operator, path, variant)))
+            for compound in filter(analyser.parts_of, spellings):
+                if is_partial:
+                    others.append((yield from self._sequence_counts(operator, path, compound)))
+                else:
+                    others.append((yield from self._phrase_counts(path, [compound], 0)))
+        return self._add_variant_counts(found, others)
+
+    def _run_counts(self, path: str, word: str, fuzzy: FuzzyOptions | None) -> RowScores:
+        """Return how often each row has a word of a script without spaces, or its Korean noun."""
+        found = self._substring_counts(path, word, fuzzy)
+        if not self._fields.is_normalized or (noun := find_korean_noun(word)) is None:
+            return found
+        self._sought[path].substrings.add(noun)
+        if len(noun) == 1:
+            return self._add_variant_counts(found, [self._term_counts(namespace_prefix(path, TERMS_NAMESPACE) + noun)])
+        return self._add_variant_counts(found, [self._substring_counts(path, noun, None)])
+
+    def _add_variant_counts(self, found: RowScores, variants: list[RowScores]) -> RowScores:
+        """Add the rows that only have a variant. In the other rows, the variants are mostly the same words."""
+        for each in variants:
+            new = each.where(~np.isin(each.rows, found.rows))
+            found = self._sum_scores([found, RowScores(new.rows, new.values * VARIANT_WEIGHT)])
+        return found
 
     def _build_pattern(self, operator: TextSearchOperator, path: str, term: str) -> TermPattern:
         """Return the pattern for a term of `text` or `autocomplete`, and record the term for highlighting."""
@@ -232,7 +289,7 @@ class RankedQueryScorer:
     def _sequence_counts(self, operator: TextSearchOperator, path: str, text: str) -> ScoringSteps:
         """Return how often each row has adjacent words that complete those of the query."""
         (words, plain), patterns = self._fields.analysers_for(path), list[TermPattern]()
-        for word in (word for piece in plain.iter_word_batches(text) for word in piece):
+        for word in _split_into_tokens(plain, text):
             yield None
             if plain.is_segmented and is_run(word):
                 patterns += self._build_run_patterns(path, word)
@@ -273,26 +330,42 @@ class RankedQueryScorer:
 
     def _phrase_counts(self, path: str, texts: Sequence[str], slop: int) -> ScoringSteps:
         """Return how often each row has any of the phrases."""
+        words, plain = self._fields.analysers_for(path)
+        found = yield from self._sequence_phrase_counts(path, texts, slop, is_unstemmed=False)
+        if words is plain or not isinstance(words, NormalizedAnalyser):
+            return found
+        # The token sequence has no variants, so search the unstemmed words too, which have no accents.
+        texts = [text for text in texts if words.terms(text)]
+        unstemmed = yield from self._sequence_phrase_counts(path, texts, slop, is_unstemmed=True)
+        return self._add_variant_counts(found, [unstemmed])
+
+    def _sequence_phrase_counts(
+        self, path: str, texts: Sequence[str], slop: int, *, is_unstemmed: bool
+    ) -> ScoringSteps:
         parts: list[RowScores] = []
-        for phrase in dict.fromkeys([self._build_phrase(path, text, has_slop=slop > 0) for text in texts]):
+        build = partial(self._build_phrase, path, has_slop=slop > 0, is_unstemmed=is_unstemmed)
+        for phrase in dict.fromkeys(map(build, texts)):
             yield None
             if len(phrase) > 1:
-                parts.append(self._gather_postings(partial(RankedSegment.find_phrase, patterns=phrase, slop=slop)))
+                find = partial(RankedSegment.find_phrase, patterns=phrase, slop=slop, is_unstemmed=is_unstemmed)
+                parts.append(self._gather_postings(find))
             else:
                 parts += map(self._pattern_counts, filter(None, phrase))
         return parts[0] if len(parts) == 1 else self._sum_scores(parts)
 
-    def _build_phrase(self, path: str, text: str, *, has_slop: bool) -> Phrase:
-        (words, _), space = self._fields.analysers_for(path), namespace_prefix(path, TERMS_NAMESPACE)
+    def _build_phrase(self, path: str, text: str, *, has_slop: bool, is_unstemmed: bool) -> Phrase:
+        words = self._fields.analysers_for(path)[is_unstemmed]
+        space = namespace_prefix(path, WORDS_NAMESPACE if is_unstemmed else TERMS_NAMESPACE)
         patterns: list[TermPattern | None] = []
-        for word in (word for piece in words.iter_word_batches(text) for word in piece):
+        for word in _split_into_tokens(words, text):
             if words.is_segmented and is_run(word):
                 grams = self._build_run_patterns(path, word)
                 # With a slop, any character may follow, so only the first character of each pair has to match.
                 patterns += [TermPattern(each.space, each.text[0], EDGE_GRAM) for each in grams] if has_slop else grams
             elif term := words.term_of(word):
-                patterns.append(TermPattern(space, term))
-                self._sought[path].add(term)
+                variants = sorted(words.find_variants(word)) if isinstance(words, NormalizedAnalyser) else []
+                patterns.append(TermPattern(space, term, similar=tuple(variants)))
+                self._sought[path].terms.update([term], variants)
             elif patterns:
                 patterns.append(None)
         while patterns and patterns[-1] is None:
@@ -367,10 +440,12 @@ class RankedQueryScorer:
         if not len(counts):
             return counts
         lengths = self._lengths[path]
-        rarity = math.log(1 + (len(lengths) - len(counts) + 0.5) / (len(counts) + 0.5))
         relative = lengths.values[lengths.rows.searchsorted(counts.rows)] / lengths.values.mean()
         damping = BM25_K1 * (1 - BM25_B + BM25_B * relative)
-        return RowScores(counts.rows, rarity * counts.values / (counts.values + damping))
+        return RowScores(counts.rows, self._rarity(path, len(counts)) * counts.values / (counts.values + damping))
+
+    def _rarity(self, path: str, row_count: int) -> float:
+        return math.log(1 + (len(self._lengths[path]) - row_count + 0.5) / (row_count + 0.5))
 
     def _matching_paths(self, paths: SearchPaths) -> list[str]:
         return sorted(filter(paths.includes, {path for segment in self._segments for path in segment.paths}))
@@ -408,3 +483,9 @@ class RankedQueryScorer:
                 is_keyword = self._fields.analyzer_name(path) == KEYWORD_ANALYZER
                 passages += highlighter.find_passages(value[: wanted.length_max], is_one_passage=is_keyword)
         return sorted(passages, key=itemgetter("score"), reverse=True)[: wanted.passages_max]
+
+
+def _split_into_tokens(analyser: Analyser, text: str) -> list[str]:
+    """Return the words of a query as they stand in a token sequence, where a compound is replaced by its parts."""
+    words = [word for piece in analyser.iter_word_batches(text) for word in piece]
+    return analyser.expand(words, has_runs=True)[0] if isinstance(analyser, NormalizedAnalyser) else words

@@ -12,6 +12,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -24,6 +25,7 @@ from raftdoc.query.indexes.ranked import EDGE_GRAM, RIGHT_EDGE_GRAM
 from raftdoc.search.analysers import Analyser
 from raftdoc.search.arrays import Array, ArrayFile, write_arrays
 from raftdoc.search.memo import MemoizingDict
+from raftdoc.search.normalized import NormalizedAnalyser
 from raftdoc.search.postings import LOW_32_BITS_MASK, SEPARATOR, Postings, PostingsWriter, RowScores
 from raftdoc.search.ranked_fields import (
     GRAMS_NAMESPACE,
@@ -54,7 +56,7 @@ class TermPattern(NamedTuple):
     tokenization: str | None = None
     """Which part of a term must equal `text`, or None for the whole term."""
     similar: tuple[str, ...] = ()
-    """Additional whole terms, which fuzzy matching has found."""
+    """Additional whole terms, such as those that fuzzy matching has found."""
 
 
 class RankedWriter:
@@ -103,7 +105,7 @@ class RankedWriter:
             namespace_prefix(path, LENGTH_NAMESPACE),
         )
         may_have_runs = words.is_segmented and needs_segmentation(text)
-        for piece in words.iter_word_batches(text):
+        for piece in self._split_and_add_extra_terms(words, text, of_terms, numbers, has_runs=may_have_runs):
             if may_have_runs:
                 tokens = self._tokenize_with_runs(path, piece, words)
             else:
@@ -113,15 +115,30 @@ class RankedWriter:
             numbers.extend(array("I", [number_of(of_length)]) * len(tokens))
         self._tokens.append(END_OF_STRING)
         if words is not plain:
-            tokens = [number_of(of_words + word) for word in plain.terms(text)]
+            pieces = self._split_and_add_extra_terms(plain, text, of_words, numbers, has_runs=may_have_runs)
+            found = [*chain.from_iterable(pieces)]
+            tokens = [number_of(of_words + term) for term in map(plain.term_of, found) if term]
             numbers.fromlist(tokens)
             if self._fields.is_segmented:
-                self._words.fromlist([*self._iter_words_with_runs(path, text, plain)] if may_have_runs else tokens)
+                self._words.fromlist([*self._iter_words_with_runs(path, found, plain)] if may_have_runs else tokens)
                 self._words.append(END_OF_STRING)
 
-    def _iter_words_with_runs(self, path: str, text: str, plain: Analyser) -> Iterator[int]:
+    def _split_and_add_extra_terms(
+        self, analyser: Analyser, text: str, space: str, numbers: array[int], *, has_runs: bool
+    ) -> Iterator[list[str]]:
+        """Yield the words for the token sequence, in batches. Add the terms that have no place in it to `numbers`."""
+        for piece in analyser.iter_word_batches(text):
+            # Fast path: other ASCII text has no variants and no compounds.
+            if (not text.isascii() or "_" in text or "'" in text) and isinstance(analyser, NormalizedAnalyser):
+                words, extras = analyser.expand(piece, has_runs=has_runs)
+                numbers.fromlist([self._number_of(space + term) for term in extras])
+                yield words
+            else:
+                yield piece
+
+    def _iter_words_with_runs(self, path: str, words: list[str], plain: Analyser) -> Iterator[int]:
         of_words, of_grams = namespace_prefix(path, WORDS_NAMESPACE), namespace_prefix(path, GRAMS_NAMESPACE)
-        for word in (word for piece in plain.iter_word_batches(text) for word in piece):
+        for word in words:
             if is_run(word):
                 yield from [self._number_of(of_grams + gram) for gram in positional_grams(word)]
             elif term := plain.term_of(word):

@@ -11,7 +11,7 @@ import tantivy
 from raftdoc.query.values.languages import ENGLISH, NO_LANGUAGE
 
 VERSION: Final = version("tantivy")
-LANGUAGES_WITHOUT_STOP_WORDS: Final = frozenset({NO_LANGUAGE, "romanian", "turkish"})
+LANGUAGES_WITHOUT_STOP_WORDS: Final = frozenset({NO_LANGUAGE, "arabic", "romanian", "turkish"})
 
 # Tantivy's English stop word list is much shorter than MongoDB's, so English uses this list instead.
 _PRONOUNS: Final = """i me my myself we our ours ourselves you your yours yourself yourselves he him his himself she her

@@ -70,6 +70,7 @@ _INDEX_OPTIONS: Final[Schema] = {
         "description": "In a text or search index: whether it finds words in scripts without spaces, such as Chinese. "
         "From cluster version 4 on, it is true by default, and cannot be false in a search index.",
     },
+    "normalized": {"type": "boolean", "description": "In a search index: whether it has the analysis of version 5."},
     "languages": {"type": "object", "description": "In a search index: the language or analyzer of each field."},
     "autocomplete": {"type": "object", "description": "In a search index: `nGram` or `rightEdgeGram`, by path."},
     "synonyms": {"type": "object", "description": "In a search index: the collection of each synonym mapping."},
@@ -92,6 +93,7 @@ _CHANGEABLE_OPTIONS: Final[Schema] = {
     "fields": _INDEX_OPTIONS["fields"] | {"description": "Only in a vector or search index, which is then built anew."},
     **{name: _INDEX_OPTIONS[name] for name in ("vectors", "languages", "autocomplete", "synonyms", "definition")},
     "segmented": {"enum": [True], "description": "Switches an old search index now, even if nodes are still building."},
+    "normalized": {"enum": [True], "description": "Like `segmented`, for the analysis of cluster version 5."},
     "hidden": _INDEX_OPTIONS["hidden"],
     "prepare_unique": _INDEX_OPTIONS["prepare_unique"],
     "expire_after_s": COUNT_OR_NULL_SCHEMA | {"description": "Null: documents do not expire any more."},

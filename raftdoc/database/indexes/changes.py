@@ -18,6 +18,7 @@ from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.errors import DeadlineExceeded, NotFound, UnknownOption, escape_pointer_token, format_for_message
 from raftdoc.limits import INDEXES_MAX
 from raftdoc.query.indexes.definition import (
+    ANALYSIS_OPTIONS,
     NO_REBUILD_OPTIONS,
     SEARCH_QUERY_OPTIONS,
     IndexDefinition,
@@ -38,7 +39,7 @@ CHANGEABLE_OPTIONS: Final = (
     "vectors",
     "languages",
     "definition",
-    "segmented",
+    *ANALYSIS_OPTIONS,
     *SEARCH_QUERY_OPTIONS,
 )
 """The options that can be changed. Those after `suspended` apply only to search indexes."""
@@ -131,7 +132,7 @@ class IndexChanges:
                     f"only {', '.join(CHANGEABLE_OPTIONS)} can be changed in an index, not {format_for_message(member)}"
                 )
                 raise UnknownOption(detail, pointer=f"/{escape_pointer_token(member)}")
-            if member in ("unique", "segmented") and value is not True:
+            if member in ("unique", *ANALYSIS_OPTIONS) and value is not True:
                 raise build_invalid_index_error(
                     f"{member} can only be changed to true, not to {format_for_message(value)}", f"/{member}"
                 )

@@ -6,6 +6,8 @@
     text    a driver                     only on request, or for a language without spaces: it keeps MongoDB's results
     any     a restore or a copy          as in the source
 
+From cluster version 5 on, a new search index is also normalized, unless a restore or a copy creates it.
+
 `$text` also selects the documents of updates and deletes, so an existing text index never changes.
 """
 
@@ -54,7 +56,10 @@ class IndexSegmentation:
         if self._has_default(request, specification, RANKED_KIND):
             if wanted is False:
                 raise build_invalid_index_error("a search index is always segmented", f"{pointer}/segmented")
-            return {"segmented": True, **specification}
+            is_normalized = self._directory.cluster_version >= Feature.NORMALIZED_SEARCH
+            if is_normalized and specification.get("normalized") is False:
+                raise build_invalid_index_error("a search index is always normalized", f"{pointer}/normalized")
+            return with_implied_segmentation({"segmented": True, "normalized": is_normalized, **specification})
         if isinstance(wanted, bool) and find_index_kind(specification) is TEXT_KIND:
             existing = await self._find_text_index(request, database, collection)
             if existing is not None and existing.segmented != wanted:

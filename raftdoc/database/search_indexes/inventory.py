@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from raftdoc.ids import GroupId
 from raftdoc.node.replica import Replica
+from raftdoc.query.indexes.definition import ANALYSIS_OPTIONS
 from raftdoc.query.search_indexes.marks import WriteMark
 from raftdoc.query.search_indexes.view import LocalSearchIndex
 from raftdoc.statemachine.collection import Collection
@@ -24,14 +25,16 @@ class LocatedSearchIndex(NamedTuple):
     stored: CollectionIndex
     mark: WriteMark
     is_successor: bool = False
-    """Whether this is the segmented build of an index that still serves its old analysis."""
+    """Whether this is the build with the next analysis of an index that still serves its old one."""
 
     @property
     def folder_name(self) -> str:
         # Leave out the replica's incarnation, so that the segments survive a snapshot installation. Most rows are still
         # valid then.
         definition = self.stored.definition
-        return f"{self.group}-{self.collection.id}-{definition.id}{'-segmented' if definition.segmented else ''}"
+        return "-".join(
+            [f"{self.group}-{self.collection.id}-{definition.id}", *ANALYSIS_OPTIONS[: definition.analysis]]
+        )
 
 
 class _GroupInventory(NamedTuple):
@@ -100,8 +103,8 @@ def search_indexes_of(replica: Replica | None, name: str) -> dict[LocalSearchInd
         if (index := derived.indexes.get(stored.definition.id)) is not None:
             found[index] = located = LocatedSearchIndex(replica.group, machine, collection, stored, derived.mark)
             if (successor := derived.successors.get(stored.definition.id)) is not None:
-                segmented = replace(stored, definition=stored.definition._replace(segmented=True))
-                found[successor] = located._replace(stored=segmented, is_successor=True)
+                upgraded = stored.definition._replace(segmented=True, normalized=stored.definition.segmented)
+                found[successor] = located._replace(stored=replace(stored, definition=upgraded), is_successor=True)
     return found
 
 

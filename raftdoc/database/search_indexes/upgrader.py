@@ -1,6 +1,6 @@
-"""Switches the `$search` indexes from before cluster version 4 to the segmented analysis.
+"""Switches the `$search` indexes of earlier cluster versions to the current analysis, one step at a time.
 
-From that version on, every node builds a segmented *successor* next to each such index, and keeps serving the old one.
+Once the cluster has the version for it, every node builds a *successor* next to such an index, which keeps serving.
 The leader of the database's primary shard polls the nodes. Once they have all built the successor, it proposes
 SET_INDEX. So the analysis changes at the same log entry on every replica, and no search has to wait for a build.
 
@@ -22,10 +22,10 @@ from raftdoc.database.search_indexes.inventory import LocatedSearchIndex
 from raftdoc.database.search_indexes.worker import SearchIndexWorker
 from raftdoc.errors import Conflict, InvalidRequest
 from raftdoc.ids import GroupId
-from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.node import Node
+from raftdoc.query.indexes.definition import ANALYSIS_OPTIONS
 from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.pacing import STEP_TIMEOUT_MS
@@ -33,7 +33,7 @@ from raftdoc.routing.requests import Request
 
 log = logging.getLogger("raftdoc.database")
 
-TASK_DESCRIPTION: Final = "switching a search index to the segmented analysis"
+TASK_DESCRIPTION: Final = "switching a search index to the next analysis"
 ROUND_INTERVAL_S: Final = 1
 
 
@@ -60,11 +60,10 @@ class SearchIndexUpgrader:
         """Switch the indexes that are ready, until cancelled."""
         while True:
             await asyncio.sleep(ROUND_INTERVAL_S)
-            if self._node.level < Feature.SEGMENTED_TEXT:
-                continue
             by_group: dict[GroupId, list[LocatedSearchIndex]] = defaultdict(list)
             for found in self._worker.successors.values():
-                by_group[found.group].append(found)
+                if self._node.level >= found.stored.definition.min_cluster_version:
+                    by_group[found.group].append(found)
             for group, successors in by_group.items():
                 with self._background_tasks.suppress_failure(TASK_DESCRIPTION, group):
                     await self._switch_built_indexes(group, successors)
@@ -79,14 +78,14 @@ class SearchIndexUpgrader:
         replies = await self._nodes.query_all(self._build_request(), UNBUILT_SUCCESSORS_TOPIC, [group, *record.parts])
         unbuilt = {tuple(each) for answer in replies.answers.values() for each in answer}
         for found in successors:
-            name = found.stored.definition.name
+            name, option = found.stored.definition.name, ANALYSIS_OPTIONS[found.stored.definition.analysis - 1]
             if (found.collection.id, name) not in unbuilt:
                 # These errors mean that an index of another kind has taken the name in the meantime.
                 with suppress(Conflict, InvalidRequest):
                     await self._change_index(
-                        self._build_request(), record.name, found.collection.name, name, {"segmented": True}
+                        self._build_request(), record.name, found.collection.name, name, {option: True}
                     )
-                    log.info("switched a search index to the segmented analysis group=%d", group)
+                    log.info("switched a search index to the next analysis group=%d option=%s", group, option)
 
     def _build_request(self) -> Request:
         return self._dispatcher.internal_request(self._node.clock.now_ns() + STEP_TIMEOUT_MS * NS_PER_MS)

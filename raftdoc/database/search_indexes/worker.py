@@ -18,7 +18,6 @@ from typing import Final, NamedTuple
 from raftdoc.database.search_indexes.builder import FLUSH_ROWS, JobKind, JobSteps, SearchIndexBuilder
 from raftdoc.database.search_indexes.inventory import LocatedSearchIndex, SearchIndexInventory, search_indexes_of
 from raftdoc.ids import GroupId, Index
-from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.node import Node
@@ -117,7 +116,7 @@ class SearchIndexWorker:
 
     @property
     def successors(self) -> Mapping[LocalSearchIndex, LocatedSearchIndex]:
-        """The segmented builds of the indexes that still serve their old analysis."""
+        """The builds with the next analysis of the indexes that still serve their old one."""
         return self._inventory.successors
 
     def on_applied(self, replica: Replica) -> None:
@@ -185,7 +184,7 @@ class SearchIndexWorker:
     async def _visit_index(self, index: LocalSearchIndex) -> bool:
         """Advance an index's jobs, and decide when to visit it next. Return whether any job ran a step."""
         found = self._inventory.indexes[index]
-        if found.is_successor and self._node.level < Feature.SEGMENTED_TEXT:
+        if found.is_successor and self._node.level < found.stored.definition.min_cluster_version:
             self._deferred[index] = None
             return False
         building = self._building.get(index) or await self._start_building(index, found)

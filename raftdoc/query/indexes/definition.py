@@ -35,6 +35,8 @@ TOGGLE_OPTIONS: Final = ("hidden", "prepare_unique")
 """The options that can be toggled without changing the identity of the index."""
 NO_REBUILD_OPTIONS: Final = (*TOGGLE_OPTIONS, "expire_after_s", "unique")
 """The options that can be changed without rebuilding the index."""
+ANALYSIS_OPTIONS: Final = ("segmented", "normalized")
+"""The successive changes to the analysis of text. Each needs those before it."""
 SEARCH_QUERY_OPTIONS: Final = ("autocomplete", "synonyms")
 """The options of an index for `$search` that only affect its queries. They need `Feature.SEARCH_OPTIONS`."""
 SEARCH_LIBRARIES: Final = frozenset({"vector", "ranked"})
@@ -125,6 +127,10 @@ class IndexDefinition(NamedTuple):
     It is not part of the index's identity. Its default depends on the cluster version and on the protocol, and an
     application that creates its indexes at every start must not get a conflict.
     """
+    normalized: bool = False
+    """Whether a segmented search index also finds other spellings: see `raftdoc.search.normalized`. Like `segmented`,
+    it is not part of the index's identity.
+    """
     driver_options: dict[str, JsonValue] | None = None
     """Options without an effect, as a MongoDB driver gave them. Object mappers rebuild an index that is listed with
     other options than they sent. They are not part of the index's identity.
@@ -140,6 +146,7 @@ class IndexDefinition(NamedTuple):
             CLUSTER_VERSION_MIN if self.collation is None else Feature.COLLATIONS,
             CLUSTER_VERSION_MIN if self.options.keys().isdisjoint(SEARCH_QUERY_OPTIONS) else Feature.SEARCH_OPTIONS,
             Feature.SEGMENTED_TEXT if self.segmented else CLUSTER_VERSION_MIN,
+            Feature.NORMALIZED_SEARCH if self.normalized else CLUSTER_VERSION_MIN,
             CLUSTER_VERSION_MIN if self.driver_options is None else Feature.DRIVER_INDEX_OPTIONS,
         )
 
@@ -173,9 +180,15 @@ class IndexDefinition(NamedTuple):
         return self.kind.library in SEARCH_LIBRARIES
 
     @property
-    def awaits_segmentation(self) -> bool:
-        """Whether it is an index for `$search` from before cluster version 4, which the cluster will make segmented."""
-        return self.kind.library == "ranked" and not self.segmented
+    def analysis(self) -> int:
+        """How many of the ANALYSIS_OPTIONS the index has."""
+        return self.segmented + self.normalized
+
+    @property
+    def next_analysis_option(self) -> str | None:
+        """The option that the cluster will add next, if this is an index for `$search` from an earlier version."""
+        is_outdated = self.kind.library == "ranked" and self.analysis < len(ANALYSIS_OPTIONS)
+        return ANALYSIS_OPTIONS[self.analysis] if is_outdated else None
 
     def create_key_maker(self) -> KeyMaker:
         """Return a new maker of the index's entries."""
@@ -193,7 +206,7 @@ class IndexDefinition(NamedTuple):
     def to_specification(self) -> dict[str, Any]:
         """Return the definition as a caller would write it. Options with their default value are left out."""
         shown: dict[str, Any] = {"name": self.name, "fields": dict(self.fields), **self.options}
-        for member in ("unique", "sparse", "segmented", *TOGGLE_OPTIONS):
+        for member in ("unique", "sparse", *ANALYSIS_OPTIONS, *TOGGLE_OPTIONS):
             if getattr(self, member):
                 shown[member] = True
         for member in ("partial", "expire_after_s", "driver_options"):

@@ -19,6 +19,7 @@ from raftdoc.limits import INDEX_DEFINITION_BYTES_MAX, INDEX_FIELDS_MAX, TTL_S_M
 from raftdoc.query.filters.ast import And, Compare, Exists, FilterNode, In, Or, TypeIs
 from raftdoc.query.filters.collated import apply_collation
 from raftdoc.query.indexes.definition import (
+    ANALYSIS_OPTIONS,
     EXPIRY_INDEX_NAME,
     ID_INDEX_NAME,
     IndexDefinition,
@@ -30,7 +31,7 @@ from raftdoc.query.indexes.geo import PLANE_KIND, SPHERE_KIND
 from raftdoc.query.indexes.hashed import HASHED_KIND
 from raftdoc.query.indexes.ordered import ORDERED_KIND
 from raftdoc.query.indexes.partial_filters import parse_partial_filter
-from raftdoc.query.indexes.ranked import RANKED_KIND, names_segmented_analyzer
+from raftdoc.query.indexes.ranked import ARABIC_ANALYZER, RANKED_KIND, SEGMENTED_ANALYZERS, names_analyzer
 from raftdoc.query.indexes.text import TEXT_KIND
 from raftdoc.query.indexes.vector import VECTOR_KIND
 from raftdoc.query.indexes.wildcard import WILDCARD_KIND
@@ -90,6 +91,7 @@ def parse_index_definition(specification: Mapping[str, Any], pointer: str = "") 
         hidden=_parse_flag(specification, "hidden", pointer),
         prepare_unique=_parse_flag(specification, "prepare_unique", pointer),
         segmented=_parse_flag(specification, "segmented", pointer),
+        normalized=_parse_flag(specification, "normalized", pointer),
         driver_options=_parse_driver_options(specification.get("driver_options"), f"{pointer}/driver_options"),
     )
     if specification.get("collation") is not None:
@@ -99,11 +101,14 @@ def parse_index_definition(specification: Mapping[str, Any], pointer: str = "") 
 
 
 def with_implied_segmentation(specification: Mapping[str, Any]) -> dict[str, Any]:
-    """Add `segmented` to a specification or to changes, if a language or an analyzer in them needs it.
+    """Add `segmented` and `normalized` to a specification or to changes, if a language or an analyzer needs them.
 
-    The parser does not infer this option, because at cluster version 3 apply must reject these names.
+    The parser does not infer these options, because at earlier cluster versions apply must reject these names.
     """
-    is_implied = is_unspaced_language(specification.get("default_language")) or names_segmented_analyzer(specification)
+    if specification.get("normalized") or names_analyzer(specification, [ARABIC_ANALYZER]):
+        return {"segmented": True, **specification, "normalized": specification.get("normalized") or True}
+    is_unspaced = is_unspaced_language(specification.get("default_language"))
+    is_implied = is_unspaced or names_analyzer(specification, SEGMENTED_ANALYZERS)
     return {"segmented": True, **specification} if is_implied else dict(specification)
 
 
@@ -115,8 +120,8 @@ def apply_definition_changes(definition: IndexDefinition, changes: Mapping[str, 
     if changes.get("unique") is True:
         specification.pop("prepare_unique", None)
     if changes.get("vectors"):
-        # A search index is becoming a vector index, which does not have this option.
-        specification.pop("segmented", None)
+        # A search index is becoming a vector index, which does not have these options.
+        specification |= dict.fromkeys(ANALYSIS_OPTIONS)
     kept = {name: value for name, value in specification.items() if value is not None or name == "tables"}
     return parse_index_definition(kept)
 
@@ -233,8 +238,9 @@ def _check_partial(node: FilterNode, pointer: str) -> None:
 
 
 def _check_option_combination(definition: IndexDefinition, pointer: str) -> None:
-    # Don't count `segmented`: the upgrade to cluster version 4 adds it to search indexes of any size.
-    if len(encode_json(definition._replace(segmented=False).to_specification())) > INDEX_DEFINITION_BYTES_MAX:
+    # Don't count the ANALYSIS_OPTIONS: an upgrade adds them to search indexes of any size.
+    counted = definition._replace(segmented=False, normalized=False)
+    if len(encode_json(counted.to_specification())) > INDEX_DEFINITION_BYTES_MAX:
         raise build_invalid_index_error(
             f"the definition of an index can have at most {INDEX_DEFINITION_BYTES_MAX} bytes", pointer
         )

@@ -9,7 +9,7 @@ sent, and is only echoed back. The index never rejects a document.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, cast
 
 from raftdoc.document import JsonValue
@@ -18,6 +18,7 @@ from raftdoc.document.path import parse_path
 from raftdoc.errors import InvalidName, escape_pointer_token, format_for_message
 from raftdoc.levels import Feature
 from raftdoc.query.indexes.definition import (
+    ANALYSIS_OPTIONS,
     SEARCH_QUERY_OPTIONS,
     IndexDefinition,
     IndexFields,
@@ -36,7 +37,9 @@ LITERAL_ANALYZERS: Final = (KEYWORD_ANALYZER, SIMPLE_ANALYZER, WHITESPACE_ANALYZ
 """The analyzers with their own word boundaries. All others split a text in the same places."""
 SEGMENTED_ANALYZERS: Final = (*UNSPACED_LANGUAGES, "cjk", "kuromoji", "nori", "smartcn", *LITERAL_ANALYZERS)
 """The analyzers that only a segmented index can have."""
-ANALYZERS: Final = (*LANGUAGES, *SEGMENTED_ANALYZERS)
+ARABIC_ANALYZER: Final = "arabic"
+"""The analyzer that only a normalized index can have."""
+ANALYZERS: Final = (*LANGUAGES, *SEGMENTED_ANALYZERS, ARABIC_ANALYZER)
 EDGE_GRAM: Final = "edgeGram"
 RIGHT_EDGE_GRAM: Final = "rightEdgeGram"
 N_GRAM: Final = "nGram"
@@ -47,7 +50,7 @@ TOKENIZATIONS: Final = (EDGE_GRAM, RIGHT_EDGE_GRAM, N_GRAM)
 class RankedIndexKind:
     """See `IndexKind`."""
 
-    option_names = frozenset({"languages", "definition", "segmented", *SEARCH_QUERY_OPTIONS})
+    option_names = frozenset({"languages", "definition", *ANALYSIS_OPTIONS, *SEARCH_QUERY_OPTIONS})
     keys_are_values = False
     library = "ranked"
     min_cluster_version = Feature.INDEX_KINDS
@@ -65,10 +68,14 @@ class RankedIndexKind:
                 raise build_invalid_index_error(
                     f'each field of a search index must be "search", not {format_for_message(word)}', at
                 )
-        # Apply stores this error for SET_INDEX, so its text must stay the same for an index that is not segmented.
-        known = ANALYZERS if specification.get("segmented") else LANGUAGES
+        # Apply stores this error for SET_INDEX, so its text must stay the same for an index of an earlier analysis.
+        known: Sequence[str] = LANGUAGES
+        if specification.get("segmented"):
+            known = ANALYZERS if specification.get("normalized") else (*LANGUAGES, *SEGMENTED_ANALYZERS)
+        elif specification.get("normalized"):
+            raise build_invalid_index_error("a normalized index must be segmented", f"{pointer}/segmented")
         if specification.get("segmented") and isinstance(languages, dict):
-            _check_analyzers(languages, f"{pointer}/languages")
+            _check_analyzers(languages, known, f"{pointer}/languages")
         if not isinstance(languages, dict) or any(
             path not in fields or language not in known for path, language in languages.items()
         ):
@@ -79,9 +86,8 @@ class RankedIndexKind:
             raise build_invalid_index_error(detail, f"{pointer}/languages")
         _check_autocomplete(specification.get("autocomplete"), fields, f"{pointer}/autocomplete")
         _check_synonyms(specification.get("synonyms"), f"{pointer}/synonyms")
-        return tuple(fields.items()), {
-            name: specification[name] for name in sorted(self.option_names - {"segmented"}) if specification.get(name)
-        }
+        names = sorted(self.option_names - {*ANALYSIS_OPTIONS})
+        return tuple(fields.items()), {name: specification[name] for name in names if specification.get(name)}
 
     def create_key_maker(self, index: IndexDefinition) -> NoOpKeyMaker:
         return NoOpKeyMaker(index)
@@ -93,15 +99,15 @@ class RankedIndexKind:
 RANKED_KIND: Final = RankedIndexKind()
 
 
-def names_segmented_analyzer(specification: Mapping[str, Any]) -> bool:
+def names_analyzer(specification: Mapping[str, Any], analyzers: Sequence[str]) -> bool:
     languages = specification.get("languages")
-    return isinstance(languages, dict) and any(name in SEGMENTED_ANALYZERS for name in languages.values())
+    return isinstance(languages, dict) and any(name in analyzers for name in languages.values())
 
 
-def _check_analyzers(languages: dict[str, Any], pointer: str) -> None:
+def _check_analyzers(languages: dict[str, Any], known: Sequence[str], pointer: str) -> None:
     for path, name in languages.items():
-        if name not in ANALYZERS:
-            detail = f"the analyzer of a field must be one of {', '.join(ANALYZERS)}, not {format_for_message(name)}"
+        if name not in known:
+            detail = f"the analyzer of a field must be one of {', '.join(known)}, not {format_for_message(name)}"
             raise build_invalid_index_error(detail, f"{pointer}/{escape_pointer_token(path)}")
 
 

@@ -143,6 +143,7 @@ def set_index(collection: str, name: str, changes: dict[str, Any], *, idempotenc
     invalid_query with the reason.
     """
     needs = max(
+        Feature.NORMALIZED_SEARCH if "normalized" in changes else Op.SET_INDEX.level,
         Feature.SEGMENTED_TEXT if "segmented" in changes else Op.SET_INDEX.level,
         *[Op.SET_INDEX.level if changes.get(name) is None else Feature.SEARCH_OPTIONS for name in SEARCH_QUERY_OPTIONS],
     )

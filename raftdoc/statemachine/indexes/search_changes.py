@@ -19,7 +19,9 @@ class SearchIndexTracker(NamedTuple):
     indexes: Mapping[int, LocalSearchIndex]
     """The search indexes, by index id."""
     successors: Mapping[int, LocalSearchIndex]
-    """For each index that awaits segmentation, its segmented build. Reads use it once SET_INDEX has switched to it."""
+    """For each index with an old analysis, its build with the next one. Reads use it once SET_INDEX has switched."""
+    analyses: Mapping[int, int]
+    """The analysis of each of `indexes`."""
 
     def index_infos(self, document_count: int) -> dict[int, SearchIndexProgress]:
         return {id_: index.get_progress(self.mark, document_count) for id_, index in self.indexes.items()}
@@ -33,7 +35,7 @@ def track_written_keys(
     if not definitions:
         return None
     if before is None:
-        before = SearchIndexTracker(WriteMark(), {}, {})
+        before = SearchIndexTracker(WriteMark(), {}, {}, {})
         mark = before.mark
     else:
         # Safety: the ids come from the engine batch itself, so no write path can bypass the tracking.
@@ -42,9 +44,10 @@ def track_written_keys(
     successors: dict[int, LocalSearchIndex] = {}
     for each in definitions:
         current, successor = before.indexes.get(each.id), before.successors.get(each.id)
-        if each.awaits_segmentation:
+        if steps := each.analysis - before.analyses.get(each.id, each.analysis):
+            # Safety: if the index has skipped an analysis, neither build has the right terms.
+            current, successor = successor if steps == 1 else None, None
+        if each.next_analysis_option:
             successors[each.id] = successor or LocalSearchIndex()
-        elif successor is not None:
-            current = successor
         served[each.id] = current or LocalSearchIndex()
-    return SearchIndexTracker(mark, served, successors)
+    return SearchIndexTracker(mark, served, successors, {each.id: each.analysis for each in definitions})

@@ -512,10 +512,10 @@ def _align_indexes(
         is_same = index.definition.has_same_entries if may_redefine else index.definition.is_same_index
         if definition is None or not is_same(definition) or definition.tables != index.definition.tables:
             remove_index(target, collection, index)
-        elif definition.segmented and index.definition.awaits_segmentation:
+        elif definition.analysis > index.definition.analysis and index.definition.next_analysis_option:
             # Keep the index's id, so that the nodes switch to the segments that they have built in advance.
             redefine_index(target, collection, index, definition)
-        elif definition.segmented != index.definition.segmented:
+        elif definition.analysis != index.definition.analysis:
             remove_index(target, collection, index)
     for index in list(collection.indexes):
         # Safety: rebuild only on request. The build may succeed this time, and a TTL index would then delete documents

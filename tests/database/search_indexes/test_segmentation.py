@@ -21,13 +21,13 @@ TEXT_INDEX = {"fields": {"t": "text"}}
 SEARCH_INDEX = {"name": "default", "fields": {"t": "search"}}
 
 
-def old_cluster(folder, count=3):
-    return InProcessCluster(count, segments=folder, old=["n1"], old_level=Feature.SEGMENTED_TEXT - 1)
+def old_cluster(folder, count=3, lacking=Feature.SEGMENTED_TEXT):
+    return InProcessCluster(count, segments=folder, old=["n1"], old_level=lacking - 1)
 
 
 async def create_shop(world, options=None):
     await world.database("n1").create_database(world.request(), "shop", options or {})
-    documents = [(n, orjson.dumps({"_id": n, "t": "仓库已经发货了" if n % 2 else "cafe"})) for n in range(8)]
+    documents = [(n, orjson.dumps({"_id": n, "t": "仓库已经发货了" if n % 2 else "cafe_bar"})) for n in range(8)]
     await world.database("n1").create_documents(world.request(), "shop", "places", documents, atomic=False)
 
 
@@ -52,8 +52,8 @@ async def finish_upgrade(world):
     await world.wait_until("n1 has the version", lambda: database.level == CLUSTER_VERSION_MAX)
 
 
-async def ranked_ids_by_node(world):
-    pipeline = [{"$search": {"text": {"query": "发货", "path": "t"}}}, {"$sort": {"_id": 1}}]
+async def ranked_ids_by_node(world, query="发货"):
+    pipeline = [{"$search": {"text": {"query": query, "path": "t"}}}, {"$sort": {"_id": 1}}]
     return [
         [each["_id"] for each in await run_query(world, node, "aggregate", {"pipeline": pipeline})]
         for node in world.ids
@@ -67,40 +67,73 @@ def list_trackers(world):
 
 
 @pytest.mark.parametrize("options", [{}, {"parts": 2}])
+@pytest.mark.parametrize(
+    ("feature", "suffix", "query", "ids"),
+    [
+        (Feature.SEGMENTED_TEXT, "-segmented", "发货", [1, 3, 5, 7]),
+        (Feature.NORMALIZED_SEARCH, "-normalized", "bar", [0, 2, 4, 6]),
+    ],
+    ids=["segmented", "normalized"],
+)
 async def test_search_index_serves_its_old_analysis_until_every_node_has_built_the_new_one(
-    tmp_path, monkeypatch, options
+    tmp_path, monkeypatch, options, feature, suffix, query, ids
 ):
     monkeypatch.setattr("raftdoc.cluster.diagnostics.segmentation.DELTA_DOCUMENTS_MAX", 0)
-    async with old_cluster(tmp_path) as world:
+    async with old_cluster(tmp_path, lacking=feature) as world:
         await create_shop(world, options)
-        assert await create_index(world, SEARCH_INDEX) == (True, False)
-        assert await ranked_ids_by_node(world) == [[]] * 3
+        assert await create_index(world, SEARCH_INDEX) == (True, feature > Feature.SEGMENTED_TEXT)
+        assert await ranked_ids_by_node(world, query) == [[]] * 3
         await let_pass(2 * ROUND_INTERVAL_S)
-        assert not [*tmp_path.rglob("*-segmented")]
+        assert not [*tmp_path.rglob(f"*{suffix}")]
         with monkeypatch.context() as stalled:
-            stall_successors_on(tmp_path / "n3", stalled)
+            stall_successors_on(tmp_path / "n3", suffix, stalled)
             await finish_upgrade(world)
             await let_pass(4 * ROUND_INTERVAL_S)
-            assert await ranked_ids_by_node(world) == [[]] * 3
+            assert await ranked_ids_by_node(world, query) == [[]] * 3
             successors = [index for tracker in list_trackers(world) for index in tracker.successors.values()]
-        await world.wait_until("the switch", lambda: not any(each.successors for each in list_trackers(world)), 30)
-        assert [index for tracker in list_trackers(world) for index in tracker.indexes.values()] == successors
-        assert await ranked_ids_by_node(world) == [[1, 3, 5, 7]] * 3
-        folders = {*tmp_path.glob("n2/**/*-segmented/*")}
+        await world.wait_until("the switch", lambda: list_served(world) == successors, 30)
+        assert await ranked_ids_by_node(world, query) == [ids] * 3
+        await world.wait_until("the last switch", lambda: not any(each.successors for each in list_trackers(world)), 30)
+        assert await ranked_ids_by_node(world, query) == [ids] * 3
+        folders = {*tmp_path.glob("n2/**/*-normalized/*")}
         await world.kill(NodeId("n2"))
         await world.start(NodeId("n2"))
-        assert await ranked_ids_by_node(world) == [[1, 3, 5, 7]] * 3
+        assert await ranked_ids_by_node(world, query) == [ids] * 3
         assert folders
         assert all(each.exists() for each in folders)
 
 
-def stall_successors_on(folder, monkeypatch):
-    """Make the node with this folder unable to write the segments of segmented indexes."""
+def list_served(world):
+    return [index for tracker in list_trackers(world) for index in tracker.indexes.values()]
+
+
+async def test_index_that_skips_an_analysis_is_built_again(tmp_path):
+    async with old_cluster(tmp_path, 1) as world:
+        await create_shop(world)
+        await create_index(world, SEARCH_INDEX)
+        await finish_upgrade(world)
+        await world.database("n1").change_index(world.request(), "shop", "places", "default", {"normalized": True})
+        assert await ranked_ids_by_node(world, "bar") == [[0, 2, 4, 6]]
+
+
+async def test_arabic_analyzer_needs_the_cluster_version(tmp_path):
+    async with old_cluster(tmp_path, 1, Feature.NORMALIZED_SEARCH) as world:
+        await create_shop(world)
+        arabic = SEARCH_INDEX | {"languages": {"t": "arabic"}}
+        with pytest.raises(UpgradeUnfinished):
+            await create_index(world, arabic)
+        await finish_upgrade(world)
+        await create_index(world, arabic)
+        assert await ranked_ids_by_node(world, "bar") == [[0, 2, 4, 6]]
+
+
+def stall_successors_on(folder, suffix, monkeypatch):
+    """Make the node with this folder unable to write the segments of one analysis."""
     create = SegmentStore.create
 
     def create_or_fail(store, name):
         created = create(store, name)
-        if name.endswith("-segmented") and created.startswith(str(folder)):
+        if name.endswith(suffix) and created.startswith(str(folder)):
             store.remove(created)
             raise OSError("no space left")
         return created
