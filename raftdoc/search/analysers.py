@@ -93,7 +93,8 @@ class Analysers:
             return LiteralAnalyser(split, fold), LiteralAnalyser(split, _fold_for_autocomplete)
         plain = None if name == NO_LANGUAGE else self.get(NO_LANGUAGE)[0]
         if self._is_normalized:
-            analyser: Analyser = NormalizedAnalyser(name, plain.term_of if plain else None)
+            unstemmed = plain.all_terms_of if isinstance(plain, NormalizedAnalyser) else None
+            analyser: Analyser = NormalizedAnalyser(name, unstemmed)
         else:
             analyser = TextAnalyser(name, is_ranked=True, is_segmented=self._is_segmented)
         return analyser, plain or analyser

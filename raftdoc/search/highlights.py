@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from raftdoc.query.indexes.ranked import EDGE_GRAM, N_GRAM, RIGHT_EDGE_GRAM
 from raftdoc.search.analysers import Analyser
-from raftdoc.search.normalized import NormalizedAnalyser
+from raftdoc.search.normalized import NormalizedAnalyser, split_compound
 from raftdoc.search.unspaced import is_run, map_folded_offsets
 
 _SENTENCE_BOUNDARY: Final = re.compile(r"(?<=[.!?])\s+")
@@ -99,4 +99,4 @@ def _terms_of(analyser: Analyser, word: str) -> list[str]:
     """Return all terms by which the index finds a word."""
     if not isinstance(analyser, NormalizedAnalyser):
         return [analyser.term_of(word)]
-    return [*map(analyser.term_of, (word, *analyser.parts_of(word))), *analyser.extra_terms_of(word)]
+    return [*map(analyser.term_of, (word, *split_compound(word))), *analyser.all_terms_of(word)[1]]

@@ -41,7 +41,7 @@ from raftdoc.search.arrays import ArrayFile, encode_arrays
 from raftdoc.search.facets import count_facet
 from raftdoc.search.highlights import Highlighter, SoughtWords
 from raftdoc.search.memo import MemoizingDict
-from raftdoc.search.normalized import STOP_WORD_MARK, NormalizedAnalyser, find_korean_noun
+from raftdoc.search.normalized import STOP_WORD_MARK, NormalizedAnalyser, find_korean_noun, split_compound
 from raftdoc.search.postings import RowScores, sum_scores, union_row_mask
 from raftdoc.search.ranked_fields import (
     GRAMS_NAMESPACE,
@@ -243,7 +243,7 @@ class RankedQueryScorer:
         if isinstance(analyser, NormalizedAnalyser):
             for variant in sorted(set[str]().union(*map(analyser.find_variants, spellings))):
                 others.append(self._pattern_counts(self._build_pattern(operator, path, variant)))
-            for compound in filter(analyser.parts_of, spellings):
+            for compound in filter(split_compound, spellings):
                 if is_partial:
                     others.append((yield from self._sequence_counts(operator, path, compound)))
                 else:
@@ -488,4 +488,6 @@ class RankedQueryScorer:
 def _split_into_tokens(analyser: Analyser, text: str) -> list[str]:
     """Return the words of a query as they stand in a token sequence, where a compound is replaced by its parts."""
     words = [word for piece in analyser.iter_word_batches(text) for word in piece]
-    return analyser.expand(words, has_runs=True)[0] if isinstance(analyser, NormalizedAnalyser) else words
+    if not isinstance(analyser, NormalizedAnalyser):
+        return words
+    return [part for word in words for part in split_compound(word) or [word]]

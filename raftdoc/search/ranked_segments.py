@@ -11,8 +11,9 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from itertools import chain, groupby
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -22,10 +23,9 @@ import orjson
 from raftdoc.document.key import ascending_key
 from raftdoc.query.filters.ranked import INDEXED_VALUE_BYTES_MAX
 from raftdoc.query.indexes.ranked import EDGE_GRAM, RIGHT_EDGE_GRAM
-from raftdoc.search.analysers import Analyser
 from raftdoc.search.arrays import Array, ArrayFile, write_arrays
 from raftdoc.search.memo import MemoizingDict
-from raftdoc.search.normalized import NormalizedAnalyser
+from raftdoc.search.normalized import NormalizedAnalyser, short_korean_noun_of, split_compound
 from raftdoc.search.postings import LOW_32_BITS_MASK, SEPARATOR, Postings, PostingsWriter, RowScores
 from raftdoc.search.ranked_fields import (
     GRAMS_NAMESPACE,
@@ -38,6 +38,7 @@ from raftdoc.search.ranked_fields import (
 )
 from raftdoc.search.sequences import END_OF_STRING, STOP_WORD, TermNumbers, TokenSequence
 from raftdoc.search.unspaced import is_run, needs_segmentation, positional_grams
+from raftdoc.search.words import APOSTROPHE
 
 TOKEN_BYTES: Final = 12
 """The memory that a writer needs per token."""
@@ -59,6 +60,48 @@ class TermPattern(NamedTuple):
     """Additional whole terms, such as those that fuzzy matching has found."""
 
 
+class _Vocabulary(dict[str, int]):
+    """The token of each word that a writer has seen in one namespace of a path."""
+
+    def __init__(self, fields: RankedFieldExtractor, number_of: Callable[[str], int], key: tuple[str, str]) -> None:
+        super().__init__()
+        path, namespace = key
+        analyser = fields.analysers_for(path)[namespace == WORDS_NAMESPACE]
+        self._term_of, self._space, self._number_of = analyser.term_of, namespace_prefix(path, namespace), number_of
+        self._all_terms_of = analyser.all_terms_of if isinstance(analyser, NormalizedAnalyser) else None
+        self._extras: dict[str, list[int]] = {}
+        """The numbers of the extra terms, for the words that have some."""
+        self._parts: dict[str, list[str]] = {}
+
+    def __missing__(self, word: str) -> int:
+        term, extras = (self._term_of(word), ()) if self._all_terms_of is None else self._all_terms_of(word)
+        if extras:
+            self._extras[word] = [self._number_of(self._space + each) for each in extras]
+            if parts := split_compound(word):
+                self._parts[word] = parts
+        self[word] = token = self._number_of(self._space + term) if term else STOP_WORD
+        return token
+
+    def tokenize(self, words: list[str], numbers: array[int]) -> list[int]:
+        """Return the tokens of some words, and add their extra terms to `numbers`."""
+        tokens = [*map(self.__getitem__, words)]
+        if self._extras:
+            for extras in filter(None, map(self._extras.get, words)):
+                numbers.fromlist(extras)
+            if not self._parts.keys().isdisjoint(words):
+                return [self[part] for word in words for part in self._parts.get(word) or (word,)]
+        return tokens
+
+
+def _create_gram_lookup(number_of: Callable[[str], int], path: str) -> Callable[[str], int]:
+    space = namespace_prefix(path, GRAMS_NAMESPACE)
+    return MemoizingDict[str, int](lambda gram: number_of(space + gram), is_bounded=False).__getitem__
+
+
+def _without_stop_words(tokens: list[int]) -> list[int]:
+    return [token for token in tokens if token != STOP_WORD] if STOP_WORD in tokens else tokens
+
+
 class RankedWriter:
     """See `SegmentWriter`."""
 
@@ -66,7 +109,10 @@ class RankedWriter:
         self._fields = fields
         self._path = path
         self._postings = PostingsWriter()
-        self._number_of = MemoizingDict(self._postings.assign_term_number, is_bounded=False).__getitem__
+        assign = self._postings.assign_term_number
+        self._number_of = MemoizingDict(assign, is_bounded=False).__getitem__
+        self._vocabularies = MemoizingDict(partial(_Vocabulary, fields, assign), is_bounded=False)
+        self._gram_lookups = MemoizingDict(partial(_create_gram_lookup, assign), is_bounded=False)
         self._paths: set[str] = set()
         self._tokens = array("i")
         self._gram_places = array("I")
@@ -98,63 +144,54 @@ class RankedWriter:
         self._postings.add(np.array(numbers, np.int64), np.array(rows, np.int64), np.ones(len(numbers)))
 
     def _add_string(self, path: str, text: str, numbers: array[int]) -> None:
-        (words, plain), number_of = self._fields.analysers_for(path), self._number_of
-        of_terms, of_words, of_length = (
-            namespace_prefix(path, TERMS_NAMESPACE),
-            namespace_prefix(path, WORDS_NAMESPACE),
-            namespace_prefix(path, LENGTH_NAMESPACE),
-        )
+        words, plain = self._fields.analysers_for(path)
         may_have_runs = words.is_segmented and needs_segmentation(text)
-        for piece in self._split_and_add_extra_terms(words, text, of_terms, numbers, has_runs=may_have_runs):
+        length_number = self._number_of(namespace_prefix(path, LENGTH_NAMESPACE))
+        for piece in words.iter_word_batches(text):
+            vocabulary = self._vocabularies[path, TERMS_NAMESPACE]
             if may_have_runs:
-                tokens = self._tokenize_with_runs(path, piece, words)
+                tokens = self._tokenize_with_runs(path, piece, vocabulary, numbers)
             else:
-                tokens = [number_of(of_terms + term) if term else STOP_WORD for term in map(words.term_of, piece)]
+                tokens = vocabulary.tokenize(piece, numbers)
             self._tokens.fromlist(tokens)
-            numbers.fromlist([token for token in tokens if token != STOP_WORD])
-            numbers.extend(array("I", [number_of(of_length)]) * len(tokens))
+            numbers.fromlist(_without_stop_words(tokens))
+            numbers.extend(array("I", [length_number]) * len(tokens))
+            if words is not plain:
+                self._add_unstemmed_words(path, piece, numbers, may_have_runs=may_have_runs)
         self._tokens.append(END_OF_STRING)
-        if words is not plain:
-            pieces = self._split_and_add_extra_terms(plain, text, of_words, numbers, has_runs=may_have_runs)
-            found = [*chain.from_iterable(pieces)]
-            tokens = [number_of(of_words + term) for term in map(plain.term_of, found) if term]
-            numbers.fromlist(tokens)
-            if self._fields.is_segmented:
-                self._words.fromlist([*self._iter_words_with_runs(path, found, plain)] if may_have_runs else tokens)
-                self._words.append(END_OF_STRING)
+        if words is not plain and self._fields.is_segmented:
+            self._words.append(END_OF_STRING)
 
-    def _split_and_add_extra_terms(
-        self, analyser: Analyser, text: str, space: str, numbers: array[int], *, has_runs: bool
-    ) -> Iterator[list[str]]:
-        """Yield the words for the token sequence, in batches. Add the terms that have no place in it to `numbers`."""
-        for piece in analyser.iter_word_batches(text):
-            # Fast path: other ASCII text has no variants and no compounds.
-            if (not text.isascii() or "_" in text or "'" in text) and isinstance(analyser, NormalizedAnalyser):
-                words, extras = analyser.expand(piece, has_runs=has_runs)
-                numbers.fromlist([self._number_of(space + term) for term in extras])
-                yield words
+    def _add_unstemmed_words(self, path: str, piece: list[str], numbers: array[int], *, may_have_runs: bool) -> None:
+        vocabulary, sequence = self._vocabularies[path, WORDS_NAMESPACE], list[int]()
+        # The analysers of a path split a text in the same places, except at the apostrophes of English.
+        if APOSTROPHE in (joined := " ".join(piece)):
+            piece = joined.replace(APOSTROPHE, " ").split()
+        for are_runs, group in groupby(piece, is_run) if may_have_runs else [(False, iter(piece))]:
+            if are_runs:
+                sequence += map(self._gram_lookups[path], chain.from_iterable(map(positional_grams, group)))
             else:
-                yield piece
+                tokens = _without_stop_words(vocabulary.tokenize([*group], numbers))
+                numbers.fromlist(tokens)
+                sequence += tokens
+        if self._fields.is_segmented:
+            self._words.fromlist(sequence)
 
-    def _iter_words_with_runs(self, path: str, words: list[str], plain: Analyser) -> Iterator[int]:
-        of_words, of_grams = namespace_prefix(path, WORDS_NAMESPACE), namespace_prefix(path, GRAMS_NAMESPACE)
-        for word in words:
-            if is_run(word):
-                yield from [self._number_of(of_grams + gram) for gram in positional_grams(word)]
-            elif term := plain.term_of(word):
-                yield self._number_of(of_words + term)
-
-    def _tokenize_with_runs(self, path: str, piece: list[str], words: Analyser) -> list[int]:
+    def _tokenize_with_runs(
+        self, path: str, piece: list[str], vocabulary: _Vocabulary, numbers: array[int]
+    ) -> list[int]:
         """Return the next tokens, and record the places of the grams among them."""
-        of_terms, of_grams = namespace_prefix(path, TERMS_NAMESPACE), namespace_prefix(path, GRAMS_NAMESPACE)
-        tokens: list[int] = []
-        for word in piece:
-            if is_run(word):
-                place = len(self._tokens) + len(tokens)
-                self._gram_places.extend(range(place, place + len(word)))
-                tokens += [self._number_of(of_grams + gram) for gram in positional_grams(word)]
-            else:
-                tokens.append(self._number_of(of_terms + term) if (term := words.term_of(word)) else STOP_WORD)
+        tokens, number_of_gram = list[int](), self._gram_lookups[path]
+        for are_runs, group in groupby(piece, is_run):
+            if not are_runs:
+                tokens += vocabulary.tokenize([*group], numbers)
+                continue
+            start = len(self._tokens) + len(tokens)
+            for run in group:
+                tokens += map(number_of_gram, positional_grams(run))
+                if "가" <= run < "\ud7a4" and self._fields.is_normalized and (noun := short_korean_noun_of(run)):
+                    numbers.append(self._number_of(namespace_prefix(path, TERMS_NAMESPACE) + noun))
+            self._gram_places.extend(range(start, len(self._tokens) + len(tokens)))
         return tokens
 
     def arrays(self) -> dict[str, Array]:

@@ -75,7 +75,9 @@ def fold_text(
     """Lowercase a text and remove its diacritics. Each character is mapped independently of its neighbours."""
     if text.isascii():
         return text if keeps_case else text.lower()
-    text = text if keeps_case else text.translate(_LOWERCASE_TABLE)
+    if not keeps_case:
+        # Fast path: the table differs from `casefold` only for the letters that fold to several.
+        text = folded if len(folded := text.casefold()) == len(text) else text.translate(_LOWERCASE_TABLE)
     return text if keeps_diacritics else text.translate(_BASE_LETTERS_TABLE if is_segmented else _NO_DIACRITICS_TABLE)
 
 
