@@ -371,8 +371,9 @@ def _describe_request_body(operation: Operation) -> dict[str, Any]:
         schemas = dict(zip(PATCH_MEDIA, ("MergePatch", "JsonPatch", "Update"), strict=True))
         return {"required": True, "content": {media: {"schema": ref(name)} for media, name in schemas.items()}}
     if operation.body is BodyKind.FILE:
-        # A file can be empty.
-        return {"required": False, "content": _describe_binary_body()}
+        # A file can be empty. Code generators cannot send `*/*`, so only the description allows other media types.
+        content = {"application/octet-stream": {"schema": ref("Bytes")}}
+        return {"required": False, "description": "The bytes of the file, in any media type.", "content": content}
     if operation.body is BodyKind.LINES:
         assert operation.request is not None, operation.id
         return {"required": True, "content": {NDJSON: _describe_line_body(operation.request)}}
@@ -396,7 +397,8 @@ def _describe_response(response: ResponseSpec, operation: Operation) -> dict[str
         names += ("Raftdoc-Violation",)
     described: dict[str, Any] = {"description": response.text, "headers": _header_refs(names)}
     if response.schema is not None and ANY_MEDIA in response.media:
-        described["content"] = _describe_binary_body()
+        # Code generators need at least one concrete media type.
+        described["content"] = {media: {"schema": ref("Bytes")} for media in ("application/octet-stream", ANY_MEDIA)}
     elif response.schema is not None:
         described["content"] = {
             media: _describe_line_body(response.line or response.schema, media)
@@ -405,11 +407,6 @@ def _describe_response(response: ResponseSpec, operation: Operation) -> dict[str
             for media in response.media
         }
     return described
-
-
-def _describe_binary_body() -> dict[str, Any]:
-    """Describe a body of any media type. Code generators need at least one concrete media type."""
-    return {media: {"schema": ref("Bytes")} for media in ("application/octet-stream", ANY_MEDIA)}
 
 
 def _describe_line_body(name: str, media: str = NDJSON) -> dict[str, Any]:

@@ -83,7 +83,7 @@ class Contract:
         if not body:
             assert not described["required"]
             return
-        if ANY in described["content"]:
+        if "application/octet-stream" in described["content"]:
             return
         media = headers["Content-Type"].partition(";")[0].strip().lower()
         self._check_body(described["content"][media], media, body)

@@ -37,7 +37,13 @@ def run(folder: Path, *command: str | Path) -> str:
 @pytest.mark.skipif(not importlib.util.find_spec("openapi_python_client"), reason="needs openapi-python-client")
 def test_client_generated_by_openapi_python_client_works(raftdoc_cluster: LocalCluster, folder: Path) -> None:
     (folder / "config.yaml").write_text(PYTHON_CLIENT_CONFIG)
-    options = ["--path=openapi.json", "--config=config.yaml", "--meta=none", "--output-path=generated"]
+    options = [
+        "--path=openapi.json",
+        "--config=config.yaml",
+        "--meta=none",
+        "--fail-on-warning",
+        "--output-path=generated",
+    ]
     run(folder, sys.executable, "-m", "openapi_python_client", "generate", *options)
     run(folder, sys.executable, "openapi_python_client_tour.py", "tour_python_client", *raftdoc_cluster.urls)
 

@@ -50,7 +50,13 @@ _INDEX_OPTIONS: Final[Schema] = {
     "name": STRING_SCHEMA,
     "fields": {
         "type": "object",
-        "additionalProperties": {"enum": [1, -1, "hashed", "text", "search", "2dsphere", "2d", "vector", "filter"]},
+        "additionalProperties": {
+            # Code generators need one type per enum.
+            "oneOf": [
+                {"type": "integer", "enum": [1, -1]},
+                {"type": "string", "enum": ["hashed", "text", "search", "2dsphere", "2d", "vector", "filter"]},
+            ]
+        },
         "minProperties": 1,
         "maxProperties": limits.INDEX_FIELDS_MAX,
         "description": "Paths and their directions. The order matters. `$**` at the end of a path is a wildcard.",
