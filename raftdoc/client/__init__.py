@@ -24,6 +24,7 @@ Public API:
 Converting method calls to requests, and responses to results:
     exchange         converts arguments to requests, and responses to results
     access           request bodies and results for users, roles and tokens
+    replayed_results  stores the result of a transaction under its idempotency key
     typed            encodes values that JSON lacks: dates, decimals, UUIDs
     models           dataclasses and pydantic models as documents; `model_schemas` has their schemas
     collection_schemas  sets or widens a collection's schema before a model's first write

@@ -47,5 +47,5 @@ def _copy_value(value: Any) -> Any:
     if models.is_model(type(value)):
         return deepcopy(value)
     if is_numpy(value):
-        return value.copy()
+        return deepcopy(value)
     return bytes(value) if isinstance(value, bytearray) else value

@@ -71,6 +71,7 @@ from raftdoc.client.operations import (
 )
 from raftdoc.client.options import CallOptions, indexes_of_documents
 from raftdoc.client.pymongo_names import PymongoHintsMixin
+from raftdoc.client.replayed_results import RETURN_VALUE_FIELD, pack_result, unpack_result
 from raftdoc.client.text_search import search_arguments
 from raftdoc.client.typed import decode_typed, with_tagged_uuids
 from raftdoc.client.values import (
@@ -945,8 +946,6 @@ class AsyncTransaction:
         return self.collection(name)
 
 
-RETURN_VALUE_FIELD: Final = "returned"
-"""The field under which the cluster stores the function's result for a caller's key. No other request uses it."""
 CONFLICT_DOUBLINGS_MAX: Final = 2
 """The maximum number of times that the backoff after a conflict doubles."""
 LAZY_TYPES: Final = (Coroutine, asyncio.Future, Iterator, AsyncGenerator)
@@ -1006,7 +1005,7 @@ class TransactionAttempts:
 
         Raises:
             TransactionConflict: something has changed, and there is no time for another run.
-            InvalidUse: `answer` is lazy (such as a coroutine), or must be stored under a key and is not JSON.
+            InvalidUse: `answer` is lazy (such as a coroutine), or must be stored under a key and cannot be replayed.
             RaftdocError: a write was rejected, or the outcome of the commit is unknown.
         """
         run, is_named = transaction.run, self._options.idempotency_key is not None
@@ -1027,7 +1026,8 @@ class TransactionAttempts:
         await run.wait_for_earlier_runs()
         options, kept = run.next_call_options(), None
         if is_named:
-            options, kept = options.changed({"idempotency_key": self._next_run_key()}), {RETURN_VALUE_FIELD: answer}
+            kept = pack_result(answer, typed=options.typed)
+            options = options.changed({"idempotency_key": self._next_run_key()})
         try:
             await commit(self._caller, self._database, options, run.writes, run.all_checks(), answer=kept)
         except TransactionConflict as conflict:
@@ -1153,9 +1153,7 @@ class TransactionAttempts:
                         code=KEY_REUSED,
                         idempotency_key=self._next_run_key(),
                     )
-                self.answer = (
-                    decode_typed(kept[RETURN_VALUE_FIELD]) if self._options.typed else kept[RETURN_VALUE_FIELD]
-                )
+                self.answer = unpack_result(kept, typed=self._options.typed)
                 return True
             self._run_count += 1
 

@@ -108,14 +108,19 @@ def is_numpy(value: object) -> bool:
     return type(value).__module__ == "numpy" and hasattr(value, "dtype") and hasattr(value, "tolist")
 
 
+def is_object_array(value: Any) -> bool:
+    """Return whether a value is a numpy array of Python objects, as pandas makes of decimals or mixed types."""
+    return is_numpy(value) and value.dtype.kind == "O"
+
+
 def _encode_numpy(value: Any) -> Any:
     kind = value.dtype.kind
     if kind == "M":
         return _encode_epoch_ms(value.astype("datetime64[ms]").astype("int64").tolist())
     # Python has no type for a long double, so `tolist` would return it as it is.
-    if kind not in "biufUT" or (kind == "f" and value.dtype.itemsize > 8):
+    if kind not in "biufSUT" or (kind == "f" and value.dtype.itemsize > 8):
         raise TypeError(f"{type(value).__name__} has no JSON type: its dtype is {value.dtype}")
-    return value.tolist() if kind in "UT" else _tag_non_finite(value.tolist())
+    return value.tolist() if kind in "SUT" else _tag_non_finite(value.tolist())
 
 
 def _encode_epoch_ms(ms: Any) -> Any:
@@ -178,6 +183,8 @@ def with_tagged_uuids(value: Any) -> Any:
     """Replace each UUID in a value with a tagged binary. Plain JSON encoding would make it a string."""
     if isinstance(value, uuid.UUID):
         return _encode_binary(value.bytes, UUID_SUBTYPE)
+    if is_object_array(value):
+        return with_tagged_uuids(value.tolist())
     if isinstance(value, Mapping):
         return {name: with_tagged_uuids(member) for name, member in value.items()}
     if isinstance(value, list | tuple):

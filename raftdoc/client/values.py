@@ -21,6 +21,7 @@ from raftdoc.client.typed import (
     encode_number,
     encode_tagged,
     is_enum_written_as_value,
+    is_object_array,
     with_literal_patterns,
     with_tagged_uuids,
 )
@@ -222,7 +223,9 @@ def _serialize(value: object) -> bytes:
     return orjson.dumps(value, _encode_unknown_type, _ORJSON_OPTIONS)
 
 
-def _encode_unknown_type(value: object) -> Any:
+def _encode_unknown_type(value: Any) -> Any:
+    if is_object_array(value):
+        return _to_builtin_types(value.tolist())
     return models.to_stored_value(value) if models.is_model(type(value)) else encode_tagged(value)
 
 

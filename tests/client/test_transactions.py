@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 from contextlib import nullcontext, suppress
+from dataclasses import make_dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
 from urllib.parse import quote
+from uuid import UUID
 
 import pytest
 
@@ -760,3 +763,28 @@ async def test_a_function_is_not_rerun_after_an_administrator_cancels_its_read(i
         with pytest.raises(errors.Conflict) as caught:
             await client["shop"].transaction(run_report)
     assert (caught.value.code, run_count, shop.commits) == ("cancelled", 1, [CONFLICT, DONE])
+
+
+MOMENT = datetime(2026, 3, 4, 5, 6, 7, 891234, UTC)
+
+
+@pytest.mark.parametrize("typed", [False, True])
+def test_a_replayed_result_equals_the_first_one(raftdoc_database: Database, typed: bool) -> None:
+    def write_and_return(txn: Transaction) -> object:
+        txn["runs"].insert_one({})
+        return result
+
+    result = (1, {"at": [MOMENT, MOMENT.date()], "0": (UUID(int=7), ())}, Decimal("1.50"), b"x", -math.inf, 2.5)
+    keyed = raftdoc_database.with_options(idempotency_key="k", typed=typed)
+    assert [keyed.transaction(write_and_return) for _ in range(2)] == [result, result]
+    assert raftdoc_database["runs"].count_documents({}) == 1
+
+
+def test_a_result_that_cannot_be_replayed_is_rejected_before_the_commit(raftdoc_database: Database) -> None:
+    def write_and_return(txn: Transaction) -> object:
+        txn["runs"].insert_one({})
+        return make_dataclass("Receipt", [("total", int)])(5)
+
+    with pytest.raises(errors.InvalidUse, match="a repeated call could not return"):
+        raftdoc_database.with_options(idempotency_key="k").transaction(write_and_return)
+    assert raftdoc_database["runs"].count_documents({}) == 0

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import subprocess
 import sys
+from decimal import Decimal
+from uuid import UUID
 
 import numpy as np
 import pytest
@@ -52,3 +55,9 @@ def test_a_vector_index_is_searched_changed_and_copied(
     with Client([url]) as client:
         assert client[copy]["points"].nearest("v", [1, 0], limit=1)[0]["_id"] == "own"
         client.drop_database(copy)
+
+
+@pytest.mark.parametrize("typed", [False, True])
+def test_numpy_array_of_objects_is_encoded_like_its_list(typed: bool) -> None:
+    array = np.array([Decimal(1), math.nan, UUID(int=1), None, {"a": np.int64(2)}], dtype=object)
+    assert encode({"a": array}, typed=typed) == encode({"a": array.tolist()}, typed=typed)
