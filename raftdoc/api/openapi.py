@@ -372,8 +372,8 @@ def _describe_request_body(operation: Operation) -> dict[str, Any]:
         return {"required": True, "content": {media: {"schema": ref(name)} for media, name in schemas.items()}}
     if operation.body is BodyKind.FILE:
         # A file can be empty. Code generators cannot send `*/*`, so only the description allows other media types.
-        content = {"application/octet-stream": {"schema": ref("Bytes")}}
-        return {"required": False, "description": "The bytes of the file, in any media type.", "content": content}
+        binary = {"application/octet-stream": {"schema": ref("Bytes")}}
+        return {"required": False, "description": "The bytes of the file, in any media type.", "content": binary}
     if operation.body is BodyKind.LINES:
         assert operation.request is not None, operation.id
         return {"required": True, "content": {NDJSON: _describe_line_body(operation.request)}}

@@ -787,4 +787,4 @@ def test_a_result_that_cannot_be_replayed_is_rejected_before_the_commit(raftdoc_
 
     with pytest.raises(errors.InvalidUse, match="a repeated call could not return"):
         raftdoc_database.with_options(idempotency_key="k").transaction(write_and_return)
-    assert raftdoc_database["runs"].count_documents({}) == 0
+    assert raftdoc_database.with_options(missing_is_empty=True)["runs"].count_documents({}) == 0
