@@ -44,7 +44,7 @@ def switch_collection(target: DatabaseSlice, command: Command) -> Outcome:
     check_epoch(target, command.new_name, command.epoch)
     staging, old = target.collection(command.collection), target.collection(command.new_name)
     time_ms = target.staged.time_ms
-    # Safety: compare the id. If the staging collection was dropped, a write has recreated it with part of the result.
+    # Safety: compare the id, because a client may have dropped the staging collection and reused its name.
     if staging is None or staging.id != command.collection_id or _definition_of(staging) != _definition_of(old):
         return Outcome(CONFLICT, time_ms=time_ms)
     if command.watch is not None and not has_watch(old, command.watch):

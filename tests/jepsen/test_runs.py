@@ -32,6 +32,8 @@ pytestmark = pytest.mark.processes
         ("list-append", "moves", ("--parts", "4", "--nodes", "4")),
         long_case("duplicates", "kill", ("--parts", "3")),
         long_case("tickets", "transfer", ()),
+        long_case("out", "kill", ()),
+        long_case("out", "partition-leader", ("--parts", "2")),
         ("register,sessions", "regions,placements", ("--regions", "eu,uk,us", "--nodes", "4")),
         long_case("list-append", "region-partition", ("--regions", "eu,uk,us", "--parts", "3")),
         long_case("change-feed", "region-slow,placements", ("--regions", "eu,uk,us", "--nodes", "5")),
@@ -127,3 +129,25 @@ def test_mutated_harness_fails_the_run(tmp_path: Path, module: str, old: str, ne
     ran = run_harness("run", *options, harness=harness)
     assert ran.returncode == 1, ran.stdout + ran.stderr
     assert red in ran.stdout
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", [(), ("--parts", "2")])
+def test_large_result_that_is_written_in_steps_fails_the_run(tmp_path: Path, options: tuple[str, ...]) -> None:
+    in_steps = '{"$out" if collection == SMALL_COLLECTION else "$merge": collection}'
+    harness = copy_mutated_harness(tmp_path, "workloads/outputs.py", '{"$out": collection}', in_steps)
+    named = (
+        "--workload",
+        "out",
+        "--nemesis",
+        "kill",
+        "--seed",
+        "1",
+        "--seconds",
+        "8",
+        "--store",
+        str(tmp_path / "runs"),
+    )
+    ran = run_harness("run", *named, *options, harness=harness)
+    assert ran.returncode == 1, ran.stdout + ran.stderr
+    assert "results are mixed" in ran.stdout or "no result is whole" in ran.stdout

@@ -102,10 +102,10 @@ class PipelineOutputWriter:
                 error.pointer = output.pointer
                 raise
             bound = request.bound_to
-            if output.name == "$out" and not output.is_fed_back and await self._is_read_by_view(request, output):
-                output = replace(output, is_fed_back=True)
             progress = OutputProgress(self._store, request, output, bytes_max)
             try:
+                if output.name == "$out" and not output.is_fed_back and await self._is_read_by_view(request, output):
+                    output = replace(output, is_fed_back=True)
                 with self._store.open_spill() as spill:
                     return await self._write(progress, request, output, pipeline, spill, new_id, bytes_max)
             except NotFound as error:

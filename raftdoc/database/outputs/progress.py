@@ -66,7 +66,7 @@ class OutputProgress:
         self._is_overtaken = False
         """True if another attempt has committed a step since `begin`."""
         self.has_begun = False
-        """True once an `$out` holds its lease and has started to work on its target."""
+        """True once an `$out` holds its lease, has its result, and has started to work on its target."""
         self.has_switched = False
         """True if an attempt has completed an `$out` by `commit_switch`."""
         self._wait_count = 0
@@ -133,7 +133,7 @@ class OutputProgress:
             await asyncio.sleep(min(left_s, exponential_backoff(BACKOFF_S_MIN, self._wait_count, bound=BACKOFF_S_MAX)))
             self._wait_count += 1
             await self.refresh()
-        self.has_begun, self._is_overtaken = True, False
+        self._is_overtaken = False
         return self.sort_key != COMPLETED_SORT_KEY
 
     def build_step_request(self) -> Request:

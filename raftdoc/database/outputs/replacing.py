@@ -104,6 +104,7 @@ class OutStageExecutor:
                 watches = await self._switch.watch_target() if self._is_atomic else None
                 groups = list(watches or ())
                 if (made := await self._prepare_result(make)) is not None:
+                    progress.has_begun = True
                     await self._replace(made, watches)
             except TransactionConflict:
                 await progress.refresh()

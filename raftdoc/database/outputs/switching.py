@@ -23,7 +23,8 @@ from raftdoc.database.outputs.staging import StagingCollection
 from raftdoc.database.outputs.target import OutTarget
 from raftdoc.database.shards.capping import build_insert_item
 from raftdoc.database.store import DocumentStore
-from raftdoc.errors import TRANSIENT_ERRORS, RaftdocError
+from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.errors import TRANSIENT_ERRORS, NotFound, RaftdocError, TransactionConflict
 from raftdoc.ids import GroupId, Index
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import check_outcome, error_from_code, mark_errors_applied, mark_errors_not_applied
@@ -101,17 +102,24 @@ class CollectionSwitch:
         outcome, info = await self._components.collection_writes.write(request, self._database, name, command)
         if (writable := self._target.writable) is not None:
             async for page in self._target.iter_pages({"filter": {"$nor": [writable]}}):
-                request = await self._with_key(self._progress.build_internal_request())
                 # These documents may be older than the schema.
-                request.validates = False
-                await self._staging.write(
-                    request, name, [build_insert_item(text) async for text in iter_cooperatively(page)]
-                )
+                own = replace(self._progress.build_internal_request(), validates=False)
+                await self._write(own, name, [build_insert_item(text) async for text in iter_cooperatively(page)])
         async for batch in made.iter_batches():
-            request = await self._with_key(self._progress.build_step_request())
-            await self._staging.write(request, name, [each.build_put() async for each in iter_cooperatively(batch)])
-            self._progress.request.merge_metadata(request)
+            items = [each.build_put() async for each in iter_cooperatively(batch)]
+            await self._write(self._progress.build_step_request(), name, items)
         return outcome.data, bool(info.options.get("whole"))
+
+    async def _write(self, request: Request, name: str, items: list[BulkItem]) -> None:
+        # A late write must not recreate the staging collection, because the janitor would not recognize it.
+        request = replace(await self._with_key(request), required_collection=name)
+        try:
+            await self._staging.write(request, name, items)
+        except NotFound as error:
+            if error.what != "collection":
+                raise
+            raise TransactionConflict(f"{name} was dropped") from error
+        self._progress.request.merge_metadata(request)
 
     async def _with_key(self, request: Request) -> Request:
         """Give a request a generated idempotency key unless it has one, so that it is retried after a failover."""
@@ -171,7 +179,8 @@ class CollectionSwitch:
 
     async def _log_replaced_documents(self, request: Request, group: GroupId) -> None:
         """Log the replaced documents in a group, so that a feed up to the response's index has all of them."""
-        # The target is complete, and the janitor logs the rest.
+        # The target is complete, so leave time for the response. The janitor logs the rest.
+        request = replace(request, deadline_ns=(self._store.now_ns() + request.deadline_ns) // 2)
         with suppress(*TRANSIENT_ERRORS):
             while (outcome := await self._send(request, commands.sweep(LOGGED_PER_STEP), group)).created:
                 pass

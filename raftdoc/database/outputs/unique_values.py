@@ -1,7 +1,6 @@
 """Tracks the values that the documents of a multi-step `$out` have in the target's unique indexes.
 
-An old document must be deleted before a new one can take its value. If the pipeline has read that document, the
-deletion cannot be undone. So the node first checks that the indexes would accept the whole result.
+The steps of `legacy` cannot be undone, so the node first checks that the indexes would accept the whole result.
 """
 
 from __future__ import annotations

@@ -292,7 +292,7 @@ def random_out_plan(random: Random) -> NodeRunPlan:
         client_count=1,
         out_client_count=3,
         has_outs_in_shards=random.random() < 0.5,
-        large_out_position=3,
+        large_out_position=2,
         think_ns=300 * MS,
         fault_interval_ns=random.choice((1_000, 3_000)) * MS,
         faults=("long_pause", *random.sample(FAULTS, 4)),

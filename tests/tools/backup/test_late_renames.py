@@ -10,6 +10,7 @@ import pytest
 
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client
+from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX
 from raftdoc.testing import LocalCluster
 from raftdoc.tools.backup.take import BackupReader
 
@@ -63,3 +64,19 @@ def test_documents_do_not_get_the_indexes_of_the_collection_that_takes_their_nam
         assert main(["backup", "create", *where]) == 0
         assert main(["backup", "restore", *where, "--as", "back"]) == 0
         assert client["back"]["articles"].find().to_list() == [{"_id": "new", "sku": 1}]
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+def test_incremental_backup_has_the_result_of_a_large_out(tmp_path: Path, parts: int) -> None:
+    numbers = [{"$project": {"n": {"$range": [0, ATOMIC_STEPS_MAX + 1]}}}, {"$unwind": "$n"}]
+    with LocalCluster(nodes=1) as cluster, Client(cluster.urls) as client:
+        report = client.create_database("shop", {"parts": parts})["report"]
+        report.put("old", {"n": 0})
+        report.create_index("n", unique=True)
+        where = ["shop", str(tmp_path), "--url", cluster.urls[0]]
+        assert main(["backup", "create", *where]) == 0
+        report.aggregate([*numbers, {"$set": {"_id": "$n"}}, {"$out": "report"}])
+        assert main(["backup", "create", *where]) == 0
+        assert main(["backup", "restore", *where, "--as", "back"]) == 0
+        assert client["back"].list_collection_names() == ["report"]
+        assert [each["n"] for each in client["back"]["report"].find()] == list(range(ATOMIC_STEPS_MAX + 1))
