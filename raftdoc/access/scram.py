@@ -1,6 +1,6 @@
 """The server side of a SCRAM-SHA-256 login, in which the client proves its password without sending it. No I/O.
 
-    exchange = Exchange(parse_first(first).., keys, nonce)
+    exchange = ScramExchange(parse_client_first(message), keys, nonce)
 
     client   n,,n=ada,r=NONCE
     server   r=NONCE+OURS,s=SALT,i=15000

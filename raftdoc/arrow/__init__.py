@@ -4,8 +4,8 @@ The HTTP API, the client and Parquet import and export all use this type mapping
 
 A column has one type, but a field can have another type in each document. So the documents are read twice:
 
-    kind = merged(kind, common_kind(page))      for each page: a later one may change the type
-    batch_of(page, kind)                        for each page again
+    kind = merge_types(kind, infer_common_type(page))   for each page: a later one may change the type
+    to_record_batch(page, kind)                         for each page again
 
 Callers check that pyarrow is available with `library.is_installed`. Importing this package does not load pyarrow.
 

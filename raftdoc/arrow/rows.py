@@ -29,7 +29,7 @@ def check_readable(schema: pyarrow.Schema, source: str) -> None:
     """Check that the rows of a schema can be converted. `source` names the table in error messages.
 
     Raises:
-        Unreadable: two columns have the same name, or pyarrow cannot convert a type.
+        UnreadableSchema: two columns have the same name, or pyarrow cannot convert a type.
     """
     twice = [name for name, count in Counter(schema.names).items() if count > 1]
     if twice:
@@ -107,7 +107,7 @@ def _lossless_cast_type(kind: pyarrow.DataType) -> pyarrow.DataType:
     Times of day are read as integers too, because pyarrow would drop whole days from them.
 
     Raises:
-        Unreadable: pyarrow cannot convert the type.
+        UnreadableSchema: pyarrow cannot convert the type.
     """
     import pyarrow
     from pyarrow import types

@@ -64,7 +64,7 @@ class AccumulatorResult(NamedTuple):
 
 
 def accumulate(field: AccumulatedField, groups: GroupedRows, values: ColumnEvaluator) -> Pausable[AccumulatorResult]:
-    """Compute one accumulator field for all groups. Raises Declined, or an error from the row engine."""
+    """Compute one accumulator field for all groups. Raises ColumnarUnsupported, or an error from the row engine."""
     numbers, count = groups.numbering.numbers, groups.numbering.group_count
     if field.ranking is not None:
         return (yield from _accumulate_top_or_bottom(field, groups, values))

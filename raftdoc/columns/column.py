@@ -238,7 +238,7 @@ class Column:
         """Return the elements of all arrays in order, and the row that each element belongs to.
 
         Raises:
-            Declined: the result would be too large because many rows share long arrays, as after an `$unwind`.
+            ColumnarUnsupported: the result would be too large, because many rows share long arrays after `$unwind`.
         """
         if self.elements is None:
             return Column.filled(ValueKind.MISSING, 0), np.zeros(0, np.int64)

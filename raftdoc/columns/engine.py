@@ -232,7 +232,7 @@ def _stages_through_top_k(stages: Sequence[Stage]) -> Sequence[Stage]:
     These stages give the same output if they are rerun on only the source documents of that output.
 
     Raises:
-        Declined: `stages` is not empty, and does not start with such a prefix.
+        ColumnarUnsupported: `stages` is not empty, and does not start with such a prefix.
     """
     for position, stage in enumerate(stages):
         if isinstance(stage, SortStage) and stage.limit is not None:

@@ -103,7 +103,7 @@ def _is_constant(spec: Any) -> bool:
 
 
 class ColumnEvaluator:
-    """Evaluates expressions over columns. Any method may raise Declined, or an error from the row engine."""
+    """Evaluates expressions over columns. Any method may raise ColumnarUnsupported, or an error from the row engine."""
 
     def __init__(self, context: EvaluationContext, bytes_max: int, collation: Collation | None = None) -> None:
         """`bytes_max` limits the size of the row engine's results for one expression."""
@@ -157,8 +157,8 @@ class ColumnEvaluator:
         return columns
 
     def _check_size(self, columns: Iterable[Column]) -> None:
-        """Raise Declined if the values are too large to combine. Each stage could double the size of an array or
-        object.
+        """Raise ColumnarUnsupported if the values are too large to combine. Each stage could double the size of an
+        array or object.
         """
         nested = [each for each in columns if each.elements is not None or each.field_names]
         if len(nested) > 1 and sum([each.byte_count for each in nested]) > self.bytes_max:

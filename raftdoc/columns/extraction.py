@@ -226,7 +226,7 @@ def extract_columns_by_id(
 
 
 def read_whole_documents(reader: DocumentReader, id_keys: Iterable[bytes], bytes_max: int) -> Pausable[Column]:
-    """Return stored documents as whole objects. Raises Declined if they are too large."""
+    """Return stored documents as whole objects. Raises ColumnarUnsupported if they are too large."""
     chunks, bodies, waiting_bytes, byte_count = list[Column](), list[bytes](), 0, 0
     for id_key in id_keys:
         body = reader.get(id_key)

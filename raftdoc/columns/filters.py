@@ -43,7 +43,7 @@ _NON_SCALAR_KINDS: Final = (ValueKind.OTHER, ValueKind.OBJECT, ValueKind.ARRAY)
 
 
 def filter_documents(filter: Filter, documents: Column, evaluator: ColumnEvaluator) -> Pausable[Column]:
-    """Return the documents that match. Raises Declined, or an error from the row engine."""
+    """Return the documents that match. Raises ColumnarUnsupported, or an error from the row engine."""
     if filter.is_match_all:
         return documents
     add_filter(NeededPaths(), filter.root)

@@ -25,7 +25,7 @@ LINEAR_BOUNDARIES_MAX: Final = 100
 def run_grouping_stage(
     stage: GroupingStage, documents: Column, values: ColumnEvaluator, completed: DocumentFetcher
 ) -> Pausable[Column]:
-    """Run a grouping stage, and return its output. Raises Declined, or an error from the row engine."""
+    """Run a grouping stage, and return its output. Raises ColumnarUnsupported, or an error from the row engine."""
     if not len(documents):
         return documents
     groups, fields = yield from _group_and_accumulate(stage, documents, values, completed, None)

@@ -17,7 +17,7 @@ def equality_join(join: JoinSpec, documents: Column, others: Column, rows_max: i
     """Return, for each document, the array of matching documents from `others`, in id order.
 
     Raises:
-        Declined: there are more than `rows_max` matches in total, or a join field contains arrays.
+        ColumnarUnsupported: there are more than `rows_max` matches in total, or a join field contains arrays.
     """
     assert join.fields is not None, join.pointer
     both = concatenate_columns([_join_key_column(others, join.fields[1]), _join_key_column(documents, join.fields[0])])

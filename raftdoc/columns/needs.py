@@ -50,7 +50,7 @@ class NeededPaths:
         """Add a path to the tree, and return the node at its end.
 
         Raises:
-            Declined: the path is too deep, or has a name that the decoder does not support.
+            ColumnarUnsupported: the path is too deep, or has a name that the decoder does not support.
         """
         if len(path) > DEPTH_MAX or not all(map(_is_plain_name, path)):
             raise ColumnarUnsupported("a path is very long, or has a name with a special character")
@@ -86,7 +86,7 @@ def stages_through_grouping(stages: Sequence[Stage]) -> Sequence[Stage]:
     """Return the stages up to and including the first one that groups or counts.
 
     Raises:
-        Declined: there is no such stage, or a `$limit` would let the row engine stop scanning early.
+        ColumnarUnsupported: there is no such stage, or a `$limit` would let the row engine stop scanning early.
     """
     for position, stage in enumerate(stages):
         if isinstance(stage, GROUPING_STAGES):
@@ -120,7 +120,7 @@ def find_needed_paths(stages: Sequence[Stage]) -> tuple[NeededPaths, dict[int, N
     The output of the last stage is assumed not to be read.
 
     Raises:
-        Declined: the paths that a stage reads cannot be determined.
+        ColumnarUnsupported: the paths that a stage reads cannot be determined.
     """
     need, joined = NeededPaths(), {}
     for position, stage in reversed(list(enumerate(stages))):
@@ -234,7 +234,7 @@ def _add_query_path(need: NeededPaths, path: Path) -> NeededPaths:
 
 
 def add_filter(need: NeededPaths, node: ast.FilterNode) -> None:
-    """Add the paths that a filter reads. Raises Declined if they cannot be determined."""
+    """Add the paths that a filter reads. Raises ColumnarUnsupported if they cannot be determined."""
     match node:
         case ast.Always():
             pass
@@ -275,7 +275,7 @@ def _may_equal_objects(value: Any) -> bool:
 
 
 def add_expression(need: NeededPaths, spec: Any, wanted: NeededPaths | None = None) -> None:
-    """Add the paths that an expression reads. Raises Declined if they cannot be determined.
+    """Add the paths that an expression reads. Raises ColumnarUnsupported if they cannot be determined.
 
     `wanted` is the part of the expression's value that is needed. By default, all of it is.
     """

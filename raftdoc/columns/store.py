@@ -85,7 +85,7 @@ class ColumnStore:
         plan.
 
         Raises:
-            Declined: the row engine is cheaper, or the columns do not fit in memory.
+            ColumnarUnsupported: the row engine is cheaper, or the columns do not fit in memory.
         """
         view = reader.columns_view()
         self._check_limits(need, reader.document_count)

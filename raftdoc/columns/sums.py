@@ -63,7 +63,7 @@ class GroupSums(NamedTuple):
         return with_nulls(means, self.counts == 0), self.scales >= 0
 
     def partials(self, groups: slice) -> Iterator[list[Any]]:
-        """Yield the partial state (`Total.partial`) for a slice of the groups."""
+        """Yield the partial state (`SumAccumulator.partial`) for a slice of the groups."""
         for sums in zip(*[each[groups].tolist() for each in self], strict=True):
             count, whole, is_long, is_double, high, low, coefficient, scale = sums
             digits, exact = str(0 if is_double else whole), None if scale < 0 else f"{coefficient}E-{scale}"

@@ -122,7 +122,7 @@ class Database(DocumentStore):
         )
 
     async def set_shard_count(self, request: Request, name: str, parts: object) -> tuple[Outcome, DatabaseInfo]:
-        """See `Splits.set_shard_count`."""
+        """See `SplitService.set_shard_count`."""
         begin = partial(self.components.splits.set_shard_count, parts=parts)
         return await self._placements.with_bound_database_retry(self._update_settings)(request, name, begin)
 
@@ -143,7 +143,7 @@ class Database(DocumentStore):
         return await self._update_settings(request, name, partial(self.components.quota_changes.change, change=change))
 
     async def cancel_split(self, request: Request, name: str) -> tuple[Outcome, DatabaseInfo]:
-        """See `Splits.cancel`."""
+        """See `SplitService.cancel`."""
         return await self._placements.with_bound_database_retry(self._update_settings)(
             request, name, self.components.splits.cancel
         )

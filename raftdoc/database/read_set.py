@@ -2,7 +2,7 @@
 
     read_set = QueryReadSet(store, request, "shop", "orders", read)      before the query runs
     answer = await store.run_query(request, ...)
-    reads = await read_set.of(answer, limit=10)                     collections, each with a filter
+    reads = await read_set.compute(answer, limit=10)                collections, each with a filter
 
 At commit, a transaction checks that none of these documents has changed. A wider read set can be derived from the query
 alone (`read_sets.dependencies`). This one is narrower: it covers only the values that the joins looked up, and stops

@@ -257,7 +257,7 @@ class DocumentStore:
     def get_by_unique(
         self, request: Request, database: str, collection: str, filter: Mapping[str, JsonValue]
     ) -> list[StoredDocument] | None:
-        """See `Reads.get_by_unique`."""
+        """See `DocumentReads.get_by_unique`."""
         return self._reads.get_by_unique(request, database, collection, filter, self._queries.index_uses)
 
     async def list_documents(

@@ -2,14 +2,14 @@
 
 A path has three interpretations, as in MongoDB:
 
-    values_at         filters: fans out over arrays; a number is tried both as an index and as a name
-    get_path          updates and patches: a single position; a number is an index if it is applied to an array
-    mapped_value      expressions: fans out over arrays into one array; a number is only a name
+    values_at            filters: fans out over arrays; a number is tried both as an index and as a name
+    get_path             updates and patches: a single position; a number is an index if it is applied to an array
+    evaluate_field_path  expressions: fans out over arrays into one array; a number is only a name
 
     document = {"a": [{"b": 1}, {"b": [2, 3]}, {}, 4]}
-    values_at(document, ("a", "b"))       1, 2, 3, [2, 3], MISSING
-    get_path(document, ("a", "1", "b"))   [2, 3]
-    mapped_value(document, ("a", "b"))    [1, [2, 3]]
+    values_at(document, ("a", "b"))             1, 2, 3, [2, 3], MISSING
+    get_path(document, ("a", "1", "b"))         [2, 3]
+    evaluate_field_path(document, ("a", "b"))   [1, [2, 3]]
 
 A tagged scalar counts as a scalar: paths do not descend into it.
 

@@ -24,7 +24,7 @@ The code that hosts a Node must follow these rules:
 4. `on_fatal` must end the process: a replica in an unknown state must not continue.
 
     node = Node(...); node.start(LogWriter(...)); node.add_replica(replica, record)
-    outcome = await node.propose_here(replica, command, deadline_ns)   # or `propose`, with the caller's own waiter
+    outcome = await node.propose_locally(replica, command, deadline_ns)  # or `propose`, with the caller's own waiter
     await node.read_barrier(replica, deadline_ns)            # then read replica.machine before the next await
 
 The node does not route, retry or parse, and does not know what a database is.

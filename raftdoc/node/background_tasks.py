@@ -1,7 +1,7 @@
 """Decides whether an error in a node's background work ends just that attempt, or stops the node.
 
-    with background_tasks.attempt("deleting chunks of files", group):
-        await tidy(database)
+    with background_tasks.suppress_failure("deleting chunks of files", group):
+        ...
 
 A background task's work is determined by the replicated state, so the next leader would hit the same bug. If that
 stopped the node, one database would bring down all nodes in turn. A background task changes the state only through

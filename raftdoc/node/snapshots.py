@@ -2,7 +2,7 @@
 
 Create this object after the node and before the first turn. It attaches itself to the node:
 
-    Snapshots(node, engine, incarnations, metrics, boot_id=..., make_machine=factory.machine, flush=maintenance.flush)
+    SnapshotManager(node, engine, incarnations, metrics, ...)
 
 All work happens in slices within the turn, except for the flush, which runs in a thread of the host.
 """

@@ -19,7 +19,7 @@ The caller must follow these rules:
    computed from a stale view is still safe, because the catalog validates it again when it is applied.
 2. Plan again after every change. A plan says only what to move next, not the steps that get it there.
 
-    for move in plan(view):
+    for move in plan_moves(view):
         catalog.write(move)         # the replica scheduler then takes the group there
 
 `next_step` returns what to request next from the group's leader, given the group's current state. Nothing here has side

@@ -1,6 +1,6 @@
 """The inputs of an evaluation besides the document: the time, outer variables, random numbers, and its limits.
 
-    context = Context(now={"$date": "2024-05-01T12:00:00Z"}, seed=7)
+    context = EvaluationContext(now={"$date": "2024-05-01T12:00:00Z"}, seed=7)
 
 This module never reads a clock or a source of entropy. The node that proposes a write or starts a read chooses the time
 and the seed, so every replica and every retry computes the same result.

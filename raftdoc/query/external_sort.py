@@ -3,8 +3,8 @@
     sorter = ExternalSorter(None, pointer, context)
     for ...:
         if sorter.add(key, row, size):
-            yield from sorter.settle()
-    for entry in sorter.rows(): ...         # None: a pause
+            yield from sorter.trim_or_spill()
+    for entry in sorter.iter_sorted_rows(): ...         # None: a pause
 
 The sort is stable. The merge holds one block of each run in memory.
 """

@@ -4,7 +4,7 @@ Metadata is carried in one hidden field, an object with a value for each name. S
 files and the merge of shards like any other field. No path can refer to that field, and `$$ROOT` omits it.
 
 To give documents metadata, the first stage of a pipeline:
-1. sets `Reading.metadata` to its names when it is built, and
+1. sets `SpecParseState.metadata` to its names when it is built, and
 2. gives each document its values by `with_metadata`.
 `stages.metadata` removes the member after the last stage that reads it.
 """

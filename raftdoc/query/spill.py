@@ -1,8 +1,8 @@
 """Temporary files for what a query cannot hold in memory: the runs of a sort, and a result that is read in pages.
 
-    budget.spill = Spill(store)         the caller gives a query the node's store
-    file = budget.spill.create()        a stage appends blocks, and reads them again by their numbers
-    budget.spill.files                  the caller closes these, however it has ended
+    budget.spill = RequestSpillFiles(store)   the caller gives a query the node's store
+    file = budget.spill.create()              a stage appends blocks, and reads them again by their numbers
+    budget.spill.files                        the caller closes these, however it has ended
 
 `storage.spill` implements the store on disk. `MemorySpillStore` is a fake for the simulator and for tests.
 """

@@ -1,7 +1,7 @@
 """Extracts the values that a filter requires, as keys for a hash join of many filters with many documents.
 
     required_keys({"sku": "ink", "qty": {"$gt": 3}})       {"sku": {key of "ink"}}
-    keys_at({"sku": ["ink", "pen"]}, "sku")                {key of "ink", key of "pen"}
+    keys_at_path({"sku": ["ink", "pen"]}, "sku")           {key of "ink", key of "pen"}
 
 A matching document has one of the required keys at each of these paths. The converse does not hold. Apply uses this
 module since cluster version 3, so supporting another kind of condition needs a new cluster version. The Python client

@@ -1,10 +1,10 @@
 """Obtains the permits that a write needs for unique indexes across shards. The protocol is in `statemachine.claims`.
 
-    claimer = router.claimer(group, deadline_ns)
-    await claimer.take_ahead(wants)                              # optional: saves a rejected attempt
-    outcome = await send(claimer.permitted(group, command))
+    claimer = router.create_claimer(group, deadline_ns)
+    await claimer.claim_in_advance(wants)                        # optional: saves a rejected attempt
+    outcome = await send(claimer.attach_permits(group, command))
     if outcome.code == UNCLAIMED:
-        await claimer.satisfy(wants_of(group, outcome), [outcome])    # then send the command again
+        await claimer.acquire_permits(unclaimed_keys(group, outcome), [outcome])    # then send the command again
 
 One claimer serves one command, or all PREPAREs of one transaction, and holds no state that must outlive it. It protects
 a key against other writers. Conflicts between the writes of one transaction are checked by

@@ -5,14 +5,14 @@ If this node has a replica, it runs the operation itself. Otherwise the operatio
 preferably the leader, or for a stale read the nearest. The retry loop here repeats only operations that certainly had
 no effect. `router` has the equivalent loop for commands, and these are the only two.
 
-    do(QUERY, request, "shop", ...)                     in the database's group, or by `RpcHandlers.over_shards`
-    do_in(group, QUERY, request, "shop", ...)           in one group of a sharded database
-    do_in_each(groups, QUERY, request, "shop", ...)     in several groups, concurrently
-    do_on_primary(REQUEST, request, "shop", ...)        in the primary shard
-    do_at_leader(group, QUERY, request, "shop", ...)    in one group, on its leader
-    do_at(node, group, QUERY, request, "shop", ...)     in one group, on the given node only
-    do_on(node, DIAGNOSE, request, ...)                 on one node, about that node
-    read_back(INDEXES, request, "shop", ...)            in the local replica, after a write of the same request
+    dispatch(QUERY, request, "shop", ...)                           in its group, or by `RpcHandlers.over_shards`
+    dispatch_to_group(group, QUERY, request, "shop", ...)           in one group of a sharded database
+    dispatch_to_groups(groups, QUERY, request, "shop", ...)         in several groups, concurrently
+    dispatch_to_primary(REQUEST, request, "shop", ...)              in the primary shard
+    dispatch_to_leader(group, QUERY, request, "shop", ...)          in one group, on its leader
+    dispatch_to_replica(node, group, QUERY, request, "shop", ...)   in one group, on the given node only
+    dispatch_to_node(node, DIAGNOSE, request, ...)                  on one node, about that node
+    read_after_write(INDEXES, request, "shop", ...)                 in the local replica, after the request's own write
 """
 
 from __future__ import annotations

@@ -217,7 +217,7 @@ class DatabaseSlice:
         """Create a collection with an unused name. Return None if the database has too many collections.
 
         Raises:
-            Undecided: this is a shard, and the primary shard has to create the collection first.
+            RetryableConflict: this is a shard, and the primary shard has to create the collection first.
         """
         staged = self.staged
         if self.service is not None and self.service.span is not None:

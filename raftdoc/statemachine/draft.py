@@ -1,8 +1,8 @@
 """Drafts: snapshots with extra writes, which are applied as usual but only in memory.
 
-    draft = machine.draft()
-    outcome = draft.do(command)       # a TRANSACTION without checks
-    with_them = draft.reader()        # if that was ok; the caller closes the reader, or else the draft
+    draft = machine.open_draft()
+    outcome = draft.apply_command(command)  # a TRANSACTION without checks
+    with_them = draft.reader()              # if that was ok; the caller closes the reader, or else the draft
 
 Every query plan and every index therefore reads exactly what it would read after the commit.
 """

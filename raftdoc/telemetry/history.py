@@ -1,6 +1,6 @@
 """The last hour of a node's metrics, in memory with one row per step, so that plots need no other server.
 
-history = History()
+history = MetricsHistory()
 history.add(("requests_per_s",), rate(lambda: requests.value))
 history.take(now_ms)                       once in each step
 history.since(0)                           {"times_ms": [...], "series": {"requests_per_s": [...]}}

@@ -53,7 +53,8 @@ class Store:
         """Create a new CA.
 
         Raises:
-            Refused: a CA exists. It is never replaced, because that would invalidate everything it has issued.
+            CertificateStoreError: a CA exists. It is never replaced, because that would invalidate everything it has
+                issued.
             OSError: the directory cannot be written to.
         """
         try:
@@ -71,7 +72,7 @@ class Store:
         """Write a node's certificate and key. When replacing a certificate without `hosts`, keep its existing hosts.
 
         Raises:
-            Refused: the files exist, the CA is missing or has expired, or a host is invalid.
+            CertificateStoreError: the files exist, the CA is missing or has expired, or a host is invalid.
         """
         with lock_folder(self._directory):
             authority = self._load_authority(node, now_s, replaces=replaces)

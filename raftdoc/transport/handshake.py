@@ -149,7 +149,7 @@ class DiallerHandshake:
         """Handle the body of a frame. Return the body to send next, or None when the handshake is complete.
 
         Raises:
-            Refused: either side has refused the handshake.
+            HandshakeRefused: either side has refused the handshake.
         """
         message = _decode(body, self._local.versions).message
         if isinstance(message, Challenge) and self.peer is None:
@@ -208,7 +208,7 @@ class DialledHandshake:
         """Handle the body of a frame. Return the body to send next, or None once `peer` and `lane` are proven.
 
         Raises:
-            Refused: either side has refused the handshake.
+            HandshakeRefused: either side has refused the handshake.
         """
         _, version_max, message = _decode(body, self._local.versions)
         if isinstance(message, Hello) and self.peer is None:

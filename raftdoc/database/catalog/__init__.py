@@ -8,7 +8,8 @@
 Where to find the logic for:
 
 - the steps of dropping a database: `databases.DatabaseCatalog.drop`, `finish_drop`
-- which node completes the creation of a sharded database: `Catalog.finish_opening`, `janitor.Janitor._finish_databases`
+- which node completes the creation of a sharded database: `DatabaseCatalog.finish_opening`,
+  `janitor.Janitor._finish_databases`
 - when the old name of a renamed database is no longer served: `renames`
 - when the documents of a dropped collection are deleted from disk: `janitor.Janitor._sweep`
 """

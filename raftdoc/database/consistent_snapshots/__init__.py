@@ -1,7 +1,7 @@
 """Consistent snapshots: one point in time across all shards, without clocks. Unrelated to Raft snapshots.
 
-    snapshot = await snapshots.take(request, "shop")    `snapshot.pinned` has each group's last included entry
-    await snapshots.read(request, "shop", act)          `act` reads all groups as of one snapshot
+    snapshot = await snapshots.take(request, "shop")          `snapshot.pinned` has each group's last included entry
+    await snapshots.run_with_snapshot(request, "shop", act)   `act` reads all groups as of one snapshot
 
     coordinator   runs the protocol on the leader of the primary shard; other nodes call it by RPC
     holds         the part of each group's leader: it holds back writes, and pins the state

@@ -390,7 +390,7 @@ class FileVersions:
         """Return the revision of a version's document. Needed because drivers do not write the turn document.
 
         Raises:
-            _Overtaken: a driver has renamed, replaced or deleted the document.
+            _ConcurrentFileChange: a driver has renamed, replaced or deleted the document.
             AccessDenied: the caller may not write the document.
         """
         stored = await get_document_or_none(self._store, self.build_step_request(request), database, FILES, file.id)
@@ -425,7 +425,7 @@ class FileVersions:
         """Return the writes that remove a version. The garbage collector deletes its chunks later.
 
         Raises:
-            _Overtaken, AccessDenied: see `_revision_of`.
+            _ConcurrentFileChange, AccessDenied: see `_revision_of`.
         """
         writes = [build_delete(FILES, old.id, revision=await self._revision_of(request, database, old))]
         # Use an internal request: the caller may be allowed to write chunks but not to read them.

@@ -53,7 +53,7 @@ class CreatedIndexes(NamedTuple):
     names: Sequence[str]
     """The names of the indexes that did not exist before."""
     last_request: str
-    """The value to pass to `Indexes.drop_failed`."""
+    """The value to pass to `IndexService.drop_failed`."""
 
 
 class ChangedIndex(NamedTuple):

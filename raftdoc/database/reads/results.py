@@ -1,7 +1,7 @@
 """Retains the query results that this node has computed, until their readers have fetched all pages.
 
-    answer = results.keep(request, answer)                  on the computing node: a bookmark replaces the rest
-    page = await results.page(request, bookmark, paging)    on any node
+    answer = results.retain_remainder(request, answer)           on the computing node: a bookmark replaces the rest
+    page = await results.read_page(request, bookmark, paging)    on any node
     results.close(bookmark)
 
 A result reflects the state from which it was computed, and holds no snapshot. It belongs to one caller, with the rights

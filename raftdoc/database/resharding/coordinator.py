@@ -174,7 +174,7 @@ class SplitCoordinator:
         """Copy until the switch can be attempted. Return False if the split has changed in the meantime.
 
         Raises:
-            Hopeless: the split keeps delaying writes without getting closer to completion.
+            SplitCannotSucceed: the split keeps delaying writes without getting closer to completion.
         """
 
         def should_continue() -> bool:
@@ -213,7 +213,7 @@ class SplitCoordinator:
     def _find_write_rate_obstacle(self, copy: SplitCopier) -> SplitObstacle | None:
         """Return an obstacle if clients write faster than the copy can follow.
 
-        Raises Hopeless after too many futile holds.
+        Raises SplitCannotSucceed after too many futile holds.
         """
         text = "clients write faster than the changes can be copied"
         if copy.backpressure is None:
@@ -264,7 +264,7 @@ class SplitCoordinator:
         """Make the new shards equal to the old groups, and verify that. Return the obstacle to the switch, or "".
 
         Raises:
-            Hopeless: the new shards differ from the old groups.
+            SplitCannotSucceed: the new shards differ from the old groups.
         """
         await copy.broadcast(copy.old, commands.freeze(copy.ticket))
         # Safety: wait for prepared transactions, which may still commit. No new ones can be prepared.

@@ -94,7 +94,8 @@ class ShardedBulks:
         """Write each group's share. For each group, return the positions of its documents and its result or error.
 
         Raises:
-            _Divided: the bulk is atomic or ordered, and its documents are in several groups. Nothing was written.
+            _SpansSeveralGroups: the bulk is atomic or ordered, and its documents are in several groups. Nothing was
+                written.
             RaftdocError: every group failed.
         """
         database, collection, mode = bulk.database, bulk.collection, bulk.mode

@@ -65,7 +65,7 @@ T = TypeVar("T")
 
 
 class ShardedOperations:
-    """The sharded handlers of most RPCs: see `database.build_rpc_handlers`."""
+    """The sharded handlers of most RPCs: see `database.rpc_handlers.build_rpc_handlers`."""
 
     def __init__(
         self,

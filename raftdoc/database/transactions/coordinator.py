@@ -1,6 +1,6 @@
 """Two-phase commit of a transaction across groups: prepare it in each group, then have the primary shard decide.
 
-    coordinator = Coordinator(ask, wall_ms, random)
+    coordinator = TwoPhaseCoordinator(ask, begin, now_ns, wall_ms, random)
     decided = await coordinator.commit(work, deadline_ns)
 
 The coordinator keeps no durable state. If this process dies at any point, each group's leader asks the primary shard
@@ -278,8 +278,8 @@ class TwoPhaseCoordinator:
         """Obtain the permits that some groups lack, and prepare those groups again. Return all votes.
 
         Raises:
-            _Lost: the attempt would have to wait for another write, or a group has to vote again. The next attempt
-                keeps the permits that this one has obtained.
+            _AttemptAborted: the attempt would have to wait for another write, or a group has to vote again. The next
+                attempt keeps the permits that this one has obtained.
         """
         try:
             while lacking := [group for group, vote in votes.items() if vote.code == UNCLAIMED]:
@@ -443,7 +443,7 @@ def _check_same_collection_ids(votes: Iterable[Outcome]) -> None:
     """Check that all votes refer to the same collection ids. While a collection is recreated, some groups lag behind.
 
     Raises:
-        _Lost: the ids differ.
+        _AttemptAborted: the ids differ.
     """
     known: dict[str, int | None] = {}
     for vote in votes:

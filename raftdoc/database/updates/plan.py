@@ -1,9 +1,9 @@
 """The plan of an update, deletion or find-and-modify by filter. No I/O: the caller passes the seed and the time.
 
-    plan = Plan(spec, now_ms, seed)
-    plan.by_id_step()          one step, whose operators and filter the state machine runs; None if impossible
-    plan.step(found)           the step for a document that was found here, guarded by its revision
-    plan.upsert_step()         the step to use if no document was found
+    plan = UpdatePlan(spec, ...)
+    plan.build_by_id_step()      one step, whose operators and filter the state machine runs; None if impossible
+    plan.build_step(found)       the step for a document that was found here, guarded by its revision
+    plan.build_upsert_step()     the step to use if no document was found
 
 The state machine runs only comparisons and logical operators ("at apply"). Pipelines, regular expressions, collations
 and expressions are evaluated on this node instead. The command then carries the new document, and the state machine

@@ -184,7 +184,7 @@ class UpdateTargetSearch:
 
         Raises:
             NotFound: there is no such collection.
-            Replaced: another collection has taken over the name since the first batch.
+            CollectionReplaced: another collection has taken over the name since the first batch.
             Moved: see `_read_barrier`.
         """
         ids = await self._find_ids()
@@ -259,7 +259,7 @@ class UpdateTargetSearch:
         return max(1, min(bounds.documents, bounds.deleted_entries // max(1, mean)))
 
     def _check_epoch(self, replica: Replica) -> None:
-        """Raise Replaced unless the collection of the earlier batches still has the name."""
+        """Raise CollectionReplaced unless the collection of the earlier batches still has the name."""
         info = database_machine(replica).collection(self._collection)
         if self.epoch not in (None, collection_epoch(info.id, info.created_ms)):
             raise CollectionReplaced("collection", self._collection)

@@ -822,7 +822,7 @@ class UpdateTask:
         """Return the step for a single-document change.
 
         Raises:
-            Overtaken: another writer is changing the document, or has been waiting for it.
+            FirstMatchChanged: another writer is changing the document, or has been waiting for it.
         """
         subject = self._database, self._collection, found.key
         document = found.decode_whole() if found.size <= LARGE_DOCUMENT_BYTES else None

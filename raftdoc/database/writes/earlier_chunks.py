@@ -15,7 +15,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 ReplayLookup: TypeAlias = Callable[[Request, str, Idempotency], Outcome | None]
-"""See `Reads.get_local_outcome`."""
+"""See `DocumentReads.get_local_outcome`."""
 
 RECORDS_PER_YIELD: Final = 16
 """The number of records that a retry reads before yielding to the event loop."""

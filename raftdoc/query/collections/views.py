@@ -1,6 +1,6 @@
 """Views. A read of a view is a pipeline over the collection below it, with the stages of the view in front.
 
-    collection, stages = expanded("open_orders", [{"$count": "n"}], views)
+    collection, stages = expand_views("open_orders", [{"$count": "n"}], views)
 
 A view that is joined is expanded in the same way. A pipeline here is JSON, so that it can be sent to the shards.
 """

@@ -1,7 +1,7 @@
 """Expressions: `{"$add": ["$price", "$$tax"]}`, parsed once, evaluated for every document.
 
     total = parse_expression({"$add": ["$price", 1]}, "/pipeline/0/$set/total")
-    evaluate(total, {"price": 2}, Context())          # 3, or MISSING if there is no value
+    evaluate(total, {"price": 2}, EvaluationContext())          # 3, or MISSING if there is no value
 
 Constant subexpressions are evaluated at parse time, so their errors are reported even if there are no documents. An
 expression is stateless, so it may be shared. Its result may share values with the document. Neither is ever modified in

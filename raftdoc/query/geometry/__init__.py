@@ -1,7 +1,7 @@
 """Points, lines and polygons, on the sphere and in the plane. Pure.
 
-    shape = stored_shape({"type": "Point", "coordinates": [13.4, 52.5]})
-    Within(Cap(center, 0.01)).matches(shape)
+    shape = parse_geometry({"type": "Point", "coordinates": [13.4, 52.5]})
+    SpatialRelation(SphericalCap(center, 0.01), needs_all=True).is_satisfied_by(shape, spend)
 
     nearness       the distance of a document from a point
     relations      whether a shape is within a region, or intersects it

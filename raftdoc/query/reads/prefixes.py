@@ -1,7 +1,7 @@
 """A read with a limit depends only on documents that do not sort after its last result. This module expresses that as a
 filter.
 
-    not_after(Sort of {"at": 1}, {"_id": 7, "at": 3})       neither at > 3, nor at == 3 and _id > 7
+    prefix.build_filter_up_to({"_id": 7, "at": 3})    sorted by {"at": 1}: neither at > 3, nor at == 3 and _id > 7
 
 Filters and sorts compare differently: `$gt` stays within one type, and matches any element of an array. So the filter
 excludes only documents that certainly sort later. A document with an array in a sort field is never excluded.

@@ -1,7 +1,7 @@
 """A read request as a serializable value, so that any node that has the documents can run it.
 
-    read = PreparedRead.of(request, find_work)  where the request was parsed; calling it runs its work
-    again = prepare_read(read.value)            on another node: the same work, rebuilt from the value
+    read = PreparedRead.from_request(request, find_work)  where the request was parsed; calling it runs its work
+    again = prepare_read(read.value)                      on another node: the same work, rebuilt from the value
 
 The body has already been validated, so parsing it again raises no new error.
 """

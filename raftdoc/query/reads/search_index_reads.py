@@ -4,10 +4,10 @@
 a `SearchIndexRead`. The plan describes the read, and says whether the rows still need sorting. The search produces the
 rows:
 
-    view = reader.derived(index)
-    split = yield from view.split(counters.budget)
+    view = reader.search_index_view(index)
+    split = yield from view.partition_snapshot(counters.budget)
     hits = ...                      # of `split.segments` by the library, and of `delta_documents` by plain evaluation
-    yield from fetched_hits(hits, reader, predicate, counters)
+    yield from fetch_hits(hits, reader, predicate, counters)
 
 Safety: the filter includes the caller's row filter. So a search must not stop until enough rows have passed the
 predicate.

@@ -5,8 +5,8 @@ The files of a search library differ between versions and processors, so they ar
 immutable *segments* from its own documents. Apply only records which ids it has written. A read queries the segments
 for the documents that are unchanged in its snapshot, and evaluates the others, the *delta*, directly:
 
-    view = reader.derived(index)
-    split = yield from view.split(budget)           # pauses while the index is far behind
+    view = reader.search_index_view(index)
+    split = yield from view.partition_snapshot(budget)  # pauses while the index is far behind
     for segment, live in split.segments: ...        # a row counts only if `live[row]`
     for id_key in split.delta: ...                  # `reader.get(id_key)`; None: it was deleted
 

@@ -66,7 +66,7 @@ class ValidationMeter:
         """Count steps.
 
         Raises:
-            Overworked: there are too many.
+            ValidationBudgetExceeded: there are too many.
         """
         self._left -= steps
         if self._left < self._next_report:
@@ -83,7 +83,7 @@ class ValidationMeter:
         """Enter a schema.
 
         Raises:
-            Overworked: it is nested too deep.
+            ValidationBudgetExceeded: it is nested too deep.
         """
         self._depth += 1
         self._left -= 1

@@ -145,7 +145,7 @@ class Schema:
         """Return the first rule that a value violates, or None if it matches the schema.
 
         Raises:
-            Overworked: the check needs more steps than allowed.
+            ValidationBudgetExceeded: the check needs more steps than allowed.
         """
         kind: type = type(value)
         if kind is dict and len(value) == 1 and (tag := tag_of(value)) is not None:

@@ -1,7 +1,7 @@
 """Collations: the order and the equality of strings in a language.
 
     collation = parse_collation({"locale": "en", "strength": 2}, "/collation")
-    collation.folded(["Ada", 1]) == collation.folded(["ADA", 1])
+    collation.fold_strings(["Ada", 1]) == collation.fold_strings(["ADA", 1])
 
 To *fold* a value is to replace each of its strings with its collation key, which is also a string. Folded values
 compare by code point exactly as the originals compare under the collation. So all code that compares, hashes or indexes

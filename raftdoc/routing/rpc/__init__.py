@@ -8,7 +8,7 @@
     server      the side that has the data
 
 This package is only the mechanism. The rest of the server uses it through `routing.dispatcher`. The kinds of RPC are
-declared in `database.rpcs`, and `database.build_rpc_handlers` maps each to its handler.
+declared in `database.rpcs`, and `database.rpc_handlers.build_rpc_handlers` maps each to its handler.
 
 A write of documents by id is not an RPC. Its command is encoded on the node that received it, and is sent to the
 group's leader (`routing.router`, `node.forwarding`). That path is shorter, and an idempotency key makes its retries

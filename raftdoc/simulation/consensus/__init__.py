@@ -1,6 +1,6 @@
 """The `cores` simulation level: each node's Raft core, log, state machine and pending calls, with no event loop.
 
-    world = World(seed)          # picks random sizes, speeds and faults
+    world = ConsensusWorld(seed)  # picks random sizes, speeds and faults
     world.run()                  # raises if an invariant is broken
     judge(world)                 # checks what the clients saw
 

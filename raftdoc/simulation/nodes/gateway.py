@@ -45,7 +45,8 @@ class ClientGateway:
         """Run `ask` in a node's process, and return its result.
 
         Raises:
-            Refused, Lost: the node has no running process, or its process died during the call.
+            SimulatedConnectionRefused: the node has no running process.
+            SimulatedConnectionLost: its process died during the call.
             Exception: any error raised by the production code.
         """
         await asyncio.sleep(self._network.random_delay_ns() / NS_PER_S)

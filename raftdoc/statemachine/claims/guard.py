@@ -46,7 +46,8 @@ def run_with_claim_ledger(
     """Run a command on collections that have claims, and keep its effects only if it has all permits.
 
     Raises:
-        Undecided: a permit is missing, or a prepared transaction may free a conflicting key. Nothing was changed.
+        RetryableConflict: a permit is missing, or a prepared transaction may free a conflicting key. Nothing was
+            changed.
     """
     staged, is_eager = target.staged, command.op in _SINGLE_WRITE_OPS
     names = {collection.id: collection.name for collection in collections}

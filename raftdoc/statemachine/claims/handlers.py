@@ -135,7 +135,7 @@ def fail_index(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def _find_claim_table(target: DatabaseSlice, ref: ClaimTableRef) -> tuple[Collection, CollectionIndex, ClaimTable]:
-    """Return the collection, index and claim table for `ref`. Raise Undecided if the shard lacks the index."""
+    """Return the collection, index and claim table for `ref`. Raise RetryableConflict if the shard lacks the index."""
     collection = target.collection(ref.collection)
     if collection is not None and collection.id == ref.collection_id:
         for index in collection.indexes:

@@ -140,7 +140,7 @@ class ClaimLedger:
             self.check_permits()
 
     def check_permits(self) -> None:
-        """Raise Undecided if a document gets a key without a permit."""
+        """Raise RetryableConflict if a document gets a key without a permit."""
         granted, lacking = self._permits.granted, dict[_NeededPermit, list[KeyHolding]]()
         for holding, need in self._gained.items():
             if holding not in granted:

@@ -138,12 +138,13 @@ def modify(
 ) -> bytes:
     """Modify one document in place. `bytes_max` limits its new size. For steps and changes, see `update_steps`.
 
-    With Aim.FOUND, the step expects the revision that the preceding query found. If the `SearchCheck` in
+    With DocumentSelection.FOUND, the step expects the revision that the preceding query found. If the `SearchCheck` in
     `search` fails, the outcome is precondition_failed, and is not recorded.
 
     Outcome: ok with revision and created, data = {"modified", "document": bytes or None, "id": JSON, if created}; with
-    Aim.FILTERED, if nothing matched: ok with the data of a WRITE_MANY without steps; collection_not_found;
-    document_not_found; precondition_failed; duplicate_key; or another error code, with its reason.
+    DocumentSelection.FILTERED, if nothing matched: ok with the data of a WRITE_MANY without steps;
+    collection_not_found; document_not_found; precondition_failed; duplicate_key; or another error code, with its
+    reason.
     """
     fields = collection, tuple(changes), step, int(answer), bytes_max, int(aim)
     if search is not None:

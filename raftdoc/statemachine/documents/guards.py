@@ -46,7 +46,7 @@ class WriteGuards(NamedTuple):
         """Check a write: `old` is the stored document, `document` the new one.
 
         Raises:
-            Refused: one of them does not match.
+            CommandRejected: one of them does not match.
         """
         if self.is_hidden(collection, old) or (document is not None and not self._matches_filter(collection, document)):
             raise CommandRejected(Outcome("access_denied", data=FORBIDDEN_REASON, time_ms=self.staged.time_ms))
@@ -68,7 +68,7 @@ def parse_guards(staged: StagedWrites, guards: Sequence[tuple[str, bytes]]) -> W
     """Parse a command's guards from (collection, filter JSON) pairs.
 
     Raises:
-        Refused: a filter is too large. It may combine several grants, which were only checked individually.
+        CommandRejected: a filter is too large. It may combine several grants, which were only checked individually.
     """
     try:
         level = staged.progress.feature_level

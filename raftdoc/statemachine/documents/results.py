@@ -31,7 +31,7 @@ class OutcomeFormat(IntEnum):
 def compact_data(data: Any) -> tuple[Any, ...]:
     """Return an outcome's data in stored form: a format tag and its fields.
 
-    If `data` is a tuple, its elements must be ItemResults.
+    If `data` is a tuple, its elements must be of type `ItemResult`.
     """
     if not isinstance(data, tuple):
         return int(OutcomeFormat.PLAIN), data

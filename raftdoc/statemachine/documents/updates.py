@@ -71,7 +71,7 @@ LOST_RACE_RESULTS: Final = {
     DocumentSelection.FOUND: (NOT_FOUND, STALE, DUPLICATE_ID),
     DocumentSelection.ABSENT: (STALE,),
 }
-"""For each Aim, the results that indicate a concurrent write between the proposer's search and apply."""
+"""For each DocumentSelection, the results that indicate a concurrent write between the proposer's search and apply."""
 
 
 class WriteLimit(NamedTuple):
@@ -372,7 +372,7 @@ def _apply_until_failure(steps: Sequence[tuple[StepApplier, WriteStep]], time_ms
     """Apply steps until one fails, and return the results of those that succeeded.
 
     Raises:
-        Undecided: the first step failed.
+        RetryableConflict: the first step failed.
     """
     results = [result for result in _apply_steps(steps, mode=BulkMode.PREFIX, limit=CHUNK_LIMIT) if result.code == OK]
     if steps and not results:

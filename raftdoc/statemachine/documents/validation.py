@@ -38,7 +38,7 @@ def check_document(
     """Validate a document that is about to replace the body `old`. In warning mode, only record a violation.
 
     Raises:
-        Refused: the document violates the schema. Nothing was changed.
+        CommandRejected: the document violates the schema. Nothing was changed.
     """
     staged.charge_effort(VALIDATION_EFFORT + len(document) // UPDATE_BYTES_PER_US + rules.compile_time_us)
     if rules.is_time_field_missing(document):

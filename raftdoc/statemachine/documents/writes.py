@@ -35,7 +35,7 @@ def check_work_budget(target: DatabaseSlice) -> None:
     entry after a restart.
 
     Raises:
-        Undecided: the entry has used up its budget. The router sends the command again.
+        RetryableConflict: the entry has used up its budget. The router sends the command again.
     """
     staged = target.staged
     if staged.entry_work_bytes >= ENTRY_WORK_BYTES_MAX:
@@ -57,7 +57,7 @@ def write_document(
     revision of a write that an earlier entry already decided. Such a write can no longer be rejected.
 
     Raises:
-        Refused: the collection's schema, an index or a row filter rejects the write. Nothing was changed.
+        CommandRejected: the collection's schema, an index or a row filter rejects the write. Nothing was changed.
     """
     staged, key = target.staged, collection.prefix + id_key
     staged.charge_effort(DOCUMENT_EFFORT)

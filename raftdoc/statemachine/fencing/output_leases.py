@@ -80,7 +80,8 @@ def check_epoch(target: DatabaseSlice, collection: str, epoch: int) -> None:
     """Check the fencing token of a write.
 
     Raises:
-        Undecided: the token belongs to another lease. The idempotency key stays unused, for a retry with a new lease.
+        RetryableConflict: the token belongs to another lease. The idempotency key stays unused, for a retry with a new
+            lease.
     """
     if epoch != _load_lease(target, collection)[1].epoch:
         raise RetryableConflict(Outcome(LEASE_LOST, time_ms=target.staged.time_ms))

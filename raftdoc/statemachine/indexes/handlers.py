@@ -218,7 +218,7 @@ def _finish_builds(target: DatabaseSlice, collection: Collection, cohort: list[C
     """Mark a cohort's indexes as ready, unless one of them still cannot index a document that it skipped.
 
     Raises:
-        Undecided: whether a cross-shard unique index has a duplicate depends on a prepared transaction.
+        RetryableConflict: whether a cross-shard unique index has a duplicate depends on a prepared transaction.
     """
     for index in cohort:
         if tolerates_duplicates(target):

@@ -93,7 +93,7 @@ def update_indexes(
     either at the vote or at the end of its build, so the work limits are not enforced again.
 
     Raises:
-        Refused: another document has the key in a unique index, or an index cannot index the document.
+        CommandRejected: another document has the key in a unique index, or an index cannot index the document.
     """
     staged = target.staged
     indexes = _find_covering_indexes(target, collection, id_key, old, new, is_decided=is_decided)
@@ -165,7 +165,7 @@ def _deltas_ahead_of_builds(
     never catch up with the writers.
 
     Raises:
-        Refused: a document in another shard has one of the keys.
+        CommandRejected: a document in another shard has one of the keys.
     """
     plans = []
     for index in collection.indexes:

@@ -52,7 +52,7 @@ def check_index_budget(staged: StagedWrites) -> None:
     """Check that the current log entry has index budget left for one more command.
 
     Raises:
-        Undecided: the budget is used up. The router sends the command again.
+        RetryableConflict: the budget is used up. The router sends the command again.
     """
     if staged.index_bytes >= ENTRY_INDEX_BYTES_MAX:
         raise RetryableConflict(Outcome(LOCKED, time_ms=staged.time_ms))

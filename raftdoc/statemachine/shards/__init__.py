@@ -6,6 +6,6 @@
 
 Where to find the logic for:
 
-- whether a group serves a document: `Service.serves_document`
+- whether a group serves a document: `ShardRole.serves_document`
 - whether a shard builds a failed index again: `handlers._align_indexes`
 """

@@ -109,7 +109,7 @@ def _require_same_distribution(handler: Handler[DatabaseSlice]) -> Handler[Datab
 
 
 def _check_open(target: DatabaseSlice, collection: Collection | None, command: Command) -> None:
-    """Raise Undecided if the collection is about to be dropped, or has not reached every shard yet."""
+    """Raise RetryableConflict if the collection is about to be dropped, or has not reached every shard yet."""
     assert target.service is not None
     if collection is not None and target.service.is_closed(collection.name):
         # A transaction must not wait here while it holds locks in other shards, because they can close the collection
@@ -452,7 +452,7 @@ def _check_dropped_data_swept(
     delete the new ones too.
 
     Raises:
-        Undecided: some dropped data remains.
+        RetryableConflict: some dropped data remains.
     """
     if not target.dropped:
         return

@@ -74,7 +74,7 @@ def _reject_with_first_error(
     Nothing is written.
 
     Raises:
-        Undecided: a write was rejected, but the transaction had already been aborted.
+        RetryableConflict: a write was rejected, but the transaction had already been aborted.
     """
     runs = create_step_appliers(target, command)
     own = validate_checks(target, command)

@@ -217,7 +217,7 @@ def validate_against_locks(target: DatabaseSlice, command: Command) -> None:
     """Check that none of a transaction's checks depends on a document that a prepared transaction will change.
 
     Raises:
-        Undecided: a check depends on such a document.
+        RetryableConflict: a check depends on such a document.
     """
     staged, queries = target.staged, dict[str, list[tuple[bytes | None, tuple[bytes, Filter | None]]]]()
     staged.check_effort_budget(DOCUMENT_EFFORT * len(command.checks))
@@ -252,7 +252,7 @@ def write_unless_locked(
     """Call `write` to write these documents, unless that conflicts with a prepared transaction.
 
     Raises:
-        Undecided: a document is locked, or its old or new version matches a condition. Nothing was changed.
+        RetryableConflict: a document is locked, or its old or new version matches a condition. Nothing was changed.
     """
     target.staged.check_effort_budget(DOCUMENT_EFFORT * len(documents))
     for document in documents:

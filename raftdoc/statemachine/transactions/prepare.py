@@ -109,7 +109,7 @@ def _reject_unenforceable_writes(target: DatabaseSlice, command: Command) -> Out
     """Return an error if a write targets a collection whose constraints this group cannot enforce alone.
 
     Raises:
-        Undecided: a collection has to be created first.
+        RetryableConflict: a collection has to be created first.
     """
     for number, step in command.writes:
         collection = target.collection(command.collections[number])

@@ -78,7 +78,7 @@ class FrameReader:
 
 
 class GroupReader:
-    """The LogStorage of one group's Raft core. It reads durable entries that are no longer in memory."""
+    """The `EntryReader` of one group's Raft core. It reads durable entries that are no longer in memory."""
 
     def __init__(self, group: GroupId, groups: Mapping[GroupId, GroupLog], frames: FrameReader) -> None:
         """Create a reader for the entries of `group`, which need not exist yet."""

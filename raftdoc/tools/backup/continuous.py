@@ -171,7 +171,7 @@ class ContinuousBackup:
             await asyncio.gather(task, return_exceptions=True)
 
     def _check_unreadable_manifests(self, listing: BackupListing, since_ms: int | None) -> None:
-        """Raise Unread if the destination fails to return a manifest that may be the newest one.
+        """Raise FileUnavailable if the destination fails to return a manifest that may be the newest one.
 
         After TASK_RETRY_MS of such failures, stop raising, so that backups can continue.
 

@@ -463,7 +463,7 @@ class NewDatabase:
         """Apply a batch of changes. Only the last record of each document is sent, so order does not matter.
 
         Raises:
-            Refused: the database rejected some documents.
+            DocumentsRejected: the database rejected some documents.
         """
         await self.wait_for_writes()
         newest: dict[str, dict[bytes, Record]] = {}
@@ -792,7 +792,7 @@ def _list_fallback_placements(original: Mapping[str, Any]) -> list[Mapping[str, 
 
 
 def _raise_if_rejected(refused: Sequence[tuple[Record, Mapping[str, Any]]]) -> None:
-    """Raise Refused if the list is not empty."""
+    """Raise DocumentsRejected if the list is not empty."""
     if refused:
         raise DocumentsRejected([record for record, _ in refused], refused[0][1])
 

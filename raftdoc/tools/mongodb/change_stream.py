@@ -113,7 +113,7 @@ class ChangeStream:
         Without `waits`, the iteration ends at the first such delay.
 
         Raises:
-            HistoryLost, Stalled
+            HistoryLost, SourceStalled
             ArchiveError: the database was dropped.
         """
         batch: list[MongoChangeEvent] = []

@@ -154,7 +154,7 @@ class MongoSource:
 
         Raises:
             CannotRun: the server is no longer the primary.
-            Stalled: the server cannot confirm that it is the primary, or a shard cannot commit.
+            SourceStalled: the server cannot confirm that it is the primary, or a shard cannot commit.
         """
         try:
             async with asyncio.timeout(self._stall_timeout_s):

@@ -83,7 +83,7 @@ class Notes:
         """Raise if any error or question was recorded.
 
         Raises:
-            Unclear: contains the recorded errors and questions.
+            AmbiguousFile: contains the recorded errors and questions.
         """
         if self.fault_count or self.questions:
             more = self.fault_count - len(self.faults)

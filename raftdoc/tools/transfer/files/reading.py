@@ -113,7 +113,7 @@ def open_documents(
     """Scan a file, or all files of a folder, and then open them for reading in name order.
 
     Raises (when opening or while reading):
-        Unclear: the user must resolve an ambiguity or correct the file.
+        AmbiguousFile: the user must resolve an ambiguity or correct the file.
         BadFile: the input is invalid. The message gives the file (in a folder), the line and a remedy.
         OSError: a file cannot be opened.
     """

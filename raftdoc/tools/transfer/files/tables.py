@@ -175,7 +175,7 @@ class TableSurvey:
         """Decide how to parse each column, once all cells have been scanned.
 
         Raises:
-            Unclear: the user must resolve an ambiguity or correct the file.
+            AmbiguousFile: the user must resolve an ambiguity or correct the file.
         """
         options, columns = self._options, self._columns.values()
         styles = Styles(
@@ -296,7 +296,7 @@ def check_paths(header: Header, notes: Notes) -> None:
 
     Raises:
         BadFile: two columns conflict. The message names them.
-        Unclear: raised instead if `notes` already has a question or an error.
+        AmbiguousFile: raised instead if `notes` already has a question or an error.
     """
     known = {path_of(name): name for name in header.names}
     # Suggest --header too: without it, the old header row would be imported as a document.
