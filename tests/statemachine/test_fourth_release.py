@@ -135,7 +135,8 @@ class CatalogCommandGenerator:
                     token, user, self.random.randbytes(32), roles=roles or None, expires_ms=9_000, idempotency=key
                 ),
                 commands.drop_access(
-                    *choice(((AccessKind.USER, user), (AccessKind.ROLE, role), (AccessKind.TOKEN, token)))
+                    *choice(((AccessKind.USER, user), (AccessKind.ROLE, role), (AccessKind.TOKEN, token))),
+                    idempotency=key,
                 ),
             )
         )
@@ -193,13 +194,22 @@ class CatalogCommandGenerator:
         return choice(steps)
 
     def _membership(self) -> bytes:
-        choice, node = self.random.choice, self.random.choice(NODES)
+        choice, node, key = self.random.choice, self.random.choice(NODES), self._key()
         return choice(
             (
                 self._register(node),
-                commands.add_node(ClusterId("c"), node, StoreId(node), http="h", peer="p", host="h", labels=("us", "")),
-                commands.set_node_state(choice(NODES[2:]), choice(get_args(NodeState))),
-                commands.begin_rebalancing(3),
+                commands.add_node(
+                    ClusterId("c"),
+                    node,
+                    StoreId(node),
+                    http="h",
+                    peer="p",
+                    host="h",
+                    labels=("us", ""),
+                    idempotency=key,
+                ),
+                commands.set_node_state(choice(NODES[2:]), choice(get_args(NodeState)), idempotency=key),
+                commands.begin_rebalancing(3, idempotency=key),
                 commands.end_rebalancing(choice((1, 2))),
                 commands.pin_leader(GroupId(1), node),
             )

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from raftdoc.access.passwords import PasswordKeys
 from raftdoc.document import JsonValue, check_id, encode_json, id_key
-from raftdoc.ids import GroupId, Index
+from raftdoc.ids import ClusterId, GroupId, Index, NodeId, StoreId
 from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
 from raftdoc.limits import IDEMPOTENCY_ANSWER_BYTES_MAX, IDEMPOTENCY_KEY_AHEAD_MS_MAX, IDEMPOTENCY_RETENTION_MS
 from raftdoc.query.indexes.kinds import parse_index_definition
@@ -80,6 +80,8 @@ KEYED = {
     commands.set_collection: ("c", {"note": "kept"}),
     commands.drop_collection: ("c",),
     commands.rename_collection: ("c", "d"),
+    commands.create_staging: ("d", "c"),
+    commands.switch_collection: ("c", "d", 1, 0, None, b"{}"),
     commands.copy_capped: ("c", "d", 4096),
     commands.create_index: ("c", INDEX),
     commands.create_indexes: ("c", [INDEX]),
@@ -103,6 +105,13 @@ KEYED_BY_A_NODE = [
     (partial(commands.set_role, "clerk", b"[]"), "ok"),
     (partial(commands.add_token, "web", "ada", b"h" * 32, roles=None, expires_ms=None), "ok"),
     (partial(commands.add_token, "web", "none", b"h" * 32, roles=None, expires_ms=None), "user_not_found"),
+    (partial(commands.drop_access, commands.AccessKind.USER, "ada"), "last_administrator"),
+    (
+        partial(commands.add_node, ClusterId("x"), NodeId("n9"), StoreId("s"), http="", peer="", host=""),
+        "other_cluster",
+    ),
+    (partial(commands.set_node_state, NodeId("n9"), "draining"), "node_not_found"),
+    (partial(commands.begin_rebalancing, 3), "ok"),
     (partial(commands.set_backup, "shop", "s3://a"), "ok"),
     (partial(commands.set_backup, "none", "s3://a"), "database_not_found"),
     (partial(commands.change_policy, GroupId(1), {"replicas": 1}), "ok"),
