@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -49,6 +50,18 @@ def intercept_chunks(monkeypatch: pytest.MonkeyPatch, handle: Callable[[Send, bo
         return handle(lambda: write(*arguments, **options), options["after"] is not None)
 
     monkeypatch.setattr(CommandWriter, "write", intercepted)
+
+
+async def disturb(random: Random, send: Send, _: bool) -> Outcome:
+    """Delay a chunk at random, and sometimes reject it or lose its outcome."""
+    while random.random() < 0.2:  # noqa: ASYNC110  # a random delay, in virtual time
+        await asyncio.sleep(random.random() / 100)
+    if random.random() < 0.03:
+        raise OverBudget("busy")
+    outcome = await send()
+    if random.random() < 0.03:
+        raise OutcomeUnknown("lost")
+    return outcome
 
 
 async def insert(
@@ -97,19 +110,8 @@ async def test_results_match_a_model_however_chunks_are_delayed_rejected_or_lost
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     random = Random(1)
-
-    async def disturb(send: Send, _: bool) -> Outcome:
-        while random.random() < 0.2:  # noqa: ASYNC110  # a random delay, in virtual time
-            await asyncio.sleep(random.random() / 100)
-        if random.random() < 0.03:
-            raise OverBudget("busy")
-        outcome = await send()
-        if random.random() < 0.03:
-            raise OutcomeUnknown("lost")
-        return outcome
-
     async with three_regions(monkeypatch) as world:
-        intercept_chunks(monkeypatch, disturb)
+        intercept_chunks(monkeypatch, partial(disturb, random))
         for number in range(24):
             name, mode = f"c{number}", BulkMode.ORDERED if number % 3 else BulkMode.UNORDERED
             ids = [random.randrange(id + 1) if mode.is_ordered and random.random() < 0.06 else id for id in range(21)]
@@ -125,6 +127,34 @@ async def test_results_match_a_model_however_chunks_are_delayed_rejected_or_lost
                 assert await count_documents(world, name) - before <= possible
             assert codes == wanted
             assert await count_documents(world, name) == wanted.count("ok")
+
+
+@pytest.mark.extended
+async def test_unordered_lines_for_one_document_keep_their_order_across_failures_and_retries(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    random, left_count = Random(2), 0
+    async with three_regions(monkeypatch) as world:
+        intercept_chunks(monkeypatch, partial(disturb, random))
+        for number in range(24):
+            ids = [random.randrange(5) for _ in range(21)]
+            steps = [
+                update_steps.replace_step(id_key(id), b'{"_id":%d,"n":%d}' % (id, n), upsert=True)
+                for n, id in enumerate(ids)
+            ]
+            items, done = [BulkItem(id, step, None, 10) for id, step in zip(ids, steps, strict=True)], None
+            while done is None or not done.is_ok:
+                request = world.request()
+                request.idempotency = Idempotency(f"k{number}", b"f" * 16)
+                with suppress(OutcomeUnknown, OverBudget):
+                    done = await world.database("n1").write_bulk(
+                        request, "shop", f"c{number}", items, mode=BulkMode.UNORDERED, bytes_max=MIB
+                    )
+                    left_count += [result.code for result in done.results].count("unavailable")
+            for id in set(ids):
+                revisions = [result.revision for each, result in zip(ids, done.results, strict=True) if each == id]
+                assert revisions == sorted(set(revisions))
+    assert left_count
 
 
 @pytest.mark.parametrize("is_busy", [True, False])
