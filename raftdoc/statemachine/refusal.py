@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftdoc.levels import Feature
 from raftdoc.statemachine.outcome import Outcome
 
 LOCKED: Final = "locked"
@@ -19,6 +20,13 @@ class RetryableConflict(Exception):
     def __init__(self, outcome: Outcome) -> None:
         super().__init__(outcome.code)
         self.outcome = outcome
+
+
+def reject_for_now(outcome: Outcome, level: int) -> Outcome:
+    """Reject a change of access or members without using up its idempotency key, so that a retry can succeed."""
+    if level >= Feature.ADMIN_KEYS:
+        raise RetryableConflict(outcome)
+    return outcome
 
 
 class CommandRejected(Exception):

@@ -136,6 +136,14 @@ async def test_late_drain_neither_reverses_its_undo_nor_fails_a_check(
     assert (await ask("POST", DRAIN, {"node": "n3"}, Idempotency_Key="k")).status == 202
 
 
+@pytest.mark.parametrize("node_count", [4])
+async def test_removal_that_has_to_wait_leaves_its_key_unused(ask: SendHttpRequest) -> None:
+    assert (await ask("DELETE", "/v1/cluster/members/n4")).status == 202
+    early = await ask("DELETE", "/v1/cluster/members/n3", Idempotency_Key="k")
+    assert (early.code, early.json()["retryable"]) == ("change_pending", True)
+    assert (await ask("GET", "/v1/requests/k")).status == 404
+
+
 @pytest_asyncio.fixture
 async def ada(locked: SendHttpRequest, serve: Callable[[str], Awaitable[HttpServer]]) -> AsyncIterator[AsyncClient]:
     url = f"http://127.0.0.1:{(await serve('n1')).port}"

@@ -31,7 +31,7 @@ from raftdoc.statemachine.commands import AccessKind
 from raftdoc.statemachine.commands.access import set_user as encode_set_user
 from raftdoc.statemachine.commands.ops import Command, decode
 from raftdoc.statemachine.outcome import OK, Outcome
-from raftdoc.statemachine.refusal import RetryableConflict
+from raftdoc.statemachine.refusal import reject_for_now
 
 NO_GRANTS: Final = b"[]"
 
@@ -43,11 +43,7 @@ def set_user(target: CatalogSlice, command: Command) -> Outcome:
     access, time_ms = target.access, target.staged.time_ms
     known = access.users.get(name)
     if command.epoch is not None and (known is None or known.epoch != command.epoch):
-        rejection = Outcome("login_required", time_ms=time_ms)
-        if command.level >= Feature.ADMIN_KEYS:
-            # Leave the idempotency key unused, so that the caller can log in again and retry with it.
-            raise RetryableConflict(rejection)
-        return rejection
+        return reject_for_now(Outcome("login_required", time_ms=time_ms), command.level)
     if known is None and command.must_exist:
         return Outcome("user_not_found", time_ms=time_ms)
     if known is not None and command.must_be_new:

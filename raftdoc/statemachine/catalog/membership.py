@@ -26,6 +26,7 @@ from raftdoc.statemachine.catalog.records import NodeRecord
 from raftdoc.statemachine.catalog.slice import CatalogSlice
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.refusal import reject_for_now
 
 NODE_TRANSITIONS: Final[frozenset[tuple[NodeState, NodeState]]] = frozenset(
     {
@@ -77,7 +78,7 @@ def add_node(target: CatalogSlice, command: Command) -> Outcome:
         return Outcome(OK, time_ms=time_ms)
     pending = _find_blocking_node(target, record, command.level)
     if pending is not None:
-        return Outcome("change_pending", data=pending, time_ms=time_ms)
+        return reject_for_now(Outcome("change_pending", data=pending, time_ms=time_ms), command.level)
     if _is_cluster_full(target):
         return Outcome("limit_reached", time_ms=time_ms)
     target.set_node(record)
@@ -178,7 +179,7 @@ def _reject_if_cannot_leave(target: CatalogSlice, node: NodeRecord, level: int) 
     time_ms = target.staged.time_ms
     pending = _find_blocking_node(target, node, level)
     if pending is not None:
-        return Outcome("change_pending", data=pending, time_ms=time_ms)
+        return reject_for_now(Outcome("change_pending", data=pending, time_ms=time_ms), level)
     if not any(other.state == "member" for other in target.nodes.values() if other != node):
         return Outcome("quorum_at_risk", time_ms=time_ms)
     return None

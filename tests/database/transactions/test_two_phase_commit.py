@@ -473,8 +473,9 @@ def test_the_coordinator_handles_every_rejection_the_state_machine_does_not_reco
     undecided: set[str] = set()
     for module, tree in trees.items():
         for definition in tree.body:
-            # No transaction runs the handlers of MODIFY, WRITE_MANY and FOLLOWING.
+            # No transaction runs the handlers of MODIFY, WRITE_MANY and FOLLOWING, or of the catalog.
             if getattr(definition, "name", None) not in (
+                "reject_for_now",
                 "modify",
                 "write_many",
                 "_check_search",
