@@ -219,7 +219,8 @@ class AdminClient:
         failure: NodeUnreachable | None = None
         refusal: AdminResponse | None = None
         data = None if body is None else json.dumps(body).encode()
-        key = new_key() if has_key else None
+        # A plain UUIDv7 would be rejected if this machine's clock is ahead.
+        key = f"admin-{new_key()}" if has_key else None
         for url in self._urls_in_try_order():
             try:
                 send = partial(self.call, method, url + path, data, content_type="application/json")

@@ -10,6 +10,7 @@ from raftdoc.client import errors
 from raftdoc.client.control import AdminClient, NodeFailed, NodeUnreachable
 from raftdoc.client.credentials import build_credentials
 from raftdoc.client.options import ClientOptions
+from raftdoc.statemachine.idempotency.records import uuid7_time_ms
 from raftdoc.tools.membership import send_request
 from tests.client.scripted import Received, ScriptedServer, echo, http_response, problem_response, run_servers
 
@@ -105,3 +106,4 @@ async def test_change_has_one_key_for_all_nodes_and_none_for_a_node_that_rejects
         control = AdminClient(urls, OPTIONS)
         response = await asyncio.to_thread(send_request, control, "POST", "/v1/cluster/drain", {"node": "n2"})
     assert (response.status, keys[0] is not None, keys[1:]) == (202, True, [keys[0], None])
+    assert uuid7_time_ms(keys[0]) is None, "the key must not depend on the operator's clock"
