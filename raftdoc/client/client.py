@@ -38,6 +38,7 @@ from raftdoc.client.call import (
     Response,
     build_path,
     compress_call,
+    derive_request_key,
     derive_transaction_run_key,
     make_call,
     outcome_path,
@@ -46,7 +47,8 @@ from raftdoc.client.collection_schemas import CheckedSchemas
 from raftdoc.client.connection import ResponseHead
 from raftdoc.client.credentials import build_credentials
 from raftdoc.client.database import AsyncDatabase
-from raftdoc.client.errors import AccessDenied, InvalidUse, missing_is_answer
+from raftdoc.client.errors import AccessDenied, InvalidRequest, InvalidUse, missing_is_answer
+from raftdoc.client.exchange import KEY_REUSED
 from raftdoc.client.generated_ids import IdempotencyKeyGenerator
 from raftdoc.client.nodes import Balancer, parse_node, parse_nodes
 from raftdoc.client.options import CallOptions, ClientOptions, Session
@@ -384,11 +386,22 @@ class AsyncClusterMethods(PymongoHintsMixin):
 
         The request has an idempotency key if the cluster version allows it. Without one, it is resent after a lost
         response only with `is_repeatable`, because a delayed attempt could undo the caller's later changes.
+
+        Programs may make several of these calls under one key of their own. If another request has used that key, this
+        one takes the next key of a fixed sequence, so a repeated call finds its own record again.
         """
         body = b"" if settings is None else encode(dict(settings), typed=self._options.typed)
-        return await self._client.call(
-            method, path, self._options, is_write=True, body=body, key_level=Feature.ADMIN_KEYS, **details
-        )
+        options, key, number = self._options, self._options.idempotency_key, 0
+        while True:
+            try:
+                return await self._client.call(
+                    method, path, options, is_write=True, body=body, key_level=Feature.ADMIN_KEYS, **details
+                )
+            except InvalidRequest as error:
+                if key is None or error.code != KEY_REUSED:
+                    raise
+            number += 1
+            options = options.changed({"idempotency_key": derive_request_key(f"{key} {method} {path}", number)})
 
     async def _change_members(
         self, method: str, path: str, settings: Mapping[str, Any] | None = None

@@ -13,7 +13,7 @@ from raftdoc.api.dispatcher import Dispatcher
 from raftdoc.api.protocol.exchange import Call, Reply
 from raftdoc.api.server import HttpServer, HttpSettings
 from raftdoc.client import errors
-from raftdoc.client.client import AsyncClient
+from raftdoc.client.client import AsyncClient, AsyncClientView
 from raftdoc.client.options import ClientOptions
 from raftdoc.levels import Feature
 from raftdoc.routing.requests import Request
@@ -194,3 +194,17 @@ async def test_python_client_sends_no_key_and_no_retry_to_an_older_cluster(monke
                 await client.create_token("ci", user="bob")
         await server.close(drain_s=1)
     assert [(call.request.idempotency, b"seed" in call.body) for call in lost] == [(None, False)]
+
+
+async def test_python_client_applies_each_of_several_calls_under_one_key_once(ada: AsyncClient) -> None:
+    async def set_up(client: AsyncClientView) -> None:
+        await client.create_database("tenant")
+        await client.create_role("clerk", [])
+        await client.create_user("bob", "first password", replace=False)
+        for password in ("second password", "third password", PASSWORD):
+            await client.change_user("bob", password=password)
+
+    await set_up(ada.with_options(idempotency_key="tenant-1"))
+    assert await ada.drop_user("bob")
+    await set_up(ada.with_options(idempotency_key="tenant-1"))
+    assert [user["name"] for user in await ada.users()] == ["ada"]
