@@ -174,7 +174,7 @@ class OutStageExecutor:
     async def _commit_transaction(self, items: list[BulkItem], watches: Mapping[GroupId, Watch] | None) -> None:
         name, checks = self._output.collection, []
         if watches is not None:
-            since = [(group, (each.entry, each.number)) for group, each in watches.items()]
+            since = [(group, {"index": each.entry, "watch": each.number}) for group, each in watches.items()]
             checks.append(TransactionCheck(name, None, unchanged_check(self._target.writable, since)))
         try:
             writes = [TransactionWrite(name, item) for item in items]

@@ -293,6 +293,9 @@ def random_out_plan(random: Random) -> NodeRunPlan:
         out_client_count=3,
         has_outs_in_shards=random.random() < 0.5,
         large_out_position=2,
+        # A full disk has space only for frames that fit in a segment.
+        segment_bytes=MIB,
+        log_bytes_max=4 * MIB,
         think_ns=300 * MS,
         fault_interval_ns=random.choice((1_000, 3_000)) * MS,
         faults=("long_pause", *random.sample(FAULTS, 4)),
@@ -306,6 +309,8 @@ def random_merge_plan(random: Random) -> NodeRunPlan:
     return replace(
         random_out_plan(random),
         has_merges=True,
+        segment_bytes=NodeRunPlan().segment_bytes,
+        log_bytes_max=NodeRunPlan().log_bytes_max,
         duration_ns=6_000 * MS,
         election_timeout_ms=500,
         heartbeat_interval_ms=100,

@@ -16,7 +16,7 @@ from raftdoc.statemachine.documents.update_steps import (
     WriteStep,
 )
 from raftdoc.statemachine.outcome import Idempotency
-from raftdoc.statemachine.transactions.checks import Check, has_read_set
+from raftdoc.statemachine.transactions.checks import Check, has_read_set, has_watches
 from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS, SMALL_LIMITS
 
 
@@ -35,8 +35,8 @@ class ParticipantShare(NamedTuple):
 
     @property
     def validates_search(self) -> bool:
-        """Whether the share belongs to a write by filter, whose only check is its search."""
-        return len(self.checks) == 1 and has_read_set(self.checks[0][1])
+        """Whether the share belongs to a write by filter or an `$out`, whose only check is what it has searched."""
+        return len(self.checks) == 1 and (has_read_set(self.checks[0][1]) or has_watches(self.checks[0][1]))
 
 
 def transaction(

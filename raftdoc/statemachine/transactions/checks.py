@@ -8,8 +8,8 @@
                                            groups, so reads from it always fail the check. The search of a write by
                                            filter has its read set in place of the index: see `documents.searches`
 
-In the SINCE check of an `$out`, each index is [index, watch]. The check holds if the collection still has that watch
-(`statemachine.replacement`). If not, only a check with a filter consults the change log.
+In the SINCE check of an `$out`, each index is {"index", "watch"}. The check holds if the collection still has that
+watch (`statemachine.replacement`). If not, only a check with a filter consults the change log.
 
 A filter that names ids is checked only in the shards that own those ids. If the proposer used the collection's `near`
 option to choose the shards, that option is appended to the SINCE check. A group that has a different `near` rejects the
@@ -52,7 +52,7 @@ def filter_check(key: bytes, filter: JsonValue) -> Check:
     return int(CheckKind.FILTER), key, encode_for_apply(filter, encode_json)
 
 
-def unchanged_check(filter: JsonValue, indexes: Iterable[tuple[GroupId, Index | tuple[Index, int]]]) -> Check:
+def unchanged_check(filter: JsonValue, indexes: Iterable[tuple[GroupId, Index | dict[str, int]]]) -> Check:
     return int(CheckKind.SINCE), None if filter is None else encode_for_apply(filter, encode_json), tuple(indexes)
 
 
@@ -62,6 +62,10 @@ def search_check(condition: bytes | None, read_sets: Mapping[GroupId, tuple[Any,
 
 def has_read_set(check: Check) -> bool:
     return check[0] == CheckKind.SINCE and any(isinstance(read, tuple) for _, read in check[2])
+
+
+def has_watches(check: Check) -> bool:
+    return check[0] == CheckKind.SINCE and any(isinstance(read, dict) for _, read in check[2])
 
 
 def with_near_option(check: Check, near: str | None) -> Check:

@@ -96,7 +96,7 @@ def validate_checks(target: DatabaseSlice, command: Command) -> Outcome | None:
                     condition = None
                 read = dict(argument).get(staged.keys.group)
                 if (is_valid := _is_read_valid(target, name, condition, read)) is None:
-                    index = read[0] if isinstance(read, tuple) else read
+                    index = read["index"] if isinstance(read, dict) else read
                     queries.append(build_read_to_validate(position, name, condition, index))
                 elif not is_valid:
                     failed.add(position)
@@ -117,7 +117,7 @@ def validate_checks(target: DatabaseSlice, command: Command) -> Outcome | None:
 def _is_read_valid(target: DatabaseSlice, name: str, condition: bytes | None, read: Any) -> bool | None:
     """Return whether a SINCE check holds, or None if only the change log can tell. See `checks` for `read`."""
     match read:
-        case (_, watch):
+        case {"watch": watch}:
             return has_watch(target.peek_collection(name), watch) or (False if condition is None else None)
         case tuple():
             return is_search_valid(target, name, condition, read)
