@@ -125,7 +125,22 @@ def _connection_rows(root: argparse.ArgumentParser) -> dict[tuple[str, str], str
     return {_argument_row(each): flag for each in arguments for flag in each.option_strings if flag in CONNECTION_FLAGS}
 
 
-def _render_command(parser: argparse.ArgumentParser, summary: str, shared: dict[tuple[str, str], str]) -> Iterator[str]:
+def _describe_connection_options(parser: argparse.ArgumentParser, shared: dict[tuple[str, str], str]) -> str | None:
+    """Say which connection options the command accepts. Return None if its subcommands differ in that."""
+    if subcommands := list(_subcommands(parser)):
+        texts = {_describe_connection_options(subcommand, shared) for subcommand, _ in subcommands}
+        return texts.pop() if len(texts) == 1 else None
+    rows = {_argument_row(each) for each in _arguments(parser)}
+    missing = [flag for row, flag in shared.items() if row not in rows]
+    if len(missing) == len(shared):
+        return ""
+    exceptions = f", except {_format_code_list(missing)}" if missing else ""
+    return f"Takes the [connection options](#connection-options){exceptions}."
+
+
+def _render_command(
+    parser: argparse.ArgumentParser, summary: str, shared: dict[tuple[str, str], str], *, names_shared: bool = True
+) -> Iterator[str]:
     yield f"{'#' * len(parser.prog.split())} {parser.prog}"
     first, _, rest = (parser.description or f"{summary[:1].upper()}{summary[1:]}.").strip().partition("\n\n")
     yield _escape_cell(" ".join(first.split()))
@@ -138,12 +153,13 @@ def _render_command(parser: argparse.ArgumentParser, summary: str, shared: dict[
     rows = [_argument_row(each) for each in arguments if each.help and flags.isdisjoint(each.option_strings)]
     if own := [row for row in rows if row not in shared]:
         yield render_table(("Argument", "Description"), own)
-    if common := [shared[row] for row in rows if row in shared]:
-        yield f"[Connection options](#connection-options): {_format_code_list(common)}."
+    connection_options = _describe_connection_options(parser, shared) if names_shared else ""
+    if connection_options:
+        yield connection_options
     if flags:
         yield "Every [setting](settings.md) is also a flag."
     for subcommand, its_summary in subcommands:
-        yield from _render_command(subcommand, its_summary, shared)
+        yield from _render_command(subcommand, its_summary, shared, names_shared=connection_options is None)
 
 
 def render_command_index() -> str:

@@ -103,7 +103,7 @@ class MaintenanceCommands:
         }
 
     def clear_plans(self, command: MongoCommand) -> Body:
-        """Confirm that the next query is planned from scratch. That is always true, because no plan is cached."""
+        """Acknowledge the command without effect. A node replaces outdated plans by itself (`query.plans.cache`)."""
         command.collection_name()
         return {"ok": 1.0}
 

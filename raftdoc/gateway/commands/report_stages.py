@@ -71,7 +71,7 @@ async def run_report_stage(
             return []
         raise CommandRefused(error.detail, PLAN_CACHE_NO_COLLECTION_ERROR_CODE) from None
     if name == PLAN_CACHE_STAGE:
-        # Every query is planned from scratch, so no plan is cached.
+        # The plans in `query.plans.cache` are internal to a node, and are not reported.
         return []
     # Reads by id are not counted, so this row has no `accesses`.
     id_rows = [] if "time_series" in info.options else [_format_index_row(command, ID_INDEX)]
