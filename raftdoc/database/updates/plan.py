@@ -34,7 +34,7 @@ from raftdoc.document.strict_json import is_too_deep
 from raftdoc.errors import InvalidQuery, RaftdocError, UpgradeUnfinished
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE
 from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
-from raftdoc.limits import BODY_DEPTH_MAX, DOCUMENT_BYTES_MAX, MIB
+from raftdoc.limits import DOCUMENT_BYTES_MAX, FILTER_DEPTH_MAX, MIB
 from raftdoc.query.context import STEPS_PER_PAUSE, EvaluationContext, QueryBudget
 from raftdoc.query.expressions.calendar import tagged_now
 from raftdoc.query.expressions.scope import SpecParseState
@@ -461,7 +461,7 @@ class UpdatePlan:
             prefix = ResultPrefix(condition, self.sort, 0, 1, shows_order=True).build_filter_up_to(found.document)
             condition = prefix if is_within_size_limits(prefix, SHORT_QUERY_LIMITS) else condition
         text = encode_json(condition)
-        return None if not condition or is_too_deep(condition, text, depth_max=BODY_DEPTH_MAX) else text
+        return None if not condition or is_too_deep(condition, text, depth_max=FILTER_DEPTH_MAX) else text
 
     def build_guarded_step(self, key: bytes) -> WriteStep:
         """Return a filter-guarded step for a contended document. Requires `can_be_guarded`."""

@@ -135,9 +135,9 @@ class DocumentReservation:
         return is_contended
 
     async def admit(self, steps: Sequence[WriteStep]) -> None:
-        """Let the command with these steps pass the hold on its documents."""
+        """Let the command with these steps pass the holds on its documents."""
         if self._reserved and steps and steps[0][2] is not None:
-            await self._rpcs.admit(self._request, self._reserved[0], steps[0][1], steps[0][2])
+            await fan_out(self._rpcs.admit(self._request, each, steps[0][1], steps[0][2]) for each in self._reserved)
 
     async def admit_search(self, read_sets: Mapping[GroupId, SearchReadSet] | SearchReadSet) -> None:
         """Let the commands with these read sets pass the holds on the collection."""

@@ -30,7 +30,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine.documents.searches import SearchReadSet
 
 RETAINED_SEARCHES_MAX: Final = 1024
-"""The number of long searches that a node retains for a repetition. Beyond that, a repetition searches in full."""
+"""The number of long searches that a node retains for a repetition. Beyond that, the oldest is evicted."""
 
 
 class ShardedMatch(NamedTuple):
@@ -121,7 +121,9 @@ class ShardedSearch:
             if error.what != "collection":
                 raise
             return ShardMatch(SearchReadSet())
-        if first.snapshot is not None and len(self._retained) < RETAINED_SEARCHES_MAX:
+        if first.snapshot is not None:
+            if len(self._retained) >= RETAINED_SEARCHES_MAX:
+                del self._retained[next(iter(self._retained))]
             self._retained[name] = first._replace(body=b"")
             left_s = (request.deadline_ns - self._reads.now_ns()) / NS_PER_S
             asyncio.get_running_loop().call_later(left_s, self._retained.pop, name, None)

@@ -13,6 +13,7 @@ from raftdoc.document.path import Path
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
 from raftdoc.query.filters.ast import All, And, CollatedComparison, Compare, ExprMatch, FilterNode, In, Or
+from raftdoc.query.filters.fields import iter_conjuncts
 from raftdoc.query.updates.tree import DOLLAR_PREFIXED_FIELD_CODE
 
 NOT_SINGLE_VALUE_CODE: Final = 54
@@ -30,7 +31,10 @@ def _required_values(node: FilterNode, granted: FilterNode | None, *, id_only: b
     above: set[Path] = set()
     """Every proper prefix of a path in `found`."""
     own = _collect_equalities(node)
-    for position, (path, value) in enumerate(own if granted is None else own + _collect_equalities(granted)):
+    implied = [child for each in iter_conjuncts(node) if isinstance(each, ExprMatch) for child in each.implied]
+    # The grants and `$expr` only supply the paths that have no value yet.
+    defaults = _collect_equalities(And((*([] if granted is None else [granted]), *implied)))
+    for position, (path, value) in enumerate(own + defaults):
         if id_only and path[0] != "_id":
             continue
         beginnings = [path[:length] for length in range(1, len(path))]
@@ -53,8 +57,6 @@ def _collect_equalities(node: FilterNode) -> list[tuple[Path, JsonValue]]:
         return [(node.path, node.values[0])] if len(set(map(sort_key, node.values))) == 1 else []
     if isinstance(node, And | All):
         return [pair for child in node.children for pair in _collect_equalities(child)]
-    if isinstance(node, ExprMatch):
-        return [pair for child in node.implied for pair in _collect_equalities(child)]
     if isinstance(node, Or) and len(node.children) == 1:
         return _collect_equalities(node.children[0])
     return []

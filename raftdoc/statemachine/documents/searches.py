@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
+from raftdoc.errors import InvalidRequest
 from raftdoc.limits import MIB
 from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.statemachine.changes.since import build_read_to_validate, may_match_any, parse_documents
@@ -81,7 +82,10 @@ def is_search_valid(target: DatabaseSlice, name: str, condition: bytes | None, f
     if not written:
         return written is not None
     staged.charge_effort(PARSE_UPDATE_EFFORT + effort_of_parsing(condition))
-    filter = build_read_to_validate(0, name, condition, None).filter
+    try:
+        filter = build_read_to_validate(0, name, condition, None).filter
+    except InvalidRequest:
+        return False
     for document in written:
         staged.charge_effort(effort_of_change((0, b"", None, condition), document))
         if may_match_any(filter, parse_documents(document)):

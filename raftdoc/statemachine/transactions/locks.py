@@ -197,11 +197,17 @@ def conditions_in(target: DatabaseSlice, collection: str) -> ConditionIndex:
     # Safety: rebuild the cache if the cluster version has changed. Replicas divide the log into different slices, so a
     # per-slice cache must never affect the result.
     if known is None or known.level != level:
-        prefix, found = staged.keys.lock_prefix(KeyKind.CONDITION, collection), []
+        prefix = staged.keys.lock_prefix(KeyKind.CONDITION, collection)
+        found: list[tuple[bytes | None, tuple[bytes, Filter | None]]] = []
         for id in sorted(id for id, locked in staged.prepared.items() if collection in locked.conditions):
             filters = staged.get(prefix + id)
             assert filters is not None, (collection, id)
-            found += [(filter, (id, _parse_condition(staged, filter))) for filter in msgpack.unpackb(filters)]
+            for filter in msgpack.unpackb(filters):
+                try:
+                    found.append((filter, (id, _parse_condition(staged, filter))))
+                except InvalidRequest:
+                    # A check can pass without parsing its filter, if the collection is unchanged.
+                    found.append((None, (id, None)))
         known = target.conditions[collection] = FilterIndex(found, level)
     return known
 

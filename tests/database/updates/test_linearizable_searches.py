@@ -14,11 +14,14 @@ import pytest_asyncio
 
 from raftdoc.database.store import find_first_page
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
-from raftdoc.database.updates import first_match
-from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.updates import first_match, shard_search
+from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
+from raftdoc.database.updates.reservation import DocumentReservation
 from raftdoc.database.updates.shard_search import ShardedSearch
 from raftdoc.database.updates.task import UpdateTask
 from raftdoc.errors import InvalidRequest
+from raftdoc.limits import FILTER_DEPTH_MAX
+from raftdoc.node.document_holds import DocumentHold
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.statemachine.documents.update_steps import ReturnDocument
@@ -209,3 +212,64 @@ async def test_an_update_that_stops_at_a_rejection_changes_only_the_documents_be
     assert (await shop.world.database("n1").get_request_status(shop.world.request(), "shop", "k")).is_finished
     for id, changed in ((rejected - 1, rejected > 0), (rejected + 1, False), (299, False)):
         assert bool(await list_documents(shop, {"_id": id, "n": 1})) == changed
+
+
+@pytest.mark.parametrize("parts", [1, 3])
+async def test_a_sorted_write_accepts_a_filter_of_the_greatest_depth(shop: RaceHarness, parts: int) -> None:
+    """The condition of its check nests the filter one level deeper."""
+    await shop.create(*[{"_id": id, "n": id} for id in range(1, 7)], parts=parts)
+    condition: Any = {"$gte": 0}
+    for _ in range(FILTER_DEPTH_MAX):
+        condition = {"$not": condition}
+    owner, name = (UpdateTask, "_modify") if parts == 1 else (CrossShardTransactions, "commit")
+    shop.run_before_calls(owner, name, partial(shop.put, {"_id": 6, "n": 0}))
+    taken = await shop.change(filter={"n": condition}, sort={"n": 1}, is_delete=True, answer=ReturnDocument.BEFORE)
+    assert taken.document == b'{"_id":6,"n":0}'
+
+
+@pytest.mark.parametrize("parts", [1, 3])
+async def test_a_condition_that_apply_cannot_parse_counts_as_matching_everything(
+    shop: RaceHarness, monkeypatch: pytest.MonkeyPatch, parts: int
+) -> None:
+    await shop.create({"_id": "first", "n": 0}, parts=parts)
+    monkeypatch.setattr(UpdatePlan, "build_search_condition", lambda *_: b'{"$unknown":1}')
+    upserts = [partial(shop.change, node, filter={"user": "ada"}, update=ADD, upsert=True) for node in shop.world.ids]
+    await asyncio.gather(*[upsert(new_id=id) for id, upsert in enumerate(upserts * 2)])
+    assert [each["n"] for each in await list_documents(shop, {"user": "ada"})] == [6]
+
+
+async def test_a_hold_on_all_shards_admits_its_holder_wherever_the_match_appears(
+    shop: RaceHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await shop.create(*[{"_id": id, "n": 0} for id in range(12)], parts=3)
+    monkeypatch.setattr(first_match, "VALIDATED_KEYS_MAX", 0)
+    should_block, blocked = DocumentHold.should_block, []
+    monkeypatch.setattr(DocumentHold, "should_block", lambda *args: should_block(*args) and not blocked.append(args))
+    for id in range(6):
+        shop.run_before_calls(CrossShardTransactions, "commit", partial(shop.put, {"_id": id, "n": 1}))
+        shop.run_before_calls(DocumentReservation, "reserve_collection", partial(shop.put, {"_id": id, "user": id}))
+        assert (await shop.change(filter={"user": id}, update=ADD, upsert=True, new_id="new")).matched
+    assert not blocked
+
+
+async def test_short_searches_do_not_keep_a_long_one_from_catching_up(
+    shop: RaceHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await shop.create(*[{"_id": id, "n": 0} for id in range(12)], parts=2)
+    monkeypatch.setattr(first_match, "VALIDATED_KEYS_MAX", 0)
+    monkeypatch.setattr(shard_search, "RETAINED_SEARCHES_MAX", 2)
+    for id in "abcd":
+        await shop.change(filter={"user": id}, update=ADD, upsert=True, new_id=id)
+    full_searches, search_fully = [], first_match.ordered_rows
+    monkeypatch.setattr(first_match, "ordered_rows", lambda *args: full_searches.append(1) or search_fully(*args))
+    shop.run_before_calls(CrossShardTransactions, "commit", partial(shop.put, {"_id": 0, "n": 1}))
+    await shop.change(filter={"user": "ada"}, update=ADD, upsert=True, new_id="new")
+    assert len(full_searches) == 2
+
+
+@pytest.mark.parametrize("plain", [{"user.name": "ada"}, {"user": {"name": "ada"}}], ids=str)
+async def test_an_upsert_may_repeat_a_plain_condition_in_an_expression(shop: RaceHarness, plain: Any) -> None:
+    await shop.create()
+    filter = {"$expr": {"$eq": ["$user.name", "ada"]}, **plain}
+    await shop.change(filter=filter, update=ADD, upsert=True, new_id="new")
+    assert await list_documents(shop, {}) == [{"_id": "new", "user": {"name": "ada"}, "n": 1}]
