@@ -17,6 +17,7 @@ from raftdoc.document.pieces import decode_json
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.counters import QueryCounters
+from raftdoc.query.plans.execute import MatchedRow
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.insertion_order import SEQUENCE_NUMBER_BYTES
 from raftdoc.query.plans.intervals import prefix_successor
@@ -66,25 +67,21 @@ def find_first_match(
     is_checked = is_share or ((is_ordered or plan.spec.upsert) and plan.can_check_search)
     snapshot = _track_writes(reader) if is_checked and not chosen.has_unique_points else None
     first = None if earlier is None else (yield from _catch_up(plan, chosen, earlier, reader, context))
-    position, is_caught_up = None, first is not None
+    row, is_caught_up = None, first is not None
     if first is None:
         first = FirstMatch(None)
         for row in ordered_rows(plans, query, reader, context, counters)[1]:
             if row is not None:
-                position = row.position
-                first = FirstMatch(position.id_key, row.body or reader.get(position.id_key) or b"")
+                first = FirstMatch(row.position.id_key, row.body or reader.get(row.position.id_key) or b"")
                 break
             yield None
     if not is_checked or not (is_share or (plan.spec.upsert if first.key is None else is_ordered)):
         yield FirstMatch(first.key, first.body)
         return
     is_small = not is_caught_up and plans.search is None
-    read_set = describe_read_set(reader, chosen if is_small else None, counters, position)
-    if first.key is not None and position is not None and (is_share or read_set.searched is None):
-        # An in-memory sort has computed the key already, and may have used metadata that the document lacks.
-        is_sorted = position.kind == "s" and chosen.insertions is None
-        rank = position.first + first.key if is_sorted else _rank_of(plan, chosen, reader, first.key, first.body)
-        first = first._replace(rank=rank)
+    read_set = describe_read_set(reader, chosen if is_small else None, counters, None if row is None else row.position)
+    if row is not None and (is_share or read_set.searched is None):
+        first = first._replace(rank=_rank_of(plan, chosen, reader, row))
     revision = next(reader.iter_versions([first.key]))[1] if is_share and first.key is not None else 0
     is_unique = chosen.index is not None and chosen.has_unique_points and len(chosen.ranges) == 1
     snapshot = snapshot if read_set.searched is None else None
@@ -178,10 +175,11 @@ def _catch_up(
             context.budget.on_loop = False
         yield None
         plan.count_and_should_yield()
-        if body is not None and plan.matches(decode_json(body)):
+        if body is not None and plan.matches(document := decode_json(body)):
             if plan.sorts_by_metadata:
                 return None
-            candidate = _rank_of(plan, chosen, reader, id_key, body), id_key
+            row = MatchedRow(CursorPosition("p", 0, b"", id_key), body, document)
+            candidate = _rank_of(plan, chosen, reader, row), id_key
             best = min(best or candidate, candidate)
     if earlier.key is not None and (best is None or best[0] > earlier.rank):
         # The earlier search stopped at its match, so an unchanged document after it may now be the first.
@@ -189,10 +187,14 @@ def _catch_up(
     return FirstMatch(None) if best is None else FirstMatch(best[1], reader.get(best[1]) or b"", rank=best[0])
 
 
-def _rank_of(plan: UpdatePlan, chosen: Plan, reader: DocumentReader, id_key: bytes, body: bytes) -> bytes:
+def _rank_of(plan: UpdatePlan, chosen: Plan, reader: DocumentReader, row: MatchedRow) -> bytes:
+    kind, _, sort_key, id_key = row.position
     if chosen.insertions is not None and reader.insertion_order is not None:
         number = reader.insertion_order.sequence_number_of(id_key)
         return (number if chosen.insertions == "forward" else SEQUENCE_NUMBER_MAX - number).to_bytes(
             SEQUENCE_NUMBER_BYTES
         )
-    return id_key if plan.sort is None else plan.sort.key(decode_json(body)) + id_key
+    if plan.sort is not None and kind != "s":
+        # Use the row's document, because the stored one lacks metadata such as the distance or the score.
+        sort_key = plan.sort.key(row.decode_document())
+    return id_key if plan.sort is None else sort_key + id_key

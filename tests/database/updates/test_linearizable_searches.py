@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from functools import partial
 from itertools import count
+from pathlib import Path
 from typing import Any
 
 import orjson
@@ -273,3 +274,28 @@ async def test_an_upsert_may_repeat_a_plain_condition_in_an_expression(shop: Rac
     filter = {"$expr": {"$eq": ["$user.name", "ada"]}, **plain}
     await shop.change(filter=filter, update=ADD, upsert=True, new_id="new")
     assert await list_documents(shop, {}) == [{"_id": "new", "user": {"name": "ada"}, "n": 1}]
+
+
+@pytest.mark.parametrize(
+    "wanted",
+    [
+        {"filter": {"at": {"$near": {"$geometry": {"type": "Point", "coordinates": [0, 0]}}}}},
+        {"filter": {"$text": {"$search": "red"}}, "sort": {"score": {"$meta": "textScore"}}},
+    ],
+    ids=["distance", "score"],
+)
+async def test_shards_rank_their_matches_by_metadata(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, wanted: Any
+) -> None:
+    async with InProcessCluster(1, segments=tmp_path) as world:
+        shop = RaceHarness(world, monkeypatch)
+        documents = [
+            {"_id": -n, "at": {"type": "Point", "coordinates": [n, 0]}, "tags": "red " * (9 - n) + "blue " * n}
+            for n in range(9)
+        ]
+        await shop.create(*documents, parts=3)
+        for fields in ({"at": "2dsphere"}, {"tags": "text"}):
+            await world.database("n1").create_index(world.request(), "shop", "jobs", {"fields": fields})
+        for document in documents:
+            taken = await shop.change(**wanted, is_delete=True, answer=ReturnDocument.BEFORE)
+            assert orjson.loads(taken.document) == document
