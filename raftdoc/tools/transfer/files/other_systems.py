@@ -163,11 +163,11 @@ def _describe_resemblance(entry: Any, member_option: str) -> str | None:
 
 def _form_of(entries: Sequence[Any]) -> _Form | None:
     """Return the form that all entries have, unless ordinary documents could have it too."""
-    first = next(filterfalse(is_firestore_status, entries), None)
-    if first is None:
+    if all(map(is_firestore_status, entries)):
         # A query without results reports only when it ran.
         is_empty_result = any(_TIMESTAMP.fullmatch(str(each.get("readTime"))) for each in entries)
         return FIRESTORE_API if is_empty_result else None
+    first = next(filterfalse(is_firestore_status, entries))
     if (form := _resembled_form(first)) is None:
         return None
     if form == BULK:

@@ -85,6 +85,7 @@ def test_export_yields_its_documents_with_a_note(tmp_path: Path, form: str) -> N
         ([{"index": {"_id": 1}}, {"index": {"_id": 2}}], True),
         ([{"index": {}}, {"a": 1}, {"a": 2}], True),
         (DUMPED, True),
+        ([{"tags": [None]}], False),
         ([PLAIN[0], ENVELOPES[0]], True),
         ([{"model": "shop.good", "pk": 1, "fields": PLAIN[0]}], True),
         ([{"done": True}, {"readTime": "5 min"}], False),
