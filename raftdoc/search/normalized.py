@@ -120,7 +120,9 @@ class NormalizedAnalyser(TextAnalyser):
     def _find_all_terms(self, word: str) -> WordTerms:
         term = self.analyse_word(word)
         if word.isalnum():
-            return term, () if word.isascii() else tuple(self._find_variants(word, term))
+            # Fast path: without a stemmer, only an Arabic word can have a variant.
+            is_simple = word.isascii() or (self._unstemmed is None and term < "\u0600")
+            return term, () if is_simple else tuple(self._find_variants(word, term))
         extras = self._find_variants(word, term)
         if len(word) > 1:
             extras.update([self.term_of(each) for each in _NOT_ALPHANUMERIC.findall(word) if _is_symbol(each)])

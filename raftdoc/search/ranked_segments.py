@@ -130,6 +130,7 @@ class RankedWriter:
 
     def add_documents(self, documents: Iterable[dict[str, Any]]) -> None:
         numbers, rows = array("I"), array("I")
+        lengths: dict[int, int] = {}
         for document in documents:
             row = len(self._row_starts)
             self._row_starts.append(len(self._tokens))
@@ -139,14 +140,20 @@ class RankedWriter:
                 if len(key := ascending_key(value)) <= INDEXED_VALUE_BYTES_MAX:
                     numbers.append(self._number_of(namespace_prefix(path, VALUES_NAMESPACE) + key.hex()))
                 if type(value) is str:
+                    start = len(self._tokens)
                     self._add_string(path, value, numbers)
+                    # The last token is END_OF_STRING.
+                    if length := len(self._tokens) - start - 1:
+                        lengths[len(numbers)] = length
+                        numbers.append(self._number_of(namespace_prefix(path, LENGTH_NAMESPACE)))
             rows.extend(array("I", [row]) * (len(numbers) - len(rows)))
-        self._postings.add(np.array(numbers, np.int64), np.array(rows, np.int64), np.ones(len(numbers)))
+        values = np.ones(len(numbers))
+        values[[*lengths]] = [*lengths.values()]
+        self._postings.add(np.array(numbers, np.int64), np.array(rows, np.int64), values)
 
     def _add_string(self, path: str, text: str, numbers: array[int]) -> None:
         words, plain = self._fields.analysers_for(path)
         may_have_runs = words.is_segmented and needs_segmentation(text)
-        length_number = self._number_of(namespace_prefix(path, LENGTH_NAMESPACE))
         for piece in words.iter_word_batches(text):
             vocabulary = self._vocabularies[path, TERMS_NAMESPACE]
             if may_have_runs:
@@ -155,7 +162,6 @@ class RankedWriter:
                 tokens = vocabulary.tokenize(piece, numbers)
             self._tokens.fromlist(tokens)
             numbers.fromlist(_without_stop_words(tokens))
-            numbers.extend(array("I", [length_number]) * len(tokens))
             if words is not plain:
                 self._add_unstemmed_words(path, piece, numbers, may_have_runs=may_have_runs)
         self._tokens.append(END_OF_STRING)

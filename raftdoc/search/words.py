@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftdoc.locales.scripts import to_ascii_letters
-from raftdoc.query.values.languages import ENGLISH
+from raftdoc.query.values.languages import ENGLISH, NO_LANGUAGE
 from raftdoc.search.memo import MemoizingDict
 from raftdoc.search.stems import Stemmer
 from raftdoc.search.stop_words import stop_word_corrections
@@ -166,7 +166,9 @@ class TextAnalyser:
         lower = fold_text(
             word.translate(_TURKISH_CAPITALS) if self._language == "turkish" else word, keeps_diacritics=True
         )
-        if self._corrections.get(lower, self._stemmer.is_stop_word(lower)):
-            return ""
-        stem = self._stemmer.stem(word if self._keeps_case else lower)
+        stem = word if self._keeps_case else lower
+        if self._language != NO_LANGUAGE:
+            if self._corrections.get(lower, self._stemmer.is_stop_word(lower)):
+                return ""
+            stem = self._stemmer.stem(stem)
         return fold_text(stem, keeps_case=True, keeps_diacritics=self._keeps_diacritics, is_segmented=self.is_segmented)
