@@ -134,7 +134,7 @@ async def test_upsert_does_not_insert_into_a_database_that_it_has_not_searched(
     world: InProcessCluster, after: Any
 ) -> None:
     after(UpdateTargetSearch, "find_first", 1, partial(swap_databases, world))
-    after(ShardedSingleUpdates, "_find_first_match", 1, partial(swap_databases, world))
+    after(ShardedSingleUpdates, "_search_shards", 1, partial(swap_databases, world))
     await change_documents(world, filter={"n": 101}, update={"$setOnInsert": {"_id": 9}}, upsert=True)
     assert await read_n_values(world) == NEW
 
@@ -320,7 +320,7 @@ async def test_out_is_not_validated_against_the_schema_of_a_swapped_in_database(
 async def test_upsert_reports_no_id_conflict_from_a_database_that_it_has_not_searched(
     world: InProcessCluster, after: Any
 ) -> None:
-    after(ShardedSingleUpdates, "_find_first_match", 1, partial(swap_databases, world))
+    after(ShardedSingleUpdates, "_search_shards", 1, partial(swap_databases, world))
     assert (
         await change_documents(world, filter={"n": 101}, update={"$setOnInsert": {"_id": 5}}, upsert=True)
     ).matched == 1
