@@ -126,7 +126,9 @@ Together, that many small files are as large as FILE_CHUNKS_SENT_MAX chunks.
 FILE_CHUNKS_SENT_MAX: Final = 32
 """Maximum number of chunks in flight (sent but not yet stored) over all uploads of a node."""
 FILTERED_FILES_MAX: Final = 2000
-"""Files whose chunks one request may cover under a row filter. Their ids have to fit into the filter of a grant."""
+"""Files whose chunks one write may cover under a row filter. Their ids have to fit into the guard of a command."""
+FILTERED_READ_FILES_MAX: Final = 100_000
+"""Files whose chunks one read may cover under a row filter. The read holds all their ids in memory."""
 FILE_KEPT_MS: Final = 10 * 60 * 1000
 """How long the data of a replaced or deleted file is retained for its readers.
 

@@ -20,7 +20,7 @@ from raftdoc.access.rights import AllDocuments, is_identical
 from raftdoc.access.staging import UNRESTRICTED_SCOPE, parse_staging_name
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.errors import AccessDenied, DuplicateKey, SchemaViolation
-from raftdoc.query.filters.filter import Filter
+from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.filters.named import is_id_only_filter
 from raftdoc.query.spec_size import LONG_QUERY_LIMITS
 from raftdoc.query.stages.stage import JoinFinder
@@ -82,7 +82,11 @@ def row_filter_of(request: Request, database: str, collection: str) -> Filter | 
         AccessDenied: the caller may not read the collection.
     """
     filter_ = grant_filter_of(request, Verb.READ, database, collection)
-    return None if filter_ is None else parse_grant_filter(encode_json(filter_))
+    if filter_ is None:
+        return None
+    # A filter for chunks lists the files of one request, so it can be long and is not worth caching.
+    is_listed = follows_files(request, Verb.READ, database, collection)
+    return parse_filter(filter_) if is_listed else parse_grant_filter(encode_json(filter_))
 
 
 def restrict_to_writable(
@@ -269,12 +273,13 @@ def _redact_detail(code: str, reason: dict[str, Any] | None) -> dict[str, Any] |
 class PermittedDocuments:
     """Access to the other collections of a database for joins, restricted to what the caller may read."""
 
-    __slots__ = ("_database", "_reader", "_request")
+    __slots__ = ("_database", "_reader", "_request", "_row_filters")
 
     def __init__(self, reader: DatabaseReader, request: Request, database: str) -> None:
         self._reader = reader
         self._request = request
         self._database = database
+        self._row_filters: dict[str, Filter | None] = {}
 
     def documents(self, collection: str) -> Iterator[dict[str, JsonValue] | None]:
         """Iterate over the documents of a collection that the caller may read.
@@ -282,7 +287,7 @@ class PermittedDocuments:
         Raises:
             AccessDenied: the caller may not read the collection.
         """
-        row_filter = row_filter_of(self._request, self._database, collection)
+        row_filter = self._get_row_filter(collection)
         hidden = 0
         for document in self._reader.documents(collection):
             if row_filter is None or row_filter.matches(document):
@@ -294,7 +299,12 @@ class PermittedDocuments:
 
     def get_finder(self, collection: str) -> JoinFinder | None:
         """Return a finder over the documents that the caller may read. Raises AccessDenied like `documents`."""
-        return self._reader.get_finder(collection, row_filter_of(self._request, self._database, collection))
+        return self._reader.get_finder(collection, self._get_row_filter(collection))
+
+    def _get_row_filter(self, collection: str) -> Filter | None:
+        if collection not in self._row_filters:
+            self._row_filters[collection] = row_filter_of(self._request, self._database, collection)
+        return self._row_filters[collection]
 
 
 def require_whole_database(caller: Caller, verb: Verb, database: str, what: str) -> None:

@@ -23,6 +23,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
+from itertools import islice
 from typing import Any, Final, TypeAlias
 
 import orjson
@@ -45,12 +46,12 @@ from raftdoc.document.key import decode_key
 from raftdoc.document.member_search import decode_named_fields
 from raftdoc.errors import AccessDenied, NotFound, PreconditionFailed, RaftdocError
 from raftdoc.levels import Feature
-from raftdoc.limits import FILE_KEPT_MS, FILTERED_FILES_MAX, LIST_LIMIT_MAX
+from raftdoc.limits import FILE_KEPT_MS, FILTERED_FILES_MAX, FILTERED_READ_FILES_MAX
 from raftdoc.query.collections.views import iter_joined_collections
 from raftdoc.query.filters.named import extract_listed_ids
 from raftdoc.query.reads.answers import make_find_work
 from raftdoc.query.reads.prepared import PreparedRead
-from raftdoc.query.reads.requests import parse_find
+from raftdoc.query.reads.requests import parse_find, resume_query_after
 from raftdoc.query.values.collation import specification_of
 from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.dispatcher import RpcDispatcher
@@ -67,6 +68,8 @@ FileIds: TypeAlias = dict[bytes, JsonValue]
 
 CONCURRENT_CLAIMS_MAX: Final = 64
 """A bulk can name thousands of files, and each claim takes three reads and a write."""
+LOOKUP_PAGE_SIZE: Final = 2000
+"""Each page is parsed on the event loop, which takes a few milliseconds."""
 READ_AND_WRITE: Final = (Verb.READ, Verb.WRITE)
 """Changing a chunk needs both rights to its file. Otherwise a caller could move a hidden chunk to a file of its own."""
 
@@ -107,8 +110,7 @@ class ChunkAccess:
         """
         if not any(follows_files(request, verb, database, collection) for verb in verbs):
             return request
-        is_stale = request.consistency == "stale" and Verb.WRITE not in verbs
-        bucket = _Bucket(self, request, database, bucket_of(collection), is_stale=is_stale)
+        bucket = _Bucket(self, request, database, bucket_of(collection), is_for_read=Verb.WRITE not in verbs)
         named = extract_listed_ids(filter, "files_id", FILTERED_FILES_MAX)
         if named is None and (ids := extract_listed_ids(filter, "_id", FILTERED_FILES_MAX)) is not None:
             named = await bucket.find_files_of(collection, ids)
@@ -134,6 +136,10 @@ class ChunkAccess:
                     await self.authorize_pending(request, database, command)
                 request = await self.for_filter(request, database, name, condition)
         return request
+
+    async def find_first_file(self, request: Request, database: str, collection: str) -> JsonValue:
+        """Return the id of the first file that the caller may read in a collection's bucket, or None."""
+        return await _Bucket(self, request, database, bucket_of(collection), is_for_read=True).find_first_file()
 
     async def authorize_pending(self, request: Request, database: str, pending: bytes) -> bytes:
         """Return `authorize_writes` for a transaction's pending writes. Their claims last until it commits."""
@@ -194,45 +200,52 @@ class _Bucket:
     """The files and claims of one bucket, read with the node's own rights on behalf of one request."""
 
     def __init__(
-        self, access: ChunkAccess, request: Request, database: str, name: str, *, is_stale: bool = False
+        self, access: ChunkAccess, request: Request, database: str, name: str, *, is_for_read: bool = False
     ) -> None:
-        """`is_stale` is only for reads. A stale lookup could let a write claim an id that is in use."""
-        self._is_stale = is_stale
+        # Safety: a stale lookup could let a write claim an id that is in use.
+        self._is_stale = is_for_read and request.consistency == "stale"
+        self._files_max = FILTERED_READ_FILES_MAX if is_for_read else FILTERED_FILES_MAX
         self._access, self._request, self._database = access, request, database
         self.files, self.chunks, self.upkeep = name + FILES_SUFFIX, name + CHUNKS_SUFFIX, name + UPKEEP_SUFFIX
         self._has_claims = access.directory.cluster_version >= Feature.UPLOAD_CLAIMS
 
     async def find_files_of(self, collection: str, ids: Sequence[JsonValue]) -> list[JsonValue]:
         """Return the `files_id` of the stored documents with these ids."""
-        found = await self._find(collection, {"_id": {"$in": ids}}, "files_id", len(ids)) if ids else []
+        found = await self._find_among(collection, {}, "files_id", ids)
         return [each["files_id"] for each in found if "files_id" in each]
 
     async def find_permitted(self, verbs: Sequence[Verb], among: FileIds | None, *, is_past: bool = False) -> FileIds:
         """Return the files for which the caller has all of the verbs, or a claim. `among` is None for all files."""
         if among == {}:
             return {}
-        if among is not None and len(among) > FILTERED_FILES_MAX:
+        if among is not None and len(among) > self._files_max:
             raise self._too_many_files_error()
-        permits = [_rights_of(self._request).get_permit(verb, self._database, self.files) for verb in verbs]
-        # The caller's filter, or one that matches nothing.
-        granted: Any = {"$and": [{} if isinstance(each, AllDocuments) else each or {"$nor": [{}]} for each in permits]}
-        find = partial(self._find_ids, is_past=is_past)
+        granted, find = self._build_granted_filter(verbs), partial(self._find_ids, is_past=is_past)
         # Below the cluster version for claims, chunks without a file belong to everybody.
         files = await self._find_claimed(among, is_past=is_past) if self._has_claims else dict(among or {})
         # Read the files last: an upload writes its file before it releases its claim.
         for key in await find(self.files, {"$nor": [granted]}, files):
             del files[key]
         files |= await find(self.files, granted, among)
-        if len(files) <= FILTERED_FILES_MAX:
+        if len(files) <= self._files_max:
             return files
         if among is None and not await self._find(self.chunks, {"files_id": {"$exists": True}}, "_id", 1):
             return {}
         raise self._too_many_files_error()
 
+    async def find_first_file(self) -> JsonValue:
+        found = await self._find(self.files, self._build_granted_filter((Verb.READ,)), "_id", 1)
+        return found[0]["_id"] if found else None
+
+    def _build_granted_filter(self, verbs: Sequence[Verb]) -> dict[str, Any]:
+        """Return a filter for the files on which the caller has all of the verbs."""
+        permits = [_rights_of(self._request).get_permit(verb, self._database, self.files) for verb in verbs]
+        return {"$and": [{} if isinstance(each, AllDocuments) else each or {"$nor": [{}]} for each in permits]}
+
     def _too_many_files_error(self) -> AccessDenied:
         return AccessDenied(
-            f"your rights to {self.chunks} depend on {self.files}, so one request can cover the chunks of at most "
-            f"{FILTERED_FILES_MAX} files: select fewer by files_id"
+            f"your rights to {self.chunks} depend on {self.files}, so this request can cover the chunks of at most "
+            f"{self._files_max} files: select fewer by files_id"
         )
 
     async def drop_reused_ids(self, files: FileIds) -> FileIds:
@@ -295,10 +308,9 @@ class _Bucket:
                 await self._write(id, commands.delete(self.upkeep, id, if_match=stored.revision))
 
     async def _find_claimed(self, among: FileIds | None, *, is_past: bool) -> FileIds:
-        filter_: dict[str, Any] = {"uploader": _rights_of(self._request).name}
-        if among is not None:
-            filter_["_id"] = {"$in": [*map(_claim_id, among.values())]}
-        claims = await self._find(self.upkeep, filter_, "files_id", FILTERED_FILES_MAX + 1, is_past=is_past)
+        own: JsonValue = {"uploader": _rights_of(self._request).name}
+        ids = None if among is None else map(_claim_id, among.values())
+        claims = await self._find_among(self.upkeep, own, "files_id", ids, is_past=is_past)
         # Safety: users can write to this collection, but only documents whose `files_id` they already have rights to.
         named = [(claim["_id"], claim["files_id"]) for claim in claims if "files_id" in claim]
         return _index_ids(file for id, file in named if can_be_id(file) and id == _claim_id(file))
@@ -319,27 +331,42 @@ class _Bucket:
         return bool(await self._find(self.chunks, {"files_id": {"$eq": file}}, "_id", 1, is_past=is_past))
 
     async def _find_ids(self, collection: str, filter: JsonValue, among: FileIds | None, *, is_past: bool) -> FileIds:
-        if among is not None:
-            filter = {"$and": [{"_id": {"$in": [*among.values()]}}, filter]}
-        limit = FILTERED_FILES_MAX + 1 if among is None else len(among)
-        found = await self._find(collection, filter, "_id", limit, is_past=is_past) if limit else []
+        ids = None if among is None else among.values()
+        found = await self._find_among(collection, filter, "_id", ids, is_past=is_past)
         return _index_ids(each["_id"] for each in found)
+
+    async def _find_among(
+        self, collection: str, filter: JsonValue, field: str, ids: Iterable[JsonValue] | None, *, is_past: bool = False
+    ) -> list[dict[str, Any]]:
+        """Like `_find`, among the documents with these ids. Without ids, stop once there are too many."""
+        if ids is None:
+            return await self._find(collection, filter, field, self._files_max + 1, is_past=is_past)
+        found, remaining = list[dict[str, Any]](), iter(ids)
+        while batch := [*islice(remaining, LOOKUP_PAGE_SIZE)]:
+            narrowed = {"$and": [{"_id": {"$in": batch}}, filter]}
+            found += await self._find(collection, narrowed, field, len(batch), is_past=is_past)
+        return found
 
     async def _find(
         self, collection: str, filter: Any, field: str, limit: int, *, is_past: bool = False
     ) -> list[dict[str, Any]]:
         """Return the id and one field of the matching documents, now or in the request's snapshot."""
-        body = {"filter": filter, "projection": {field: 1}, "limit": min(limit, LIST_LIMIT_MAX)}
+        body = {"filter": filter, "projection": {field: 1}, "limit": min(limit, LOOKUP_PAGE_SIZE)}
         if self._access.directory.cluster_version >= Feature.COLLATIONS:
             body["collation"] = specification_of(None)
-        query = PreparedRead.from_request(parse_find(body), make_find_work)
-        try:
-            page = await self._dispatch(rpcs.QUERY, collection, query, None, is_past=is_past)
-        except NotFound as error:
-            if error.what != "collection":
-                raise
-            return []
-        return [orjson.loads(text) for text in page.documents]
+        read, found = parse_find(body), list[dict[str, Any]]()
+        while True:
+            query = PreparedRead.from_request(read, make_find_work)
+            try:
+                page = await self._dispatch(rpcs.QUERY, collection, query, None, is_past=is_past)
+            except NotFound as error:
+                if error.what != "collection":
+                    raise
+                return []
+            found += map(orjson.loads, page.documents)
+            if page.after is None or len(found) >= limit:
+                return found
+            read = replace(read, query=resume_query_after(read.query, page.after))
 
     async def _dispatch(self, kind: RpcKind[Any], *arguments: Any, is_past: bool = False) -> Any:
         own = self._access.dispatcher.internal_subrequest(self._request)

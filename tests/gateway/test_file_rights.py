@@ -14,6 +14,7 @@ from pymongo.errors import OperationFailure, PyMongoError
 
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.gateway.server import GatewayServer
+from raftdoc.limits import FILTER_VALUES_MAX
 from tests.database.world import InProcessCluster
 
 from .users import PASSWORD, add_user
@@ -272,6 +273,30 @@ async def test_request_for_the_chunks_of_too_many_files_is_rejected(
 ) -> None:
     await users.bob.upload("second", "bob")
     monkeypatch.setattr("raftdoc.database.chunk_access.FILTERED_FILES_MAX", 1)
-    with pytest.raises(OperationFailure, match="select fewer by files_id"):
-        await users.bob.list_chunks()
-    assert await users.bob.download("second") == b"second"
+    monkeypatch.setattr("raftdoc.database.chunk_access.FILTERED_READ_FILES_MAX", 1)
+    for request in (users.bob.list_chunks, lambda: users.bob.chunks.delete_many({})):
+        with pytest.raises(OperationFailure, match="select fewer by files_id"):
+            await request()
+    await users.bob.upload("third", "bob")
+    assert await users.bob.download("third") == b"third"
+
+
+async def test_user_with_thousands_of_files_can_count_and_join_their_chunks(users: Users) -> None:
+    root, _, bob = users
+    ids = range(FILTER_VALUES_MAX + 1)
+    await root.files.insert_many({"_id": id, "metadata": {"owner": "bob"}} for id in ids)
+    await root.chunks.insert_many(map(chunk, (ids[0], ids[-1])))
+    assert await bob.chunks.count_documents({}) == 4
+    async with bob.client.start_session(snapshot=True) as session:
+        assert await bob.chunks.distinct("files_id", session=session) == [ids[0], ids[-1], "bobs"]
+    join = {"$lookup": {"from": bob.chunks.name, "localField": "_id", "foreignField": "files_id", "as": "chunks"}}
+    (joined,) = await (await bob.files.aggregate([{"$match": {"_id": "bobs"}}, join])).to_list()
+    assert len(joined["chunks"]) == 2
+
+
+async def test_check_for_any_chunk_looks_beyond_an_empty_file(users: Users) -> None:
+    root, _, bob = users
+    await root.chunks.delete_many({"files_id": "bobs"})
+    assert await bob.chunks.find_one(projection={"_id": 1}) is None
+    await bob.chunks.insert_one(chunk("draft", _id=1))
+    assert await bob.chunks.find_one(projection={"_id": 1}) == {"_id": 1}

@@ -143,7 +143,10 @@ class QueryRunner:
                 (work.value.body, work.value.pending) if isinstance(work, PreparedRead) else ({"filter": body}, None)
             )
             permitted = await self._reads.chunk_access.for_query(request, database, collection, asked, [pending])
-            row_filter = row_filter_of(permitted, database, collection)
+            # After a lookup of files, the row filter can be long.
+            row_filter = await self.run_in_thread_if_large(
+                0, row_filter_of, permitted, database, collection, is_brief=permitted is request
+            )
         is_fast_path = machine is not None
         reader = (
             await self._open_reader(request, database, collection, work) if machine is None else machine.open_reader()
@@ -155,8 +158,8 @@ class QueryRunner:
         try:
             context.reader = reader if caller is None else PermittedDocuments(reader, permitted, database)
             request.work, context.budget.joined_reads = context.budget, request.joined_reads
-            context.budget.on_loop = is_fast_path or (
-                work.can_run_inline if isinstance(work, PreparedRead) else can_run_inline(body)
+            context.budget.on_loop = permitted is request and (
+                is_fast_path or (work.can_run_inline if isinstance(work, PreparedRead) else can_run_inline(body))
             )
             context.budget.can_hold_much = isinstance(work, PreparedRead) and may_use_much_memory(
                 work.value.kind, work.value.body

@@ -614,8 +614,8 @@ class ShardedQueries:
                 return share._replace(more=kept[-1])
 
         self._results.evict_if_full()
-        row_filter = await self._find_row_filter(request, database, collection, shared, shares)
-        is_on_loop = can_run_inline(shared.value.body)
+        unapplied, body = [pending[0] for *_, pending in shares if pending], shared.value.body
+        row_filter, is_on_loop = await self._find_row_filter(request, database, collection, body, unapplied)
         gathered, turn = (
             GatheredByteCounter(is_streamed=self._directory.cluster_version >= Feature.RETAINED_RESULTS),
             asyncio.Lock(),
@@ -635,13 +635,14 @@ class ShardedQueries:
             request.merge_all_metadata(states)
 
     async def _find_row_filter(
-        self, request: Request, database: str, collection: str, shared: ShardRequest, shares: Sequence[ShardQueryShare]
-    ) -> Filter | None:
-        unapplied = [pending[0] for *_, pending in shares if pending]
-        permitted = await self._reads.chunk_access.for_query(
-            request, database, collection, shared.value.body, unapplied
-        )
-        return row_filter_of(permitted, database, collection)
+        self, request: Request, database: str, collection: str, body: dict[str, Any], pending: Sequence[bytes]
+    ) -> tuple[Filter | None, bool]:
+        """Return the caller's row filter, and whether the read may begin on the event loop."""
+        permitted = await self._reads.chunk_access.for_query(request, database, collection, body, pending)
+        if permitted is request:
+            return row_filter_of(request, database, collection), can_run_inline(body)
+        # After a lookup of files, the row filter can be long.
+        return await self._queries.run_in_thread(row_filter_of, permitted, database, collection), False
 
     @asynccontextmanager
     async def _open_pinned_reader(

@@ -12,6 +12,7 @@ from bson.decimal128 import Decimal128
 from bson.int64 import Int64
 
 from raftdoc.access.grants import Verb
+from raftdoc.auth.permissions import follows_files
 from raftdoc.database.database import Database
 from raftdoc.document import DocumentId, JsonValue, encode_json, id_to_json_value
 from raftdoc.errors import Compacted, IsView, NotFound
@@ -167,6 +168,8 @@ class ReadCommands:
                 variables.substitute_in_projection(projection),
             )
         limit = command.get_integer("limit", 0)
+        if not filter_ and limit == 1 and projection == {"_id": 1} and _is_check_for_chunks(command, collection):
+            return self._find_any_chunk(command, collection)
         if not isinstance(filter_, dict) or not _has_only_filter(command.body) or command.reads_snapshot:
             return self._start_find(command, collection, filter_, projection, limit)
         id = extract_filter_id(filter_) if len(filter_) == 1 and "_id" in filter_ else None
@@ -176,6 +179,17 @@ class ReadCommands:
         if (transaction := self._transactions.get_for_running_command(command)) is None:
             return self._find_by_id(command, collection, id)
         return self._find_by_id_in_transaction(transaction, command, collection, id)
+
+    async def _find_any_chunk(self, command: MongoCommand, collection: str) -> Body:
+        """Run the check for an empty bucket that PyMongo sends before every upload, for a caller with hidden files.
+
+        Try the chunks of the caller's first file, because the general path looks up all of its files.
+        """
+        file = await self._database.chunk_access.find_first_file(command.request, command.database, collection)
+        response = await self._find(command, collection, {"files_id": {"$eq": file}}, {"_id": 1}, 1)
+        return (
+            response if response["cursor"]["firstBatch"] else await self._find(command, collection, {}, {"_id": 1}, 1)
+        )
 
     async def _find_by_id_in_transaction(
         self, transaction: OpenTransaction, command: MongoCommand, collection: str, id: DocumentId
@@ -679,6 +693,11 @@ def _can_start_inline(command: MongoCommand) -> bool:
     if command.is_in_transaction or command.reads_snapshot or command.size > QUERY_PARSED_AT_ONCE_BYTES_MAX:
         return False
     return OPTIONS_NEEDING_LOOKUP.isdisjoint(command.body)
+
+
+def _is_check_for_chunks(command: MongoCommand, collection: str) -> bool:
+    is_plain = _can_start_inline(command) and {"sort", "skip", "batchSize"}.isdisjoint(command.body)
+    return is_plain and follows_files(command.request, Verb.READ, command.database, collection)
 
 
 def _build_find_body(
