@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Sequence
 from hashlib import sha256
 from random import Random
@@ -93,8 +93,12 @@ class Authenticator:
         """Passwords are cached only as HMACs under this key."""
         self._nobody = PasswordKeys(random.randbytes(SALT_BYTES), ITERATIONS, random.randbytes(32), b"")
         """Used in place of the keys of a nonexistent user, so that rejecting it takes as long as for a real user."""
-        self._user_backoff, self._unknown_name_backoff = LoginBackoff(), LoginBackoff()
-        """They are separate, so that a flood of invented names cannot evict the failures of a real user."""
+        self._backoffs = defaultdict[tuple[bool, bool], LoginBackoff](LoginBackoff)
+        """Login failures, by whether the user exists and whether the login uses SCRAM.
+
+        So a flood of invented names cannot evict the failures of a real user, and wrong passwords over HTTP do not lock
+        out drivers, or the reverse.
+        """
         self._hashing: Counter[bytes] = Counter()
         """How many requests wait for each password to be hashed."""
         self._hashes_by_address = SharedBudget()
@@ -344,8 +348,8 @@ class Authenticator:
         self._backoff_of(name).record_success(source)
         return caller
 
-    def _backoff_of(self, name: str) -> LoginBackoff:
-        return self._user_backoff if name in self._directory.catalog.access.users else self._unknown_name_backoff
+    def _backoff_of(self, name: str, *, is_scram: bool = False) -> LoginBackoff:
+        return self._backoffs[name in self._directory.catalog.access.users, is_scram]
 
     def _get_cached_password_caller(self, mark: bytes) -> Caller | None:
         known = self._known.get(mark)
@@ -360,7 +364,7 @@ class Authenticator:
         Raises:
             LoginSlowed: too many attempts failed.
         """
-        self._backoff_of(name).check(LoginSource(address, name), self._now_ns())
+        self._backoff_of(name, is_scram=True).check(LoginSource(address, name), self._now_ns())
         user = self._current_access_state().users.get(name)
         if user is not None and user.password_keys is not None:
             return user.password_keys
@@ -395,7 +399,7 @@ class Authenticator:
             LoginRequired: the password is wrong, or has been changed during the login.
             LoginSlowed: too many attempts have failed since this one began.
         """
-        backoff, source = self._backoff_of(name), LoginSource(address, name, mark)
+        backoff, source = self._backoff_of(name, is_scram=not mark), LoginSource(address, name, mark)
         backoff.check(source, self._now_ns())
         # Access may have changed in the meantime.
         user = self._current_access_state().users.get(name)

@@ -86,7 +86,22 @@ async def test_successful_scram_logins_do_not_lift_the_backoff(log_in: LogIn, wo
             gate.finish_login("ada", keys, HERE, is_right=False)
     with pytest.raises(LoginSlowed):
         gate.finish_login("ada", keys, HERE, is_right=True)
-    assert await log_in(PASSWORD) == "login_slowed"
+
+
+async def test_a_driver_with_an_outdated_password_does_not_lock_out_http(
+    log_in: LogIn, world: InProcessCluster
+) -> None:
+    gate = world.database("n1").access
+    for _ in GUESSES:
+        with suppress(LoginRequired):
+            gate.finish_login("ada", gate.get_scram_keys("ada", HERE), HERE, is_right=False)
+    assert await log_in(PASSWORD) == "ok"
+
+
+async def test_guesses_over_http_do_not_lock_out_drivers(log_in: LogIn, world: InProcessCluster) -> None:
+    gate = world.database("n1").access
+    assert [await log_in(password) for password in (*GUESSES, PASSWORD)][-1] == "login_slowed"
+    assert gate.finish_login("ada", gate.get_scram_keys("ada", HERE), HERE, is_right=True).name == "ada"
 
 
 @pytest.mark.usefixtures("log_in")
