@@ -121,7 +121,7 @@ class DocumentStore:
         self.tracer = components.node.tracer
         self.wall_ms = components.node.time_ms
 
-    def open_spill(self, user: str = "") -> AbstractContextManager[RequestSpillFiles]:
+    def open_spill(self, user: str) -> AbstractContextManager[RequestSpillFiles]:
         """Return a context manager for the temporary files of one request, which are closed when the block exits."""
         return self._queries.open_spill(user)
 

@@ -106,7 +106,7 @@ class PipelineOutputWriter:
             try:
                 if output.name == "$out" and not output.is_fed_back and await self._is_read_by_view(request, output):
                     output = replace(output, is_fed_back=True)
-                with self._store.open_spill() as spill:
+                with self._store.open_spill(request.user) as spill:
                     return await self._write(progress, request, output, pipeline, spill, new_id, bytes_max)
             except NotFound as error:
                 named = self._store.record_of(output.database)

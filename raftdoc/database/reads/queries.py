@@ -243,7 +243,7 @@ class QueryRunner:
         return await self.apply_pending_writes(draft, pending, command)
 
     @contextmanager
-    def open_spill(self, user: str = "") -> Iterator[RequestSpillFiles]:
+    def open_spill(self, user: str) -> Iterator[RequestSpillFiles]:
         """Yield the temporary files of one request, and close them when the block exits."""
         spill = RequestSpillFiles(self.spill, user)
         try:
