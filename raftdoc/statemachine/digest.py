@@ -32,6 +32,7 @@ from raftdoc.statemachine.changes.retention import CHANGES_META_NAME, ChangeLog,
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, format_documents_digest, parse_descriptor
 from raftdoc.statemachine.database_slice import (
     DROPPED_PREFIX,
+    REPLACED_MARK,
     dropped_archive_name,
     dropped_documents_name,
     dropped_entries_name,
@@ -298,7 +299,7 @@ class DigestBuilder:
     def _add_meta(self, key: bytes, value: bytes) -> None:
         self._meta += digest_of(key, value)
         if key.startswith(self._dropped_prefix):
-            self._dropped.add(key[len(self._keys.meta_key("")) :].decode())
+            self._dropped.add(key[len(self._keys.meta_key("")) :].decode().partition(REPLACED_MARK)[0])
         elif key == self._keys.meta_key(STATE_META_NAME):
             self._has_progress = True
         elif key == self._keys.meta_key(CHANGES_META_NAME):

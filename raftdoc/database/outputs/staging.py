@@ -75,9 +75,12 @@ class StagingCollection:
                 )
 
     def build_name(self, *, document_count: int = 0, epoch: int = 0) -> str:
-        """Return the name of this attempt's staging collection. Raises InvalidName if it would be too long."""
+        """Return a name for a new staging collection. Raises InvalidName if it would be too long."""
         staged = StagingName(self._output.collection, document_count, self._write_grant_scope(), epoch)
-        name = staged.format_name(self._progress.lease.attempt)
+        # Safety: each try of a switch needs its own name, because the drop of the previous collection may have failed.
+        name = staged.format_name(
+            self._store.components.random.getrandbits(32) if epoch else self._progress.lease.attempt
+        )
         if len(name.encode()) > COLLECTION_NAME_BYTES_MAX:
             raise InvalidName(
                 f"a large $out writes its result to a staging collection first, and the name {name} is too long for "

@@ -16,6 +16,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
+from raftdoc.access.buckets import FILES_SUFFIX
+from raftdoc.database.chunk_access import limits_writes
 from raftdoc.database.outputs.progress import OutputProgress
 from raftdoc.database.outputs.results import OutputDocuments
 from raftdoc.database.outputs.spec import OutputStage
@@ -24,7 +26,7 @@ from raftdoc.database.outputs.target import OutTarget
 from raftdoc.database.shards.capping import build_insert_item
 from raftdoc.database.store import DocumentStore
 from raftdoc.database.writes.bulk_writes import BulkItem
-from raftdoc.errors import TRANSIENT_ERRORS, NotFound, RaftdocError, TransactionConflict
+from raftdoc.errors import TRANSIENT_ERRORS, AccessDenied, NotFound, RaftdocError, TransactionConflict
 from raftdoc.ids import GroupId, Index
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import check_outcome, error_from_code, mark_errors_applied, mark_errors_not_applied
@@ -67,7 +69,11 @@ class CollectionSwitch:
 
         Raises:
             TransactionConflict: the target's documents, options or indexes have changed. It was not replaced.
+            AccessDenied: the target holds files, and the caller may not access all of their chunks.
         """
+        # Safety: writes to a staging collection claim no file ids, so a new file could take over another user's chunks.
+        if self._name.endswith(FILES_SUFFIX) and limits_writes(self._progress.request, self._database, [self._name]):
+            raise AccessDenied(f"with your rights to {self._name}, an $out has to fit one transaction: use $merge")
         name = self._staging.build_name(epoch=self._progress.lease.epoch)
         try:
             with mark_errors_not_applied():

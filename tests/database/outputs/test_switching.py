@@ -22,13 +22,13 @@ from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import encode_token
 from raftdoc.database.outputs.spec import split_output_stage
 from raftdoc.database.outputs.switching import CollectionSwitch
-from raftdoc.errors import AccessDenied, DuplicateKey, RaftdocError, SchemaViolation, TransactionConflict
+from raftdoc.errors import AccessDenied, DuplicateKey, NoLeader, RaftdocError, SchemaViolation, TransactionConflict
 from raftdoc.limits import MIB
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.commands import op_of
 from raftdoc.statemachine.commands.ops import Op
-from tests.database.resharding.shop import NAME, ShopFixture
+from tests.database.resharding.shop import NAME, ShopFixture, check_digests
 from tests.database.virtual_time import let_pass
 from tests.database.world import InProcessCluster
 from tests.database.writing_outputs import WriteHookDatabase, cluster_with_stepwise_out, shrink_out_steps, write
@@ -251,6 +251,18 @@ async def test_out_into_its_source_does_not_restore_a_document_that_existed_only
     assert await find("stock") == [each | {"marks": 1} for each in OLD]
 
 
+async def test_restarted_out_does_not_reuse_a_staging_collection_that_it_could_not_drop(
+    shop: ShopFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*_: object) -> None:
+        raise NoLeader("the leader is being elected")
+
+    monkeypatch.setattr(shop.database, "drop_collection", fail)
+    delete = once(lambda: shop.database.delete_document(shop.request(), NAME, "stock", "a", if_match=None))
+    await mark_all(shop, shop.request("k"), delete)
+    assert await shop.find("stock") == [each | {"marks": 1} for each in OLD[1:]]
+
+
 @each_size
 async def test_out_into_its_source_gives_up_without_effect_if_the_source_keeps_changing(
     shop: ShopFixture, monkeypatch: pytest.MonkeyPatch
@@ -319,6 +331,16 @@ async def test_out_does_not_destroy_a_document_that_is_hidden_while_it_runs(shop
     assert await shop.find("stock") == [*OLD[:2], {"_id": "c", "of": "ada"}, *OLD[3:]]
 
 
+@each_size
+async def test_out_does_not_create_a_file_for_the_chunks_of_another_user(shop: ShopFixture) -> None:
+    await shop.put("chunk", "fs.chunks", files_id="a")
+    grants = [Grant(NAME, "fs.files", OWN_DOCUMENTS), Grant(NAME, "fs.chunks", dict.fromkeys(OWN_DOCUMENTS))]
+    request = replace(shop.request(), caller=Caller(Identity("bob", "password"), Rights("bob", grants), 0))
+    with pytest.raises(AccessDenied):
+        await write(shop.world, {"$out": "fs.files"}, OLD, request=request)
+    assert await shop.find("fs.files") == []
+
+
 @pytest.mark.parametrize("create_cluster", [InProcessCluster, cluster_with_stepwise_out])
 @pytest.mark.parametrize("read", [{}, {Verb.READ: {"of": "new"}}], ids=["no read", "read filter"])
 async def test_out_is_rejected_only_if_it_would_replace_hidden_documents(
@@ -353,6 +375,7 @@ async def test_feed_mirrors_writes_switches_and_a_split_that_overlap_the_logging
     await mirror.read()
     await write(shop.world, OUT, OLD[:1] + NEW[1:])
     await write(shop.world, OUT, NEW)
+    check_digests(shop.world)
     await shop.put("h", "stock", of="late")
     await shop.database.delete_document(shop.request(), NAME, "stock", "g", if_match=None)
     await shop.split(3)
