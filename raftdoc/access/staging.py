@@ -41,6 +41,11 @@ def parse_staging_name(collection: str) -> StagingName | None:
     return StagingName(target, 0, scope, int(number)) if is_temporary else StagingName(target, int(number), scope)
 
 
+def is_temporary_staging(collection: str) -> bool:
+    """Return whether this is the name of a collection that an `$out` fills in order to rename it over its target."""
+    return (staged := parse_staging_name(collection)) is not None and staged.epoch > 0
+
+
 def name_for_grants(collection: str) -> str:
     """Return the name to match grants against: the target's name for a staging collection, else the name itself."""
     while (staged := parse_staging_name(collection)) is not None:

@@ -16,7 +16,7 @@ from heapq import merge
 from itertools import groupby
 from typing import Final
 
-from raftdoc.access.staging import parse_staging_name
+from raftdoc.access.staging import is_temporary_staging
 from raftdoc.levels import Feature
 from raftdoc.limits import MIB
 from raftdoc.statemachine.changes.log import DELETE, FOR_COLLECTION_FEEDS, FOR_DATABASE_FEEDS, INSERT, REPLACE
@@ -32,10 +32,9 @@ STEP_BYTES_MAX: Final = MIB
 
 def rename_over(target: DatabaseSlice, collection: Collection, name: str) -> None:
     """Rename a collection, and drop the one that has the new name."""
-    old, staged, feeds = target.collection(name), parse_staging_name(collection.name), 0
-    is_switch = staged is not None and staged.epoch and target.staged.progress.feature_level >= Feature.ATOMIC_OUTPUTS
-    if is_switch and target.writer is not None:
-        feeds = FOR_DATABASE_FEEDS
+    old, level = target.collection(name), target.staged.progress.feature_level
+    is_switch = is_temporary_staging(collection.name) and level >= Feature.ATOMIC_OUTPUTS
+    feeds = FOR_DATABASE_FEEDS if is_switch and target.writer is not None else 0
     if old is not None:
         target.drop_collection(old, feeds)
     target.rename_collection(collection, name, feeds)

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 import zstandard
 
+from raftdoc.access.staging import is_temporary_staging
 from raftdoc.database.backups.options import SECOND_MS
 from raftdoc.tools.backup.chains import (
     BackupChain,
@@ -430,13 +431,18 @@ class BackupArchive:
             return moment.collections
         changed: set[str] = set()
         there = {collection.name: collection for collection in earlier[-1].collections}
+        listed, dropped = {each.name for each in moment.collections}, dict[str, StoredCollection]()
         for _, records in self.read_records(BackupChain((last,)), moment):
             for record in records:
                 changed.add(record.to or record.collection)
-                if record.operation == "drop":
-                    there.pop(record.collection, None)
+                replaced, dropped = dropped.get(record.to), {}
+                if record.operation == "drop" and record.collection in there:
+                    dropped[record.collection] = there.pop(record.collection)
                 elif record.operation == "rename" and record.collection in there:
                     there[record.to] = there.pop(record.collection)
+                elif replaced and record.to not in listed and is_temporary_staging(record.collection):
+                    # An `$out` keeps the options and indexes of the collection that it replaces.
+                    there[record.to] = replaced
         found = {each.name: each for each in moment.collections if is_in_last or each.name in changed}
         found |= {
             name: each._replace(name=name) for name, each in there.items() if not is_in_last or each.id not in kept

@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple, NoReturn, Self
 
 import orjson
 
+from raftdoc.access.staging import is_temporary_staging
 from raftdoc.client.call import NDJSON, Response, encode_path_segment
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import (
@@ -146,6 +147,8 @@ class NewDatabase:
         """The collections that are known to exist."""
         self._unsharded: set[str] = set()
         """The collections that were made `whole` only in the new database, because of their unique indexes."""
+        self._unfinished_outputs: list[str] = []
+        """The staging collections of `$out` requests that were running in the source, as of the last `check`."""
         self._may_have_name = False
         """Whether the rename request has been sent."""
         self.has_lifted = False
@@ -372,6 +375,13 @@ class NewDatabase:
             self._raise_superseded()
         self.stored_name = self.name
         self._path = f"/v1/dbs/{encode_path_segment(self.name)}"
+        # Drop these last, because a resumed attempt still needs them.
+        for name in self._unfinished_outputs:
+            path = f"{self._path}/collections/{encode_path_segment(name)}"
+            try:
+                await self._client.call("DELETE", path, self._options, is_write=True, database=self.name)
+            except RaftdocError as error:
+                print_error(f"{name} is left from an unfinished $out, and you can drop it: {error.detail}")
         if self._unsharded:
             print_error(
                 f"not distributed over the shards of {self.name}, but in one group, because of a unique index: "
@@ -609,6 +619,7 @@ class NewDatabase:
         # Safety: no write may come after the comparison.
         await self.fence_late_writes()
         found = (await read_checksums(self._client, self.stored_name)).member("checksums", dict)
+        self._unfinished_outputs = [*filter(is_temporary_staging, found)]
         empty = str(Checksum())
         names = found.keys() | wanted.keys()
         differing = sorted(name for name in names if found.get(name, empty) != wanted.get(name, empty))

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
+from raftdoc.access.staging import is_temporary_staging
 from raftdoc.client.call import NDJSON, encode_path_segment
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.options import CallOptions
@@ -171,7 +172,7 @@ async def restore(
 
 
 def warn_of_lost_options(names: Iterable[str]) -> None:
-    for name in sorted(names):
+    for name in sorted([name for name in names if not is_temporary_staging(name)]):
         print_error(
             f"{name} comes back without options, schema and indexes: it was created and dropped between two backups, "
             "so they have only its documents. If it had any, set them again"

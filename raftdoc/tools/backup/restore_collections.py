@@ -73,14 +73,18 @@ async def restore_collections(
     known = {each.name: each for each in archive.collections_at(moment)}
     sources, live = _parse_names(choice.names, known), _LiveDatabase(client, database, progress)
     existing = await live.list_collections()
-    if not choice.replaces and (taken := sorted(sources.keys() & existing.keys())):
+    if (taken := sorted(sources.keys() & existing.keys())) and not choice.replaces:
         raise ArchiveError(
             f"{database} already has {', '.join(taken)}. Restore under another name with --collection NAME=NEW_NAME, "
             "or overwrite with --replace"
         )
     table = "documents (collection TEXT, number INTEGER, id BLOB, body BLOB, PRIMARY KEY (collection, number, id))"
     with translate_sqlite_errors(), closing(open_temporary_store(table)) as store:
-        counts = await _read_documents(archive, moment, {*sources.values()}, store, progress)
+        counts, damage = await _read_documents(archive, moment, {*sources.values()}, store, progress)
+        if damage and taken:
+            raise ArchiveError(f"{damage}. Nothing was overwritten: restore under another name to get what is left")
+        if damage:
+            print_error(damage)
         if missing := sorted(name for name, count in counts.items() if not count and name not in known):
             raise ArchiveError(
                 f"{archive.database} had no collection {', '.join(missing)} at {format_time(moment.time_ms)}"
@@ -122,8 +126,8 @@ def _parse_names(texts: Sequence[str], known: Collection[str]) -> dict[str, str]
 
 async def _read_documents(
     archive: BackupArchive, moment: RestorePoint, names: Collection[str], store: sqlite3.Connection, progress: Progress
-) -> dict[str, int]:
-    """Copy the documents of the named collections from the backup to `store`, and return their numbers."""
+) -> tuple[dict[str, int], str | None]:
+    """Copy the named collections from the backup to `store`. Return their document counts, and any digest mismatch."""
     counts, digests, record_count = dict.fromkeys(names, 0), RestoredDigests(moment), 0
     with LatestVersionFilter() as latest:
         for _, _, records in archive.read_newest_first(moment):
@@ -139,9 +143,7 @@ async def _read_documents(
                 progress.show(record_count)
                 # Let Ctrl-C cancel the task.
                 await asyncio.sleep(0)
-    if fault := digests.describe_mismatch():
-        print_error(fault)
-    return counts
+    return counts, digests.describe_mismatch()
 
 
 def _iter_batches(store: sqlite3.Connection, name: str) -> Iterator[list[bytes]]:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable, Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from itertools import count
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from raftdoc.access.staging import UNRESTRICTED_SCOPE, StagingName
 from raftdoc.cli import copy_database as copy_command
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client, Database
@@ -107,6 +108,37 @@ def test_copy_keeps_the_options_of_a_new_collection_that_is_dropped_after_the_co
     before(monkeypatch, BackupReader, "options_of", swap)
     assert main(["copy", "shop", "back", "--url", cluster.urls[0]]) == 0
     assert describe(client["back"], "prices") == describe(shop, "prices")
+
+
+def test_restore_of_a_moment_amid_large_outs_has_the_indexes_of_the_target_and_no_staging_collection(
+    client: Client, shop: Database, backup: Run
+) -> None:
+    """The test takes the steps of each `$out` itself, so that it knows a moment between them."""
+    moments = []
+    shop["report"].create_index("n", unique=True)
+    assert backup("create") == 0
+    for number in (1, 2):
+        staging = shop[StagingName("report", 0, UNRESTRICTED_SCOPE, number).format_name(0)]
+        staging.create_index("n", unique=True)
+        staging.put("a", {"n": number})
+        moments.append((now := datetime.now(UTC), describe(shop, "report")))
+        wait_until(lambda: datetime.now(UTC) - now > timedelta(milliseconds=2), "a later time")
+        staging.rename("report", drop_target=True)
+    assert backup("create") == 0
+    at, report = moments[-1]
+    assert backup("restore", "--as", "back", "--at", at.isoformat(timespec="milliseconds")) == 0
+    assert (client["back"].list_collection_names(), describe(client["back"], "report")) == (["report"], report)
+
+
+@with_and_without_shards
+def test_copy_drops_the_staging_collection_of_an_unfinished_out_but_keeps_a_saved_result(
+    cluster: LocalCluster, client: Client, shop: Database
+) -> None:
+    saved, unfinished = [StagingName("report", 1, UNRESTRICTED_SCOPE, epoch).format_name(0) for epoch in (0, 1)]
+    for name in (saved, unfinished):
+        shop[name].put("a", {})
+    assert main(["copy", "shop", "back", "--url", cluster.urls[0]]) == 0
+    assert client["back"].list_collection_names() == [saved]
 
 
 # The end of a copy --------------------------------------------------------------------------------
