@@ -139,12 +139,12 @@ class TwoPhaseDecision(NamedTuple):
 class _AttemptAborted(Exception):
     """An attempt hit a lock or timed out. No decision was recorded, so the next attempt may start."""
 
-    def __init__(self, reason: str, time_ms: int = 0, *, was_slow: bool = False, is_locked: bool = False) -> None:
+    def __init__(self, reason: str, time_ms: int = 0, *, was_slow: bool = False, code: str = ABORTED) -> None:
         """`time_ms` is the log time of the group in which the attempt failed."""
         super().__init__(reason)
         self.time_ms = time_ms
         self.was_slow = was_slow
-        self.is_locked = is_locked
+        self.code = code
         self.is_unsettled = False
         """True if another copy of the decision message may still commit the attempt."""
 
@@ -175,8 +175,9 @@ class TwoPhaseCoordinator:
         the groups in id order and wait for locks, so deadlocks are impossible. After an attempt is aborted for taking
         too long, the next one gets more time, because on a busy machine all attempts would otherwise be aborted.
 
-        The write of a search gets the outcome `locked` instead of waiting. Its condition may cover a whole collection,
-        which a stream of transactions never leaves unlocked, so its caller reserves the collection.
+        The write of a search gets the outcome `locked` instead of waiting, and also `busy` if that is in `undecided`.
+        A stream of other transactions or reservations may never leave its collection free, so its caller has to queue
+        for a reservation.
 
         Raises:
             DeadlineExceeded: the error's `outcome` says whether the transaction may still be committed.
@@ -198,8 +199,8 @@ class TwoPhaseCoordinator:
                     slow_count += lost.was_slow and slow_count < TIMEOUT_DOUBLINGS_MAX
                     log_ms = max(log_ms, lost.time_ms)
                     is_unsettled |= lost.is_unsettled
-                    if lost.is_locked and not is_unsettled and work.validates_search:
-                        return TwoPhaseDecision(Outcome(LOCKED), {})
+                    if not is_unsettled and work.validates_search and lost.code in (LOCKED, *work.undecided):
+                        return TwoPhaseDecision(Outcome(lost.code), {})
                     await self._sleep_backoff(attempt, deadline_ns, str(lost))
                 attempt += 1
         except RaftdocError as error:
@@ -429,11 +430,12 @@ def _rejection_precedence(refusal: Outcome) -> int:
 def _check_decided(outcome: Outcome) -> None:
     """Raise `_AttemptAborted` if an outcome decides nothing, so that the attempt has to be retried."""
     if outcome.code == LOCKED:
-        raise _AttemptAborted("a document is locked by another transaction", outcome.time_ms, is_locked=True)
+        raise _AttemptAborted("a document is locked by another transaction", outcome.time_ms, code=LOCKED)
     if outcome.code == BUSY:
         raise _AttemptAborted(
             "a consistent snapshot or a split kept all writes waiting, or a collection is being created or dropped",
             outcome.time_ms,
+            code=BUSY,
         )
     if outcome.code == ABORTED:
         raise _AttemptAborted("the transaction took too long, and was aborted", outcome.time_ms, was_slow=True)

@@ -65,6 +65,7 @@ from raftdoc.statemachine.outcome import OK, Outcome, StoredDocument
 from raftdoc.statemachine.refusal import LOCKED
 from raftdoc.statemachine.transactions.checks import search_check
 from raftdoc.statemachine.transactions.handlers import CONFLICT
+from raftdoc.statemachine.transactions.locks import BUSY
 
 UpdateRunner: TypeAlias = Callable[[Request, str, str, UpdateSpec], Awaitable[FilterUpdateResult]]
 
@@ -77,7 +78,7 @@ the meantime.
 """
 
 
-SEARCH_AGAIN_CODES: Final = STALE_MATCH_CODES | {CONFLICT, LOCKED}
+SEARCH_AGAIN_CODES: Final = STALE_MATCH_CODES | {CONFLICT, LOCKED, BUSY}
 """The outcomes of an attempt that decide nothing. A search does not wait for locks, because it could starve."""
 
 

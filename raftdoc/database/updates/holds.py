@@ -35,6 +35,7 @@ class _DocumentHold:
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     timer: asyncio.TimerHandle | None = None
     """The expiry timer, or None while the hold is still waiting for earlier holds."""
+    began_ns: int = 0
 
 
 class DocumentHolds:
@@ -64,6 +65,12 @@ class DocumentHolds:
         try:
             # Two overlapping holds would each block the other's command.
             await self._wait_for_earlier_holds(earlier, request.deadline_ns)
+            last = earlier[-1] if earlier else None
+            if last and last.began_ns and last.hold.covers_collection and database_machine(replica).shard_role:
+                # A hold on a collection rejects PREPAREs instead of queueing them. Leave the shard free for as long as
+                # it was held, or transactions would starve between consecutive holds.
+                await asyncio.sleep((self._node.clock.now_ns() - last.began_ns) / NS_PER_S)
+            held.began_ns = self._node.clock.now_ns()
             replica.proposals.document_holds.append(held.hold)
             held.timer = asyncio.get_running_loop().call_later(HOLD_NS_MAX / NS_PER_S, self._end_hold, number)
             # Ignore a timeout: the attempt may still succeed, and it checks the request's deadline itself.

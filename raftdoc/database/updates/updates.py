@@ -3,8 +3,8 @@
 A change to one document by id is a single command, whose operators and remaining filter run in the state machine. In
 all other cases, this node finds the documents and sends chunks of (id, revision). The state machine checks each
 revision, and documents that have changed are searched again. For one document it also checks the search
-(`first_match`). The documents of a chunk are independent, unless the
-request is atomic, in which case it is a single command.
+(`first_match`). The documents of a chunk are independent, unless the request is atomic, in which case it is a single
+command.
 
 With an idempotency key, each chunk uses a key derived from it. A retry may find different documents, so the recorded
 outcomes determine how far the first attempt got: where to continue, and which documents were missed.

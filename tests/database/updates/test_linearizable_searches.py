@@ -299,3 +299,25 @@ async def test_shards_rank_their_matches_by_metadata(
         for document in documents:
             taken = await shop.change(**wanted, is_delete=True, answer=ReturnDocument.BEFORE)
             assert orjson.loads(taken.document) == document
+
+
+@pytest.mark.extended
+async def test_consecutive_holds_starve_neither_transactions_nor_other_searches(
+    shop: RaceHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await shop.create(*[{"_id": id, "n": 0} for id in range(20)], parts=4)
+    monkeypatch.setattr(first_match, "VALIDATED_KEYS_MAX", 0)
+    ids, done = count(100), []
+
+    async def keep_upserting(node: str) -> int:
+        upserted = 0
+        while not done and upserted < 10:
+            id, upserted = next(ids), upserted + 1
+            await shop.change(node, filter={"user": id}, update=ADD, upsert=True, new_id=id)
+        return upserted
+
+    upserts = asyncio.gather(*map(keep_upserting, shop.world.ids * 4))
+    for n in range(1, 16):
+        await shop.put(*[{"_id": id, "n": n} for id in range(6)])
+    done.append(True)
+    assert max(await upserts) < 10
