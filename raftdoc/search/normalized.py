@@ -4,8 +4,8 @@ A word has one term, as in `words`, and can have *variants*: the stem of its spe
 the Arabic article, and the parts around an English apostrophe. Documents and queries both get them. One stem would not
 do, because the stemmers need the accents: `fermée` has the stem of `fermer`, but `fermee` does not.
 
-A *compound* is a word with underscores or symbols, such as `tax_return` or `Acme™`. Its parts take its place in
-phrases, and it stays a term itself.
+A *compound* is a word with underscores or symbols, such as `tax_return` or `Acme™`. It is found both as one word
+and as the sequence of its parts.
 """
 
 from __future__ import annotations
@@ -60,6 +60,10 @@ def _unify_apostrophes(text: str) -> str:
     return text if text.isascii() else text.replace("\u2019", APOSTROPHE).replace("\u02bc", APOSTROPHE)
 
 
+def has_apostrophe(text: str) -> bool:
+    return APOSTROPHE in _unify_apostrophes(text)
+
+
 def _find_short_korean_noun(run: str) -> str | None:
     """Return the noun of a run if it has one syllable. It gets a term, because as a substring it matches too much."""
     noun = find_korean_noun(run) or run
@@ -96,7 +100,9 @@ class NormalizedAnalyser(TextAnalyser):
 
     def analyse_word(self, word: str) -> str:
         if not word.isascii() and not is_run(word):
-            word = unicodedata.normalize("NFKC", word)
+            spelled = unicodedata.normalize("NFKC", word)
+            # A symbol must not turn into a stop word, as `№` would in English.
+            word = word if _is_symbol(word[0]) and not super().analyse_word(spelled) else spelled
             if _IGNORED_OR_ARABIC.search(word):
                 return super().analyse_word(word.translate(_IGNORED)).translate(_ARABIC_LETTERS)
         return super().analyse_word(word)

@@ -41,7 +41,14 @@ from raftdoc.search.arrays import ArrayFile, encode_arrays
 from raftdoc.search.facets import count_facet
 from raftdoc.search.highlights import Highlighter, SoughtWords
 from raftdoc.search.memo import MemoizingDict
-from raftdoc.search.normalized import STOP_WORD_MARK, NormalizedAnalyser, find_korean_noun, split_compound
+from raftdoc.search.normalized import (
+    ELIDED_LENGTH_MAX,
+    STOP_WORD_MARK,
+    NormalizedAnalyser,
+    find_korean_noun,
+    has_apostrophe,
+    split_compound,
+)
 from raftdoc.search.postings import RowScores, sum_scores, union_row_mask
 from raftdoc.search.ranked_fields import (
     GRAMS_NAMESPACE,
@@ -198,6 +205,9 @@ class RankedQueryScorer:
         substrings = find_query_words(text) if words.is_segmented else []
         analyser = plain if is_partial else words
         if isinstance(analyser, NormalizedAnalyser):
+            if has_apostrophe(text) and not (substrings or synonym_groups or analyser.terms(text)):
+                # A contraction such as `don't` is a stop word, but its parts are among the unstemmed words.
+                return self._score_bm25(path, (yield from self._phrase_counts(path, [text], 0)))
             by_term = analyser.group_query_words(text)
             # Next to words with synonyms, stop words stay ignored.
             by_term = {term: spellings for term, spellings in by_term.items() if spellings or not synonym_groups}
@@ -212,7 +222,10 @@ class RankedQueryScorer:
             elif words.is_segmented and is_run(each):
                 found = self._score_bm25(path, self._run_counts(path, each, operator.fuzzy))
             else:
-                count = partial(self._spelling_counts, term=each, spellings=sorted(by_term[each]))
+                is_required = operator.needs_all or len(wanted) == 1
+                count = partial(
+                    self._spelling_counts, term=each, spellings=sorted(by_term[each]), is_required=is_required
+                )
                 found = yield from self._score_exact_first(operator, path, count)
             total = self._sum_scores([total, found])
             if operator.needs_all:
@@ -233,7 +246,7 @@ class RankedQueryScorer:
         return self._sum_scores([self._score_bm25(path, found), bonus])
 
     def _spelling_counts(
-        self, operator: TextSearchOperator, path: str, term: str, spellings: list[str]
+        self, operator: TextSearchOperator, path: str, term: str, spellings: list[str], *, is_required: bool
     ) -> ScoringSteps:
         """Return how often each row has a term, a variant of its spellings in the query, or their parts in a row."""
         (words, plain), is_partial = self._fields.analysers_for(path), operator.operator == "autocomplete"
@@ -243,6 +256,10 @@ class RankedQueryScorer:
         if isinstance(analyser, NormalizedAnalyser):
             for variant in sorted(set[str]().union(*map(analyser.find_variants, spellings))):
                 others.append(self._pattern_counts(self._build_pattern(operator, path, variant)))
+            # A short word can be a part such as the `s` of `baker's`. That alone is no reason to return a document.
+            if is_required and analyser is not plain:
+                short = [each.lower() for each in spellings if each.isascii() and len(each) <= ELIDED_LENGTH_MAX]
+                others += [self._term_counts(namespace_prefix(path, WORDS_NAMESPACE) + each) for each in short]
             for compound in filter(split_compound, spellings):
                 if is_partial:
                     others.append((yield from self._sequence_counts(operator, path, compound)))
@@ -288,8 +305,14 @@ class RankedQueryScorer:
 
     def _sequence_counts(self, operator: TextSearchOperator, path: str, text: str) -> ScoringSteps:
         """Return how often each row has adjacent words that complete those of the query."""
+        parts: list[RowScores] = []
+        for tokens in _tokenize_query(self._fields.analysers_for(path)[1], text):
+            parts.append((yield from self._completion_counts(operator, path, tokens)))
+        return self._add_variant_counts(parts[0], parts[1:])
+
+    def _completion_counts(self, operator: TextSearchOperator, path: str, tokens: list[str]) -> ScoringSteps:
         (words, plain), patterns = self._fields.analysers_for(path), list[TermPattern]()
-        for word in _split_into_tokens(plain, text):
+        for word in tokens:
             yield None
             if plain.is_segmented and is_run(word):
                 patterns += self._build_run_patterns(path, word)
@@ -335,7 +358,7 @@ class RankedQueryScorer:
         if words is plain or not isinstance(words, NormalizedAnalyser):
             return found
         # The token sequence has no variants, so search the unstemmed words too, which have no accents.
-        texts = [text for text in texts if words.terms(text)]
+        texts = [text for text in texts if words.terms(text) or has_apostrophe(text)]
         unstemmed = yield from self._sequence_phrase_counts(path, texts, slop, is_unstemmed=True)
         return self._add_variant_counts(found, [unstemmed])
 
@@ -344,7 +367,8 @@ class RankedQueryScorer:
     ) -> ScoringSteps:
         parts: list[RowScores] = []
         build = partial(self._build_phrase, path, has_slop=slop > 0, is_unstemmed=is_unstemmed)
-        for phrase in dict.fromkeys(map(build, texts)):
+        analyser = self._fields.analysers_for(path)[is_unstemmed]
+        for phrase in dict.fromkeys([build(tokens) for text in texts for tokens in _tokenize_query(analyser, text)]):
             yield None
             if len(phrase) > 1:
                 find = partial(RankedSegment.find_phrase, patterns=phrase, slop=slop, is_unstemmed=is_unstemmed)
@@ -353,11 +377,11 @@ class RankedQueryScorer:
                 parts += map(self._pattern_counts, filter(None, phrase))
         return parts[0] if len(parts) == 1 else self._sum_scores(parts)
 
-    def _build_phrase(self, path: str, text: str, *, has_slop: bool, is_unstemmed: bool) -> Phrase:
+    def _build_phrase(self, path: str, tokens: list[str], *, has_slop: bool, is_unstemmed: bool) -> Phrase:
         words = self._fields.analysers_for(path)[is_unstemmed]
         space = namespace_prefix(path, WORDS_NAMESPACE if is_unstemmed else TERMS_NAMESPACE)
         patterns: list[TermPattern | None] = []
-        for word in _split_into_tokens(words, text):
+        for word in tokens:
             if words.is_segmented and is_run(word):
                 grams = self._build_run_patterns(path, word)
                 # With a slop, any character may follow, so only the first character of each pair has to match.
@@ -485,9 +509,9 @@ class RankedQueryScorer:
         return sorted(passages, key=itemgetter("score"), reverse=True)[: wanted.passages_max]
 
 
-def _split_into_tokens(analyser: Analyser, text: str) -> list[str]:
-    """Return the words of a query as they stand in a token sequence, where a compound is replaced by its parts."""
+def _tokenize_query(analyser: Analyser, text: str) -> list[list[str]]:
+    """Return the words of a query. If it has compounds, also return the words with each compound split."""
     words = [word for piece in analyser.iter_word_batches(text) for word in piece]
-    if not isinstance(analyser, NormalizedAnalyser):
-        return words
-    return [part for word in words for part in split_compound(word) or [word]]
+    if not isinstance(analyser, NormalizedAnalyser) or not any(map(split_compound, words)):
+        return [words]
+    return [words, [part for word in words for part in split_compound(word) or [word]]]

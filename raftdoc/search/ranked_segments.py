@@ -5,6 +5,9 @@ because every search for a word of three or more characters is a phrase query th
 
 In a segmented index, a path whose terms are stemmed has a second sequence, of its unstemmed words, for sequential
 autocomplete. Other indexes keep the format of 0.3.0, so that an upgraded node can serve them without a rebuild.
+
+In a normalized index, the parts of a compound take its place in these sequences. The rows with compounds are stored
+again with one token for each compound, so that `tax pd` completes to `tax_return.pdf`.
 """
 
 from __future__ import annotations
@@ -40,6 +43,9 @@ from raftdoc.search.sequences import END_OF_STRING, STOP_WORD, TermNumbers, Toke
 from raftdoc.search.unspaced import is_run, needs_segmentation, positional_grams
 from raftdoc.search.words import APOSTROPHE
 
+TOKEN_ARRAYS: Final = ("tokens", "row_starts")
+WORD_ARRAYS: Final = ("words", "word_row_starts")
+UNSPLIT_PREFIX: Final = "unsplit_"
 TOKEN_BYTES: Final = 12
 """The memory that a writer needs per token."""
 GRAM_BYTES: Final = 24
@@ -60,10 +66,21 @@ class TermPattern(NamedTuple):
     """Additional whole terms, such as those that fuzzy matching has found."""
 
 
+class _Compound(NamedTuple):
+    token: int
+    parts: list[int]
+
+
 class _Vocabulary(dict[str, int]):
     """The token of each word that a writer has seen in one namespace of a path."""
 
-    def __init__(self, fields: RankedFieldExtractor, number_of: Callable[[str], int], key: tuple[str, str]) -> None:
+    def __init__(
+        self,
+        fields: RankedFieldExtractor,
+        number_of: Callable[[str], int],
+        compounds: list[_Compound],
+        key: tuple[str, str],
+    ) -> None:
         super().__init__()
         path, namespace = key
         analyser = fields.analysers_for(path)[namespace == WORDS_NAMESPACE]
@@ -71,15 +88,18 @@ class _Vocabulary(dict[str, int]):
         self._all_terms_of = analyser.all_terms_of if isinstance(analyser, NormalizedAnalyser) else None
         self._extras: dict[str, list[int]] = {}
         """The numbers of the extra terms, for the words that have some."""
-        self._parts: dict[str, list[str]] = {}
+        self._compounds = compounds
 
     def __missing__(self, word: str) -> int:
         term, extras = (self._term_of(word), ()) if self._all_terms_of is None else self._all_terms_of(word)
+        token = self._number_of(self._space + term) if term else STOP_WORD
         if extras:
             self._extras[word] = [self._number_of(self._space + each) for each in extras]
-            if parts := split_compound(word):
-                self._parts[word] = parts
-        self[word] = token = self._number_of(self._space + term) if term else STOP_WORD
+            if parts := [*map(self.__getitem__, split_compound(word))]:
+                self._extras[word] += parts
+                self._compounds.append(_Compound(token, parts))
+                token = END_OF_STRING - len(self._compounds)
+        self[word] = token
         return token
 
     def tokenize(self, words: list[str], numbers: array[int]) -> list[int]:
@@ -88,8 +108,6 @@ class _Vocabulary(dict[str, int]):
         if self._extras:
             for extras in filter(None, map(self._extras.get, words)):
                 numbers.fromlist(extras)
-            if not self._parts.keys().isdisjoint(words):
-                return [self[part] for word in words for part in self._parts.get(word) or (word,)]
         return tokens
 
 
@@ -111,7 +129,9 @@ class RankedWriter:
         self._postings = PostingsWriter()
         assign = self._postings.assign_term_number
         self._number_of = MemoizingDict(assign, is_bounded=False).__getitem__
-        self._vocabularies = MemoizingDict(partial(_Vocabulary, fields, assign), is_bounded=False)
+        self._compounds: list[_Compound] = []
+        """Until `arrays` replaces them, the tokens below END_OF_STRING stand for these, in descending order."""
+        self._vocabularies = MemoizingDict(partial(_Vocabulary, fields, assign, self._compounds), is_bounded=False)
         self._gram_lookups = MemoizingDict(partial(_create_gram_lookup, assign), is_bounded=False)
         self._paths: set[str] = set()
         self._tokens = array("i")
@@ -129,7 +149,7 @@ class RankedWriter:
         self.add_documents(map(orjson.loads, bodies))
 
     def add_documents(self, documents: Iterable[dict[str, Any]]) -> None:
-        numbers, rows = array("I"), array("I")
+        numbers, rows = array("i"), array("I")
         lengths: dict[int, int] = {}
         for document in documents:
             row = len(self._row_starts)
@@ -149,7 +169,9 @@ class RankedWriter:
             rows.extend(array("I", [row]) * (len(numbers) - len(rows)))
         values = np.ones(len(numbers))
         values[[*lengths]] = [*lengths.values()]
-        self._postings.add(np.array(numbers, np.int64), np.array(rows, np.int64), values)
+        terms = np.array(numbers, np.int64)
+        is_term = terms >= 0
+        self._postings.add(terms[is_term], np.array(rows, np.int64)[is_term], values[is_term])
 
     def _add_string(self, path: str, text: str, numbers: array[int]) -> None:
         words, plain = self._fields.analysers_for(path)
@@ -161,7 +183,7 @@ class RankedWriter:
             else:
                 tokens = vocabulary.tokenize(piece, numbers)
             self._tokens.fromlist(tokens)
-            numbers.fromlist(_without_stop_words(tokens))
+            numbers.fromlist(tokens)
             if words is not plain:
                 self._add_unstemmed_words(path, piece, numbers, may_have_runs=may_have_runs)
         self._tokens.append(END_OF_STRING)
@@ -203,20 +225,53 @@ class RankedWriter:
     def arrays(self) -> dict[str, Array]:
         arrays, final = self._postings.finish()
         token_of = np.concatenate([final, [END_OF_STRING, STOP_WORD]]).astype(np.int32)
-        tokens = token_of[np.array(self._tokens, np.int32)]
         if self._words:
-            arrays["words"] = token_of[np.array(self._words, np.int32)]
-            arrays["word_row_starts"] = np.array(self._word_row_starts, np.int64)
+            self._store_sequence(arrays, WORD_ARRAYS, self._words, self._word_row_starts, token_of)
+        move = self._store_sequence(arrays, TOKEN_ARRAYS, self._tokens, self._row_starts, token_of)
         paths = np.frombuffer(orjson.dumps(sorted(self._paths)), np.uint8)
         if self._gram_places:
-            places = np.array(self._gram_places, np.int64)
-            pairs = np.sort(tokens[places].astype(np.int64) << 32 | places)
+            places = move(np.array(self._gram_places, np.int64))
+            pairs = np.sort(arrays["tokens"][places].astype(np.int64) << 32 | places)
             arrays["places"] = (pairs & LOW_32_BITS_MASK).astype(np.uint32)
             arrays["place_starts"] = pairs.searchsorted(np.arange(len(final) + 1) << 32).astype(np.uint32)
-        return arrays | {"tokens": tokens, "row_starts": np.array(self._row_starts, np.int64), "paths": paths}
+        return arrays | {"paths": paths}
+
+    def _store_sequence(
+        self, arrays: dict[str, Array], names: tuple[str, str], written: array[int], starts: array[int], token_of: Array
+    ) -> Callable[[Array], Array]:
+        """Add the arrays of a sequence, and return a function that maps written places to stored ones."""
+        tokens, row_starts = np.array(written, np.int32), np.array(starts, np.int64)
+        places = np.flatnonzero(tokens < END_OF_STRING)
+        compounds = [*map(self._compounds.__getitem__, (END_OF_STRING - 1 - tokens[places]).tolist())]
+        added = np.fromiter((len(each.parts) - 1 for each in compounds), np.int64)
+        shifts = np.concatenate([[0], added.cumsum()])
+        if compounds:
+            split = np.insert(tokens, places.repeat(added), END_OF_STRING - 1)
+            split[split < END_OF_STRING] = [part for each in compounds for part in each.parts]
+            tokens[places] = [each.token for each in compounds]
+            sizes, has_compound = np.diff(row_starts, append=len(tokens)), np.zeros(len(row_starts), np.bool_)
+            has_compound[row_starts.searchsorted(places, "right") - 1] = True
+            arrays[UNSPLIT_PREFIX + names[0]] = token_of[tokens[has_compound.repeat(sizes)]]
+            arrays[UNSPLIT_PREFIX + names[1]] = (sizes * has_compound).cumsum() - sizes * has_compound
+            tokens = split
+
+        def move(old: Array) -> Array:
+            new: Array = old + shifts[places.searchsorted(old)]
+            return new
+
+        arrays[names[0]], arrays[names[1]] = token_of[tokens], move(row_starts)
+        return move
 
     def finish(self) -> None:
         write_arrays(self._path, self.arrays())
+
+
+def _open_sequence(
+    file: ArrayFile, names: tuple[str, str], *, prefix: str = "", gram_places: tuple[Array, Array] | None = None
+) -> TokenSequence:
+    if prefix + names[0] not in file:
+        return TokenSequence(np.empty(0, np.int32), np.empty(0, np.int64))
+    return TokenSequence(file.array(prefix + names[0]), file.array(prefix + names[1]), gram_places)
 
 
 class RankedSegment:
@@ -224,10 +279,9 @@ class RankedSegment:
         self.postings = Postings(file)
         self.paths: list[str] = orjson.loads(file.array("paths").tobytes())
         gram_places = (file.array("places"), file.array("place_starts")) if "places" in file else None
-        self._tokens = TokenSequence(file.array("tokens"), file.array("row_starts"), gram_places)
-        self._words = TokenSequence(np.empty(0, np.int32), np.empty(0, np.int64))
-        if "words" in file:
-            self._words = TokenSequence(file.array("words"), file.array("word_row_starts"))
+        self._tokens = _open_sequence(file, TOKEN_ARRAYS, gram_places=gram_places)
+        self._words = _open_sequence(file, WORD_ARRAYS)
+        self._unsplit = [_open_sequence(file, each, prefix=UNSPLIT_PREFIX) for each in (TOKEN_ARRAYS, WORD_ARRAYS)]
 
     def term_numbers_between(self, start: bytes, stop: bytes) -> range:
         terms = self.postings.terms
@@ -252,9 +306,15 @@ class RankedSegment:
 
         `is_unstemmed` selects the second sequence of a stemmed path.
         """
-        sequence = self._words if is_unstemmed else self._tokens
         slots = [pattern and self._match_terms(pattern) for pattern in patterns]
-        return sequence.find_near(slots, slop) if slop else sequence.find_adjacent(slots)
+        found, unsplit = (
+            sequence.find_near(slots, slop) if slop else sequence.find_adjacent(slots)
+            for sequence in (self._words if is_unstemmed else self._tokens, self._unsplit[is_unstemmed])
+        )
+        if not len(unsplit):
+            return found
+        new = unsplit.where(~np.isin(unsplit.rows, found.rows))
+        return RowScores(np.concatenate([found.rows, new.rows]), np.concatenate([found.values, new.values]))
 
     def _match_terms(self, pattern: TermPattern) -> TermNumbers:
         (space, text, tokenization, similar), terms = pattern, self.postings.terms

@@ -38,6 +38,11 @@ def search(world, operator, query, **options):
         ("english", "phrase", "baker\u2019s oven", ["the baker's oven", "baker\u2019s oven"], []),
         ("english", "text", "O\u2019Neill", ["O'Neill pub"], ["vitamin o"]),
         ("english", "text", "baker\u2019s", ["baker"], ["vitamin s"]),
+        ("english", "text", "don\u2019t", ["don\u2019t go", "I don't"], ["don juan", "t"]),
+        ("english", "phrase", "I can't", ["I can\u2019t go"], ["I can go"]),
+        ("english", "text", "№", ["order № 5"], ["no order"]),
+        ("english", "text", "xi", ["Xi\u2019an", "Xi'an"], []),
+        ("english", "text", "vitamin s", ["vitamin s"], ["baker's"]),
         ("english", "text", "to_do", ["to_do"], ["do to"]),
         ("english", "text", "returns", ["01_tax_return.pdf"], []),
         ("none", "text", "tax_return", ["tax_return", "01_tax_return.pdf"], ["tax", "return_tax"]),
@@ -86,15 +91,28 @@ def test_everything_that_the_earlier_analysis_finds_is_still_found(tmp_path, lan
     words = ["the", "to", "fermée", "fermer", "Neill", "cafés", "tax", "5", "€", "😀", "책을", "血压", "الكتاب"]
 
     def draw_text(length):
-        pieces = [each for word in random.choices(words, k=length) for each in (random.choice("   _'-"), word)]
+        pieces = [each for word in random.choices(words, k=length) for each in (random.choice("   __'-"), word)]
         return "".join(pieces[1:])
 
     texts = [draw_text(4) for _ in range(60)]
     old, new = (build_index(tmp_path, language, texts, normalized=each) for each in (False, True))
     for _ in range(40):
-        query = draw_text(random.randint(1, 2))
-        for operator, options in [("text", {}), ("text", {"fuzzy": {}}), ("phrase", {}), ("autocomplete", {})]:
+        query = draw_text(random.randint(1, 3))
+        for operator, options in [
+            *[("text", each) for each in ({}, {"fuzzy": {}}, {"matchCriteria": "all"})],
+            *[("phrase", {"slop": each}) for each in (0, 1)],
+            *[("autocomplete", {"tokenOrder": each}) for each in ("any", "sequential")],
+        ]:
             assert {*search(old, operator, query, **options)} <= {*search(new, operator, query, **options)}, query
+
+
+@pytest.mark.parametrize("language", ["none", "english"])
+def test_compound_also_counts_as_one_position(tmp_path, language):
+    text = "open tax_return_2026.pdf"
+    world = build_index(tmp_path, language, ["血压 a_b", "open", text, "open tax return 2026 pdf"])
+    assert search(world, "phrase", "open pdf", slop=1) == [text]
+    for query in ("tax pd", "tax_ret pd"):
+        assert search(world, "autocomplete", query, tokenOrder="sequential") == [text]
 
 
 @pytest.mark.parametrize(
