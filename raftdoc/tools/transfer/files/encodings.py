@@ -88,6 +88,8 @@ RARE_LEAD: Final = 1.5
 """By this factor, the score of a rare or partly implausible decoding must beat the others to become a candidate."""
 IMPLAUSIBLE_SHARE_MAX: Final = 0.2
 """Real files have some odd words: names with rare characters, product codes, formulas."""
+ODD_LEAD_CHARACTERS: Final = 3
+"""Fewer implausible characters than this can be one odd word, so they rule out no decoding."""
 CHANCE_CHARACTERS_MAX: Final = 8
 """More East Asian characters than this are not plausible, or valid UTF-8, by chance."""
 SAMPLE_BYTES: Final = 32 * 1024
@@ -215,6 +217,11 @@ def _spells_as_well(other: Decoding, best: Decoding) -> bool:
 
 def _excludes(best: Decoding, other: Decoding) -> bool:
     """Return whether the detector prefers `best` so clearly that `other` is no candidate."""
+    if best.score >= SURE_SCORE and not {best.encoding, other.encoding} & FREQUENT_CODES.keys():
+        # A long text has a few odd words in its own encoding, but many more in a neighbouring one.
+        margin = ODD_LEAD_CHARACTERS / count_foreign(best.text)
+        if other.implausible_share >= 2 * best.implausible_share + margin:
+            return True
     if other.score * SURE_LEAD >= best.score:
         return False
     if (best.encoding, other.encoding) == ("euc_jp", "gbk"):

@@ -163,6 +163,12 @@ def test_iso_encoding_is_not_taken_for_its_windows_neighbour(tmp_path: Path, wor
     assert_read_or_offered(tmp_path, words.split(), encoding)
 
 
+def test_one_odd_word_does_not_make_a_long_table_ambiguous(tmp_path: Path) -> None:
+    names = {icu.Locale("", code).getDisplayCountry(icu.Locale("ru")) for code in icu.Locale.getISOCountries()}
+    cells = [*sorted(name.lower().capitalize() for name in names if name.isalpha()), "ФАЙЛов"]
+    assert read_names(write_table(tmp_path, cells, "cp1251")) == cells
+
+
 @pytest.mark.parametrize("cell", ["© 2026 Acme", "Acme®"])
 def test_common_symbol_is_not_taken_for_an_iso_letter(tmp_path: Path, cell: str) -> None:
     assert read_names(write_table(tmp_path, [cell], "cp1252")) == [cell]
