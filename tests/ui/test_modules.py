@@ -442,7 +442,14 @@ def test_the_page_offers_the_right_encoding_and_never_preselects_a_wrong_one(run
         return [isSure, ranked.filter((each) => each.isCandidate).map((each) => m.decodeAs(data, each.encoding))];
     }"""
     preselected = set()
-    for words, encoding in (*EAST_ASIAN, *ALPHABETIC, ("Košice Přerov Třebíč", "iso8859_2")):
+    neighbours = [
+        ("Košice Přerov Třebíč", "iso8859_2"),
+        ("Brașov Constanța", "iso8859_16"),
+        ("Eskişehir Muğla", "iso8859_3"),
+        ("Rīga Liepāja Cēsis", "iso8859_4"),
+        ("Москва Тверь", "mac_cyrillic"),
+    ]
+    for words, encoding in (*EAST_ASIAN, *ALPHABETIC, *neighbours):
         for cells in (words.split()[:1], words.split()[:3], words.split()):
             is_sure, texts = run("core/file-text.js", rank, list(table_of(cells).encode(encoding)))
             assert table_of(cells) in (texts[:1] if is_sure else texts), (cells, encoding)

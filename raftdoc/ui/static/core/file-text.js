@@ -25,14 +25,21 @@ export const ENCODINGS = /** @type {const} */ ({
   "windows-874": "Windows, Thai",
   "windows-1255": "Windows, Hebrew",
   "windows-1256": "Windows, Arabic",
+  "iso-8859-3": "ISO, Southern Europe",
   "iso-8859-4": "ISO, Northern Europe",
   "iso-8859-5": "ISO, Cyrillic",
   "iso-8859-6": "ISO, Arabic",
+  "iso-8859-10": "ISO, Nordic",
   "iso-8859-13": "ISO, Baltic",
+  "iso-8859-14": "ISO, Celtic",
+  "iso-8859-16": "ISO, South-Eastern Europe",
+  "x-mac-cyrillic": "old Macintosh, Cyrillic",
   "koi8-u": "Ukrainian, KOI8-U",
 });
-/** The encodings after this many count only if no earlier one fits. Otherwise every `á` would be ambiguous. */
+/** The encodings after this many are never preselected. */
 const COMMON_COUNT = 13;
+/** Nearly any bytes form words in these encodings, so they count only if they fit better than the common ones. */
+const EASY_TO_FIT = new Set(["koi8-r", "koi8-u", "ibm866", "iso-8859-5", "iso-8859-6", "windows-874", "windows-1255", "windows-1256"]);
 
 const WORD_MAX = 40;
 const SAMPLE_BYTES = 32 * 1024;
@@ -98,7 +105,9 @@ export function rankEncodings(data) {
   const least = Math.min(...all.filter((each) => each.isCommon).map((each) => each.share));
   const ranked = all.map(({ encoding, text, share, isCommon }) => {
     const isTolerable = share <= IMPLAUSIBLE_SHARE_MAX;
-    const isCandidate = isTolerable && (encoding in FREQUENT_CODES || (isCommon ? share === least : share < least));
+    // The Macintosh reads the capitals of Windows-1251 as symbols and rare letters, and shares most lowercase letters.
+    const mustFitBetter = EASY_TO_FIT.has(encoding) || (encoding === "x-mac-cyrillic" && !/[А-Я]/.test(text));
+    const isCandidate = isTolerable && (encoding in FREQUENT_CODES || (mustFitBetter ? share < least : share <= least));
     return { encoding, text, share, isCommon, isTolerable, isCandidate, word: firstNonAsciiWord(text) };
   });
   // Neighbouring encodings share most letters, so add a word that tells a candidate from the earlier ones.
