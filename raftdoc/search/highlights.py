@@ -11,6 +11,7 @@ from raftdoc.query.indexes.ranked import EDGE_GRAM, N_GRAM, RIGHT_EDGE_GRAM
 from raftdoc.search.analysers import Analyser
 from raftdoc.search.normalized import NormalizedAnalyser, split_compound
 from raftdoc.search.unspaced import is_run, map_folded_offsets
+from raftdoc.search.words import APOSTROPHE
 
 _SENTENCE_BOUNDARY: Final = re.compile(r"(?<=[.!?])\s+")
 _SEGMENTED_SENTENCE_BOUNDARY: Final = re.compile(r"(?<=[.!?])\s+|(?<=[\u3002\uff01\uff1f\u17d4])\s*")
@@ -99,4 +100,6 @@ def _terms_of(analyser: Analyser, word: str) -> list[str]:
     """Return all terms by which the index finds a word."""
     if not isinstance(analyser, NormalizedAnalyser):
         return [analyser.term_of(word)]
-    return [*map(analyser.term_of, (word, *split_compound(word))), *analyser.all_terms_of(word)[1]]
+    terms = [*map(analyser.term_of, (word, *split_compound(word))), *analyser.all_terms_of(word)[1]]
+    # A contraction has no term, and is found by its unstemmed parts.
+    return [*terms, word.partition(APOSTROPHE)[0].lower()] if APOSTROPHE in word else terms
