@@ -527,7 +527,9 @@ class AsyncClient(AsyncClusterMethods):
         Raises:
             RaftdocError: see the exception hierarchy in `errors`.
         """
-        deadline_s = asyncio.get_running_loop().time() + options.timeout_s
+        deadline_s = (
+            asyncio.get_running_loop().time() + options.timeout_s + options.extra_time_s(details.get("body", b""))
+        )
 
         async def send_unbatched() -> Response:
             call = self._build_call(method, path, options, span, is_write=is_write, **details)
@@ -584,7 +586,9 @@ class AsyncClient(AsyncClusterMethods):
 
         With `silence_s`, the body has no deadline, but each piece must arrive within that time of the previous one.
         """
-        deadline_s = asyncio.get_running_loop().time() + options.timeout_s
+        deadline_s = (
+            asyncio.get_running_loop().time() + options.timeout_s + options.extra_time_s(details.get("body", b""))
+        )
         with start_span(method, path) or nullcontext() as span:
             retrier = await self._ensure_ready(deadline_s)
             call = self._build_call(method, path, options, span, is_write=is_write, **details)

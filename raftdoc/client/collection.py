@@ -470,6 +470,13 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
             query = build_query_string({"ordered": None if ordered else False, "atomic": atomic or None})
             return f"bulk{query}", self._encode_ndjson({line.kind: line.members} for line in given)
 
+        def options_for(number: int, body: bytes) -> CallOptions:
+            nonlocal deadline_s
+            options = self._options_for_request(number, deadline_s)
+            # The later requests must not pay for the extra time that this one gets.
+            deadline_s += options.extra_time_s(body)
+            return options
+
         async def send_lines(lines: Sequence[WireOperation], number: int, goes_past_missing: bool) -> Response:
             # A deletion can only fail because the document is missing, which is not a reason to stop.
             is_free = not ordered or (not atomic and all(line.kind == "delete" for line in lines))
@@ -479,13 +486,13 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
             details: dict[str, Any] = {**BULK_CALL_ARGUMENTS, "key": _derive_bulk_request_key(call_key, number)}
             if len(lines) == len(given):
                 return await self._post_with_legacy_fallback(form, build_legacy_request, **details)
-            return await self._post(*form, self._options_for_request(number, deadline_s), **details)
+            return await self._post(*form, options_for(number, form[1]), **details)
 
         async def send_single(request: WireOperation, number: int) -> Response:
             verb = "delete" if request.kind == "delete" else "update"
-            options = self._options_for_request(number, deadline_s)
+            body = self._encode(request.members)
             return await self._post(
-                verb, self._encode(request.members), options, key=_derive_bulk_request_key(call_key, number)
+                verb, body, options_for(number, body), key=_derive_bulk_request_key(call_key, number)
             )
 
         bulk = BulkWrite(
@@ -942,7 +949,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         options = self._options
         if number == 0:
             return options
-        return options.changed({"timeout_s": max(0.001, deadline_s - asyncio.get_running_loop().time())})
+        return options.with_time_left(max(0.001, deadline_s - asyncio.get_running_loop().time()))
 
     async def _post(self, name: str, body: bytes, options: CallOptions, **details: Any) -> Response:
         """POST a write to the collection's endpoint `name`."""

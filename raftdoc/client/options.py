@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from raftdoc.client.credentials import NO_CREDENTIALS, Credentials
 from raftdoc.client.errors import InvalidUse
+from raftdoc.limits import MIB, REQUEST_TIMEOUT_MS_MAX, REQUEST_TIMEOUT_MS_PER_MIB
 
 if TYPE_CHECKING:
     import ssl
@@ -81,12 +82,19 @@ class ClientOptions:
         _check_number("retry_rate_max", self.retry_rate_max, least=0, most=1)
 
 
+class _DefaultTimeout(float):
+    """Marks a timeout that the caller has not chosen. Only such a timeout grows with the size of a request."""
+
+
+_DEFAULT_TIMEOUT_S: Final = _DefaultTimeout(10.0)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallOptions:
     """The options of calls. A client, a database and a collection each have them; `with_options` changes them."""
 
-    timeout_s: float = 10.0
-    """The timeout of a call, including all its retries and hops."""
+    timeout_s: float = _DEFAULT_TIMEOUT_S
+    """The timeout of a call, including all its retries and hops. The default grows by 1 s for each MiB sent."""
     consistency: Consistency = "linearizable"
     """The consistency of reads. With `snapshot`, a read of a sharded database sees all shards at one point in time."""
     max_staleness_ms: int | None = None
@@ -141,6 +149,18 @@ class CallOptions:
             raise InvalidUse(f"idempotency_key must be a string that is not empty, not {key!r:.60}")
         if self.session is not None and not isinstance(self.session, Session):
             raise InvalidUse(f"session must be the result of client.session(), not {self.session!r:.60}")
+
+    def extra_time_s(self, body: bytes) -> float:
+        """Return the time that a request with this body gets in addition to `timeout_s`."""
+        if len(body) < MIB or not isinstance(self.timeout_s, _DefaultTimeout):
+            return 0.0
+        # The cap keeps the total below the longest timeout that a node accepts.
+        return min(len(body) // MIB * REQUEST_TIMEOUT_MS_PER_MIB, REQUEST_TIMEOUT_MS_MAX // 2) / 1000
+
+    def with_time_left(self, left_s: float) -> CallOptions:
+        """Return these options for a later request of the same call. A default timeout can still grow."""
+        is_default = isinstance(self.timeout_s, _DefaultTimeout)
+        return self.changed({"timeout_s": _DefaultTimeout(left_s) if is_default else left_s})
 
     def never_stale(self) -> CallOptions:
         """Return these options without stale reads, for a read whose result must reflect all completed writes."""

@@ -210,7 +210,7 @@ class TransactionRun:
         left_s = self._deadline_s - asyncio.get_running_loop().time()
         if left_s <= 0:
             raise DeadlineExceeded("the deadline of the transaction passed in its function; nothing was done")
-        return self.options.changed({"timeout_s": left_s})
+        return self.options.with_time_left(left_s)
 
     def copy_as_json(self, value: object) -> Any:
         """Return a JSON-typed copy of a value, which is not affected by the caller's later changes."""
