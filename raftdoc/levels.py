@@ -315,6 +315,8 @@ class Feature:
     """A multi-document update can stop at the first document that rejects it (`BulkMode.UNTIL_REJECTED`)."""
     SNAPSHOTS_IN_ID_ORDER: Final = 5
     """The initial snapshot of a database's feed sends the collections in id order, so that it survives renames."""
+    DOCUMENT_SIZES: Final = 5
+    """A shard reports the sizes of stored documents, by which an ordered bulk is divided into transactions."""
     INDEX_LISTINGS: Final = 5
     """The collections of a database and their indexes can be listed from one state."""
     ATOMIC_OUTPUTS: Final = 5

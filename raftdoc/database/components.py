@@ -219,8 +219,8 @@ class DatabaseComponents:
         self.transactions = TransactionCommitter(
             dispatcher, reads, queries, writes, placements, cross_shard, self.predecessors
         )
-        sizes = DocumentSizeEstimator(placements, dispatcher, now_ns)
-        joined = CrossShardBulks(cross_shard, router, reads.get_local_outcome, sizes.mean_bytes)
+        self.document_sizes = DocumentSizeEstimator(directory, placements, dispatcher, reads)
+        joined = CrossShardBulks(cross_shard, router, reads.get_local_outcome, self.document_sizes.count_fitting)
         group_bulks = GroupBulks(writes, reads.get_local_outcome)
         self.bulks = ShardedBulks(directory, placements, primary, group_bulks, joined)
         self.capping = ShardedCappedConverter(

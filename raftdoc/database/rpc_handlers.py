@@ -61,6 +61,7 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         rpcs.QUERY_SHARES: RpcHandlers(the.sharded_queries.run_shares_here),
         rpcs.ARE_READS_OUTDATED: RpcHandlers(the.precommit_checks.is_any_outdated_here),
         rpcs.UNIQUE_KEY_HOLDERS: RpcHandlers(the.precommit_checks.find_key_holders_here),
+        rpcs.DOCUMENT_SIZES: RpcHandlers(the.document_sizes.measure_here),
         rpcs.GROUP_STATE: RpcHandlers(the.history.get_state_here),
         rpcs.INDEX_AT_TIME: RpcHandlers(the.history.find_index_at_time_here),
         rpcs.FEED_START_AT_TIME: RpcHandlers(the.history.find_feed_start_here),

@@ -14,6 +14,7 @@
     ARE_READS_OUTDATED        what a transaction has read, and when -> whether it has changed since
     TAKE_WRITE_INTENTS        an open transaction, and its documents -> whether no other transaction is writing them
     ARE_OWNERS_WRITING        open transactions -> whether one of them is still open on the node
+    DOCUMENT_SIZES            collection, id keys, a budget -> the sizes of the documents, until they exceed it
     GROUP_STATE               () -> the last entry of a group: see `history`
     INDEX_AT_TIME             an operation time -> the group's last entry as of that time
     FEED_START_AT_TIME        an operation time, the clock skew -> the entry after which a feed starts, and its epoch
@@ -227,6 +228,7 @@ RETIRED_FEED_START_AT_TIME: Final[RpcKind[tuple[Index, int]]] = RpcKind("earlier
 """Like FEED_START_AT_TIME, but for a group of an earlier layout."""
 ARE_READS_OUTDATED: Final[RpcKind[bool]] = RpcKind("outdated", passthrough, passthrough)
 UNIQUE_KEY_HOLDERS: Final[RpcKind[Sequence[bytes | None]]] = RpcKind("holders", passthrough, passthrough)
+DOCUMENT_SIZES: Final[RpcKind[Sequence[int]]] = RpcKind("document_sizes", passthrough, passthrough)
 TAKE_WRITE_INTENTS: Final[RpcKind[bool]] = RpcKind("intend", passthrough, passthrough, is_of_node=True)
 ARE_OWNERS_WRITING: Final[RpcKind[bool]] = RpcKind("are_writing", passthrough, passthrough, is_of_node=True)
 TAKE_SNAPSHOT: Final[RpcKind[ConsistentSnapshot]] = RpcKind(

@@ -64,9 +64,9 @@ class CrossShardBulks:
         transactions: CrossShardTransactions,
         router: Router,
         find_replay: ReplayLookup,
-        mean_document_bytes: Callable[[Request, str, str, DocumentId], Awaitable[int]],
+        count_fitting: Callable[[Request, str, str, Sequence[DocumentId], int], Awaitable[int]],
     ) -> None:
-        self._mean_document_bytes = mean_document_bytes
+        self._count_fitting = count_fitting
         self._find_replay = find_replay
         self._transactions = transactions
         self._router = router
@@ -176,6 +176,6 @@ class CrossShardBulks:
         stored = [position for position, item in enumerate(chunk) if item.step[0] != StepKind.INSERT]
         if len(stored) < 2:
             return len(chunk)
-        document_bytes = await self._mean_document_bytes(request, database, collection, chunk[stored[0]].id)
-        count = max(1, STORED_BYTES_MAX // max(1, document_bytes))
+        ids = [chunk[position].id for position in stored]
+        count = await self._count_fitting(request, database, collection, ids, STORED_BYTES_MAX)
         return stored[count] if count < len(stored) else len(chunk)
