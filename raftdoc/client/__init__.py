@@ -11,7 +11,7 @@ Public API:
     collection       `AsyncCollection`
     cursor           the documents of a query, page by page
     tables           query results for Arrow, pandas and Polars
-    transaction      optimistic transactions
+    transaction      optimistic transactions: the commit, and the retries after a conflict
     watch            change feeds
     files            uploads and downloads
     blocking         blocking versions of these classes, for code without asyncio
@@ -36,6 +36,9 @@ Converting method calls to requests, and responses to results:
     generated_ids    UUIDv7, for idempotency keys and ids
     batches          lets concurrent calls share a request
     bulk             splits a bulk write into requests
+    transaction_collection  the methods of a collection inside a transaction
+    transaction_reads  sends a read with the buffered writes that it depends on
+    transaction_run  the checks and writes of one run of a transaction's function
     held_writes      the buffered writes of a transaction
     ranges           splits a query into ranges of ids
     index_build      waits until an index is ready

@@ -42,7 +42,8 @@ from raftdoc.client.notebooks import ROWS_MAX, render_html_table
 from raftdoc.client.options import CallOptions, ClientOptions, Session
 from raftdoc.client.pymongo_names import PymongoHintsMixin
 from raftdoc.client.text_search import search_arguments
-from raftdoc.client.transaction import AsyncTransaction, AsyncTransactionCollection, Isolation
+from raftdoc.client.transaction import AsyncTransaction, Isolation
+from raftdoc.client.transaction_collection import AsyncTransactionCollection
 from raftdoc.client.values import Document, DocumentT, IdT_co, InsertOneResult, StoresIds
 from raftdoc.client.watch import AsyncWatch, Change
 

@@ -8,7 +8,7 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 
 from raftdoc import Database
-from raftdoc.client.transaction import SEND_ALL_WRITES_MAX
+from raftdoc.client.transaction_reads import SEND_ALL_WRITES_MAX
 from raftdoc.testing import LocalCluster
 
 pytestmark = [pytest.mark.one_node, pytest.mark.extended]
@@ -71,7 +71,7 @@ def test_changed_synonyms_rerun_a_transaction_with_wide_read_sets(
     furniture: Database, monkeypatch: pytest.MonkeyPatch, case: str
 ) -> None:
     if case == "many checks":
-        monkeypatch.setattr("raftdoc.client.transaction.NARROW_READ_SET_BYTES_MAX", 0)
+        monkeypatch.setattr("raftdoc.client.transaction_reads.NARROW_READ_SET_BYTES_MAX", 0)
     options = {"collation": {"locale": "en"}} if case == "collation" else {}
     counts = []
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftdoc.client import transaction
+from raftdoc.client import transaction_reads
 from raftdoc.client.database import AsyncDatabase
 from raftdoc.client.transaction import AsyncTransaction
 
@@ -19,8 +19,8 @@ __all__ = ["counts", "shop"]
 
 @pytest.fixture(autouse=True)
 def _narrowing_from_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transaction, "SEND_ALL_WRITES_MAX", 0)
-    monkeypatch.setattr(transaction, "WRITES_BEFORE_PROBE_MIN", 0)
+    monkeypatch.setattr(transaction_reads, "SEND_ALL_WRITES_MAX", 0)
+    monkeypatch.setattr(transaction_reads, "WRITES_BEFORE_PROBE_MIN", 0)
 
 
 def random_write(random: Random, id: int) -> tuple[str, list[Any], dict[str, Any]]:

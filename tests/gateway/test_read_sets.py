@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.transaction import WRITES_BEFORE_PROBE_MIN
+from raftdoc.client.transaction_reads import WRITES_BEFORE_PROBE_MIN
 from raftdoc.database.read_set import QueryReadSet
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.context import EvaluationContext, QueryBudget

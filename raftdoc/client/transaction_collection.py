@@ -1,0 +1,373 @@
+"""The methods of a collection inside a transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from functools import wraps
+from typing import Any, Generic, TypeVar, cast
+
+import orjson
+
+from raftdoc.client.collection import AsyncCollection, Filter
+from raftdoc.client.copies import deep_copy
+from raftdoc.client.cursor import PAGE_DOCUMENTS, AsyncCursor, Collation, Sort, optional_sort, separate_reads
+from raftdoc.client.errors import InvalidUse, missing_is_answer
+from raftdoc.client.exchange import Projection, require_filter, split_put_arguments, to_list_checked
+from raftdoc.client.frames import DataFrameLike, frame_to_documents, is_frame
+from raftdoc.client.id_alias import resolve_fields, resolve_filter, resolve_operation, resolve_update
+from raftdoc.client.models import id_field_name, model_class
+from raftdoc.client.operations import (
+    DeleteOne,
+    InsertOne,
+    Operation,
+    ReplaceOne,
+    Update,
+    UpdateOne,
+    check_update,
+    has_positional_path,
+    upsert_id,
+    validate_replacement,
+)
+from raftdoc.client.pymongo_names import PymongoHintsMixin
+from raftdoc.client.text_search import search_arguments
+from raftdoc.client.transaction_reads import TransactionRead
+from raftdoc.client.transaction_run import TransactionRun
+from raftdoc.client.typed import decode_typed, with_tagged_uuids
+from raftdoc.client.values import (
+    DeleteResult,
+    Document,
+    DocumentId,
+    DocumentT,
+    InsertManyResult,
+    Json,
+    UpdateResult,
+    as_dict,
+)
+
+MethodT = TypeVar("MethodT", bound=Callable[..., Coroutine[Any, Any, Any]])
+
+
+def _must_be_awaited(method: MethodT) -> MethodT:
+    """Record each call of a write that reads first, so that a forgotten `await` fails the commit.
+
+    Safety: most writes of a transaction are not awaited, so the mistake is likely, and would silently lose the write.
+    """
+
+    @wraps(method)
+    def start(self: AsyncTransactionCollection[Any], /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+        call = method(self, *args, **kwargs)
+        self._run.reading_writes.append((method.__name__, call))
+        return call
+
+    return cast("MethodT", start)
+
+
+class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
+    """A collection in a transaction. Its writes are buffered until the commit.
+
+    Await the reads, and the writes that read first because their result depends on the stored documents.
+    """
+
+    def __init__(self, run: TransactionRun, name: str, kind: type | None = None) -> None:
+        self._model = model_class(kind)
+        self._run = run
+        self.name = name
+
+    async def get(self, id: DocumentId) -> DocumentT | None:
+        """Return a document, or None if it does not exist. The transaction commits only if this result still holds."""
+        run = self._run
+        # Safety: copy the id. Another task could modify a dict id during the read, and the check must use the same id.
+        id = self._tag_uuids(deep_copy(id))
+        if run.snapshot is not None:
+            with missing_is_answer("collection_not_found"):
+                return next(iter(await self._collection_for_read().get_many([id])), None)
+            return None
+        found = await self._collection_for_read(sees_writes=False, is_checked=False).get_versioned(id)
+        if found is None:
+            run.add_check(collection=self.name, id=id, absent=True)
+        else:
+            run.add_check(collection=self.name, id=id, etag=found.revision)
+        held = run.held.get(self.name)
+        if (
+            own := []
+            if held is None
+            else [run.writes[position] for position in held.positions_for_document(run.copy_as_json(id))]
+        ):
+            # Safety: check this read too if there is an update. It may see a different version than the first read did,
+            # even if that first version is back at commit time.
+            is_query = any("update" in write for write in own)
+            documents = await self._collection_for_read(is_checked=is_query).get_many([id])
+            return documents[0] if documents else None
+        return None if found is None else found.document
+
+    async def exists(self, id: DocumentId) -> bool:
+        """Return whether a document exists."""
+        return await AsyncTransactionCollection[Document](self._run, self.name).get(self._tag_uuids(id)) is not None
+
+    async def get_many(self, ids: Iterable[DocumentId]) -> list[DocumentT]:
+        """Return the documents with these ids that exist, in the order of the ids."""
+        return await self._collection_for_read().get_many(ids)
+
+    def find(self, filter: Filter | None = None, projection: Any = None, **options: Any) -> AsyncCursor[DocumentT]:
+        """Return a cursor. The transaction commits only if no matching document was added, removed or changed since."""
+        cursor = self._collection_for_read().find(filter, projection, **options)
+        # Safety: a second `first()` must see the writes that were buffered since the first one.
+        separate_reads(cursor, lambda: TransactionRead(self._run))
+        return cursor
+
+    def search(self, text: str, filter: Filter | None = None, **options: Any) -> AsyncCursor[DocumentT]:
+        """Run a full-text search, and return a cursor with the best matches first. See `AsyncCollection.search`."""
+        return self.find(**search_arguments(text, filter, options))
+
+    async def nearest(self, /, path: str, vector: Any, filter: Filter | None = None, **options: Any) -> list[Document]:
+        """Return the documents with the nearest vectors. See `AsyncCollection.nearest`."""
+        return await self._collection_for_read().nearest(path, vector, filter, **options)
+
+    async def find_one(
+        self, /, filter: Filter | None = None, projection: Any = None, **options: Any
+    ) -> DocumentT | None:
+        """Return the first document that matches, or None."""
+        return await self._collection_for_read().find_one(filter, projection, **options)
+
+    async def count_documents(self, /, filter: Filter | None = None, **options: Any) -> int:
+        """Return how many documents match."""
+        return await self._collection_for_read().count_documents(filter, **options)
+
+    async def distinct(self, /, field: str, filter: Filter | None = None, **options: Any) -> list[Json]:
+        """Return the distinct values of a field in the matching documents."""
+        return await self._collection_for_read().distinct(field, filter, **options)
+
+    async def aggregate(self, /, pipeline: Sequence[Mapping[str, Any]], **options: Any) -> list[Document]:
+        """Run an aggregation pipeline, and return its result."""
+        return await self._collection_for_read().aggregate(pipeline, **options)
+
+    # Writes that are only buffered ----------------------------------------------------------------
+
+    def insert_one(self, document: DocumentT | Mapping[str, Any]) -> Any:
+        """Create a document, and return its id. An `_id` is generated if it has none."""
+        members = self._with_id(document)
+        self._buffer([InsertOne(members)])
+        return deep_copy(members["_id"])
+
+    def insert_many(self, documents: Iterable[DocumentT | Mapping[str, Any]] | DataFrameLike) -> InsertManyResult:
+        """Create documents, which can be the rows of a DataFrame or an Arrow table."""
+        given: Any = documents
+        if is_frame(given):
+            given = frame_to_documents(given, None if self._model is None else id_field_name(self._model))
+        rows = [self._with_id(each) for each in to_list_checked(given, "insert_many takes a list of documents")]
+        if not rows:
+            raise InvalidUse("insert_many needs at least one document")
+        self._buffer(map(InsertOne, rows))
+        return InsertManyResult(tuple([deep_copy(row["_id"]) for row in rows]))
+
+    def put(self, id: DocumentId | DocumentT, document: DocumentT | Mapping[str, Any] | None = None) -> None:
+        """Create or replace a document: `put(id, document)`, or `put(document)` if the document has its id."""
+        stored_id, members = split_put_arguments(id, document)
+        self._buffer([ReplaceOne({"_id": self._tag_uuids(stored_id)}, members, upsert=True)])
+
+    def replace_one(self, filter: Filter, replacement: DocumentT | Mapping[str, Any], *, upsert: bool = False) -> None:
+        """Replace the document `{"_id": ...}`; the transaction fails if there is none."""
+        self._buffer([ReplaceOne(self._tag_uuids(filter), replacement, upsert=upsert)])
+
+    def update_one(
+        self,
+        filter: Filter,
+        update: Update,
+        *,
+        upsert: bool = False,
+        array_filters: Sequence[Filter] | None = None,
+    ) -> None:
+        """Update the document `{"_id": ..., more conditions}`; the transaction fails if it does not match."""
+        tag = self._tag_uuids
+        self._buffer([UpdateOne(tag(filter), tag(update), upsert, tag(array_filters))])
+
+    def delete_one(self, filter: Filter) -> None:
+        """Delete the document `{"_id": ...}`; the transaction fails if there is none."""
+        self._buffer([DeleteOne(self._tag_uuids(filter))])
+
+    def bulk_write(self, operations: Iterable[Operation]) -> None:
+        """Run `InsertOne`, `ReplaceOne`, `UpdateOne` and `DeleteOne` operations, like the methods of those names."""
+        given = deep_copy(to_list_checked(operations, "bulk_write takes a list of operations"))
+        for operation in given:
+            if isinstance(operation, InsertOne):
+                object.__setattr__(operation, "document", self._with_id(operation.document))
+            elif isinstance(operation, Operation):
+                for name in {"filter", "update", "array_filters"}.intersection(dir(operation)):
+                    object.__setattr__(operation, name, self._tag_uuids(getattr(operation, name)))
+        self._buffer(given)
+
+    # Writes that read first -----------------------------------------------------------------------
+
+    @_must_be_awaited
+    async def delete(self, id: DocumentId) -> bool:
+        """Delete a document; return False if it did not exist."""
+        if is_found := await self.exists(id := deep_copy(id)):
+            self.delete_one({"_id": id})
+        return is_found
+
+    @_must_be_awaited
+    async def delete_many(self, filter: Filter, *, collation: Collation | None = None) -> DeleteResult:
+        """Delete all documents that match."""
+        ids = await self._find_ids(filter, collation=collation)
+        self._buffer([DeleteOne({"_id": id}) for id in ids])
+        return DeleteResult(len(ids))
+
+    @_must_be_awaited
+    async def update_many(
+        self,
+        filter: Filter,
+        update: Mapping[str, Any],
+        *,
+        upsert: bool = False,
+        array_filters: Sequence[Filter] | None = None,
+        collation: Collation | None = None,
+    ) -> UpdateResult:
+        """Update all documents that match. This reads them before and after the update, to count the modified ones."""
+        _check_operators(update, "put")
+        before = await self._find_stored(filter, None, upsert=upsert, collation=collation)
+        ids = self._update_ids([each["_id"] for each in before], filter, update, upsert, array_filters)
+        if not before:
+            return UpdateResult(0, 0, self._decode_id(ids[0]) if ids else None)
+        after: list[Document] = []
+        for start in range(0, len(ids), PAGE_DOCUMENTS):
+            after += await self._raw_collection().get_many(ids[start : start + PAGE_DOCUMENTS])
+        # Compare the JSON, because Python considers 1, 1.0 and True equal.
+        modified = set(map(orjson.dumps, before)) - set(map(orjson.dumps, after))
+        return UpdateResult(len(before), len(modified), None)
+
+    @_must_be_awaited
+    async def find_one_and_update(
+        self,
+        filter: Filter,
+        update: Mapping[str, Any],
+        *,
+        projection: Projection | None = None,
+        sort: Sort | None = None,
+        upsert: bool = False,
+        array_filters: Sequence[Filter] | None = None,
+        return_after: bool = False,
+        collation: Collation | None = None,
+    ) -> DocumentT | None:
+        """Update the first matching document, and return its old version, or with `return_after` its new one."""
+        _check_operators(update, "find_one_and_replace")
+        ids = await self._find_ids(filter, upsert=upsert, sort=sort, limit=1, collation=collation)
+        before = None if return_after else await self._read_first(ids, projection)
+        ids = self._update_ids(ids, filter, update, upsert, array_filters)
+        return await self._read_first(ids, projection) if return_after else before
+
+    @_must_be_awaited
+    async def find_one_and_replace(
+        self,
+        filter: Filter,
+        replacement: DocumentT | Mapping[str, Any],
+        *,
+        projection: Projection | None = None,
+        sort: Sort | None = None,
+        upsert: bool = False,
+        return_after: bool = False,
+        collation: Collation | None = None,
+    ) -> DocumentT | None:
+        """Replace the first matching document, and return its old version, or with `return_after` its new one."""
+        document = validate_replacement(replacement, "find_one_and_update")
+        ids = await self._find_ids(filter, upsert=upsert, sort=sort, limit=1, collation=collation)
+        before = None if return_after else await self._read_first(ids, projection)
+        if ids:
+            self._buffer([ReplaceOne({"_id": ids[0]}, document)])
+        elif upsert:
+            ids = [upsert_id(self._stored_filter(filter), document, self._run.keys.next_key())]
+            self._buffer([InsertOne({"_id": ids[0], **document})])
+        return await self._read_first(ids, projection) if return_after else before
+
+    @_must_be_awaited
+    async def find_one_and_delete(
+        self,
+        filter: Filter,
+        *,
+        projection: Projection | None = None,
+        sort: Sort | None = None,
+        collation: Collation | None = None,
+    ) -> DocumentT | None:
+        """Delete the first document that matches, and return it."""
+        ids = await self._find_ids(filter, sort=sort, limit=1, collation=collation)
+        before = await self._read_first(ids, projection)
+        self._buffer([DeleteOne({"_id": id}) for id in ids])
+        return before
+
+    # Internals ------------------------------------------------------------------------------------
+
+    def _buffer(self, operations: Iterable[Operation]) -> None:
+        self._run.buffer_writes(self.name, [resolve_operation(self._model, each) for each in operations])
+
+    def _with_id(self, document: object) -> Document:
+        members = as_dict(document)
+        return members if "_id" in members else {"_id": self._run.keys.next_key(), **members}
+
+    async def _find_ids(self, filter: Filter, **options: Any) -> list[Json]:
+        return [each["_id"] for each in await self._find_stored(filter, {"_id": 1}, **options)]
+
+    async def _find_stored(
+        self, filter: Filter, projection: Any, *, upsert: bool = False, sort: Sort | None = None, **options: Any
+    ) -> list[Document]:
+        """Return the documents that a write selects, as plain JSON. For an upsert, the collection may be missing."""
+        order = resolve_fields(self._model, optional_sort(sort))
+        with missing_is_answer(*(["collection_not_found"] if upsert else [])):
+            found = self._raw_collection().find(self._stored_filter(filter), projection, sort=order, **options)
+            return await found.to_list()
+        return []
+
+    def _update_ids(
+        self,
+        ids: list[Json],
+        filter: Filter,
+        update: Mapping[str, Any],
+        upsert: bool,
+        array_filters: Sequence[Filter] | None,
+    ) -> list[Json]:
+        """Buffer an update of each of these documents, or an upsert if there are none. Return the ids written."""
+        filter, update = self._stored_filter(filter), resolve_update(self._model, self._tag_uuids(update))
+        if upsert := upsert and not ids:
+            ids = [upsert_id(filter, update, self._run.keys.next_key())]
+        # The read has evaluated the filter already. Repeat it only if the update takes something from it, because a
+        # commit rejects some conditions, such as patterns.
+        conditions = filter if upsert or has_positional_path(update) else {}
+        array_filters = self._tag_uuids(array_filters)
+        self._buffer([UpdateOne({**conditions, "_id": id}, update, upsert, array_filters) for id in ids])
+        return ids
+
+    async def _read_first(self, ids: list[Json], projection: Projection | None) -> DocumentT | None:
+        if not ids:
+            return None
+        return await (self.get(ids[0]) if projection is None else self.find_one({"_id": ids[0]}, projection))
+
+    def _stored_filter(self, filter: Filter) -> Filter:
+        resolved: Filter = resolve_filter(self._model, require_filter(filter))
+        return with_tagged_uuids(resolved) if self._is_typed else resolved
+
+    def _decode_id(self, id: Json) -> Any:
+        return decode_typed(self._run.copy_as_json(id)) if self._is_typed else self._run.copy_as_json(id)
+
+    @property
+    def _is_typed(self) -> bool:
+        return self._model is not None or self._run.options.typed
+
+    def _raw_collection(self) -> AsyncCollection[Document]:
+        """Return a handle for a single read that decodes nothing, so that ids can be sent back exactly as stored."""
+        options = self._run.options.changed({"typed": False})
+        return AsyncCollection(TransactionRead(self._run), self._run.database, self.name, options)
+
+    def _tag_uuids(self, value: Any) -> Any:
+        """For a model collection, tag the UUIDs in a value as the model stores them,
+        regardless of the `typed` option.
+        """
+        return value if self._model is None else with_tagged_uuids(value)
+
+    def _collection_for_read(self, *, sees_writes: bool = True, is_checked: bool = True) -> AsyncCollection[DocumentT]:
+        """Return a collection handle for a single read; see `TransactionRead`."""
+        question = TransactionRead(self._run, sees_writes=sees_writes, is_checked=is_checked)
+        return AsyncCollection(question, self._run.database, self.name, self._run.options, self._model)
+
+
+def _check_operators(update: object, instead: str) -> None:
+    check_update(update, instead)
+    if not isinstance(update, Mapping):
+        raise InvalidUse("an update in a transaction must consist of operators, not of a pipeline")

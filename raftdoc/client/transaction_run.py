@@ -1,0 +1,239 @@
+"""One run of a transaction's function: the checks that its reads have recorded, and the writes that it has buffered."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from collections.abc import Coroutine, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any, Final
+
+import orjson
+
+from raftdoc.client.caller import RequestSender
+from raftdoc.client.errors import DeadlineExceeded, InvalidUse, RaftdocError
+from raftdoc.client.held_writes import BufferedWrites
+from raftdoc.client.operations import Operation, to_wire_operation
+from raftdoc.client.options import CallOptions
+from raftdoc.client.values import Json, encode
+from raftdoc.read_sets.id_lists import split_id_lists
+
+JsonObject = dict[str, Any]
+
+RANGE_OPERATORS: Final = frozenset(
+    {"$gt", "$gte", "$lt", "$lte", "$ne", "$nin", "$regex", "$options", "$regularExpression"}
+)
+"""A query that uses only these operators on `_id` goes to all shards, unless it compares with null."""
+_OUTER_RUNS: Final[ContextVar[tuple[TransactionRun, ...]]] = ContextVar("outer_runs", default=())
+"""The enclosing runs: those whose functions called the current code or started its task."""
+_KEYED_RUNS: Final[set[TransactionRun]] = set()
+"""The runs under a caller's key whose functions are running, in any client and thread of this process."""
+EARLIER_RUN_POLL_S: Final = 0.01
+
+
+class TransactionRun:
+    """One execution of a transaction's function, with its recorded reads and buffered writes."""
+
+    def __init__(self, caller: RequestSender, database: str, options: CallOptions, deadline_s: float) -> None:
+        self.caller = caller
+        self.keys = caller.keys
+        self.database = database
+        self.options = options
+        self._deadline_s = deadline_s
+        self.snapshot: str | None = None
+        """The snapshot that all reads use, or None for a serializable run, which reads the latest state."""
+        self.checks: dict[bytes, JsonObject] = {}
+        self.collations: dict[str, Json] = {}
+        """The default collation of each collection, keyed by the path of the query endpoint."""
+        self.checks_bytes = 0
+        self._seen: dict[str, tuple[str, dict[bytes, Json]]] = {}
+        """For each collection: the oldest state read by a query that saw buffered updates, and the ids of those
+        updates.
+        """
+        self.writes: list[JsonObject] = []
+        self.reading_writes: list[tuple[str, Coroutine[Any, Any, Any]]] = []
+        """The calls of writes that read first, such as `update_many`. Each must have finished before the commit."""
+        self.held: dict[str, BufferedWrites] = {}
+        """An index of `writes` for each collection."""
+        self.moment_count = 0
+        """How many distinct points in time the reads may have seen. Each read counts once for every shard that served
+        it.
+        """
+        self.is_over = False
+        """Whether the function has finished. No further reads or writes are allowed after that."""
+        self.refusal: RaftdocError | None = None
+        """The first read error that cannot be expressed as a commit check. The run cannot commit if it is set."""
+        self.is_cancelled = False
+        """Whether an administrator cancelled one of the reads. If so, don't retry: another
+        run would resend that read.
+        """
+        self.scope = os.getpid(), database, options.idempotency_key
+        self.cluster: frozenset[str] = frozenset()
+        """Set only under a caller's key: see `RequestSender.identify_cluster`."""
+        self.earlier: list[TransactionRun] = []
+        """The runs under the same key whose functions were running when this one started."""
+
+    @contextmanager
+    def mark_active(self) -> Iterator[None]:
+        """Mark this run as active while its function runs, so that nested transactions can detect it.
+
+        Raises:
+            InvalidUse: this run is nested in another one with the same key.
+        """
+        outer = [run for run in _OUTER_RUNS.get() if not run.is_over]
+        if self.options.idempotency_key is not None:
+            self.earlier = [run for run in [*_KEYED_RUNS] if run.scope == self.scope and run.cluster & self.cluster]
+            if any(run in outer for run in self.earlier):
+                raise InvalidUse(
+                    "this transaction began within another one with the same idempotency key, "
+                    f"{self.options.idempotency_key!r}: pass txn to the inner function instead"
+                )
+            _KEYED_RUNS.add(self)
+        token = _OUTER_RUNS.set((*outer, self))
+        try:
+            yield
+        finally:
+            self.is_over = True
+            _KEYED_RUNS.discard(self)
+            # The reset fails if the garbage collector closes an abandoned coroutine in another context.
+            with suppress(ValueError):
+                _OUTER_RUNS.reset(token)
+
+    async def wait_for_earlier_runs(self) -> None:
+        """Wait until the functions of earlier runs under the same key have ended.
+
+        Safety: such a function may have started this run in another thread. It would mistake this run's commit for its
+        own, and drop its writes. If this run is only a concurrent retry, the wait ends.
+
+        Raises:
+            DeadlineExceeded: a function is still running at the deadline.
+        """
+        while not all(run.is_over for run in self.earlier):
+            if asyncio.get_running_loop().time() + EARLIER_RUN_POLL_S >= self._deadline_s:
+                raise DeadlineExceeded(
+                    f"another transaction with the idempotency key {self.options.idempotency_key!r} is still running "
+                    "in this process. If it waits for this one, pass txn to the inner function instead"
+                )
+            await asyncio.sleep(EARLIER_RUN_POLL_S)
+
+    def next_call_options(self) -> CallOptions:
+        """Return the options for the next call, with the remaining time of the transaction.
+
+        Raises:
+            DeadlineExceeded: no time is left.
+        """
+        left_s = self._deadline_s - asyncio.get_running_loop().time()
+        if left_s <= 0:
+            raise DeadlineExceeded("the deadline of the transaction passed in its function; nothing was done")
+        return self.options.with_time_left(left_s)
+
+    def copy_as_json(self, value: object) -> Any:
+        """Return a JSON-typed copy of a value, which is not affected by the caller's later changes."""
+        return orjson.loads(encode(value, typed=self.options.typed, is_document=True))
+
+    def add_check(self, **members: Json) -> None:
+        check = self.copy_as_json(members)
+        text = orjson.dumps(check)
+        self.checks_bytes += 0 if text in self.checks else len(text)
+        self.checks[text] = check
+
+    def add_query_check(self, collection: str, filter: JsonObject, index: str, updated: list[Json]) -> None:
+        """Add a commit check for a query that saw buffered updates to the documents with the ids `updated`.
+
+        Safety: a check evaluates the stored documents, but the query evaluated the updated ones. If another client
+        changes `qty` from 5 to 2, neither version matches `qty < 0`, yet with a buffered `$inc` of -3 the result
+        differs. So any change to these documents must fail the commit. The filter cannot be extended to cover them,
+        because it may already be at its size limits.
+        """
+        named = filter.get("_id")
+        if not isinstance(named, dict | None):
+            updated = [id for id in updated if _may_be_same(id, named)]
+        if updated and filter.keys() - {"_id"}:
+            if naming := _id_conditions(filter):
+                # `index` covers only the shards of these ids, so a check of other documents would always fail.
+                filter = naming
+            else:
+                self.add_unchanged_check(collection, index, updated)
+        self.add_check(collection=collection, filter=filter, since=index)
+
+    def add_unchanged_check(self, collection: str, index: str, updated: list[Json]) -> None:
+        """Add a commit check that these documents are unchanged since `index`, which must cover all their shards."""
+        first, ids = self._seen.get(collection, (index, {}))
+        ids.update({orjson.dumps(id): id for id in updated})
+        # Safety: the responses to the reads of several tasks can arrive out of order.
+        self._seen[collection] = _merge_oldest_indexes(first, index), ids
+
+    def all_checks(self) -> list[JsonObject]:
+        """Return the checks for the reads, and for the updated documents that queries have seen."""
+        checks = [] if self.snapshot is not None and self.writes else list(self.checks.values())
+        for collection, (index, ids) in self._seen.items():
+            for texts in split_id_lists(ids):
+                listed = [ids[text] for text in texts]
+                checks.append({"collection": collection, "filter": {"_id": {"$in": listed}}, "since": index})
+        return checks
+
+    def buffer_writes(self, collection: str, operations: Iterable[Operation]) -> None:
+        """Buffer writes until the commit. If one of them is invalid, none is buffered.
+
+        Raises:
+            InvalidUse: a write does not select its document by id, or the function has already returned.
+        """
+        if self.is_over:
+            raise InvalidUse("the transaction has ended: write before its function returns")
+        requests = [to_wire_operation(operation) for operation in operations]
+        if not all(request.is_line for request in requests):
+            raise InvalidUse(
+                "this write of a transaction must name its document: {'_id': ...}. "
+                "For other filters, use update_many, delete_many or a find_one_and_ method"
+            )
+        for kind, members in [(request.kind, self.copy_as_json(request.members)) for request in requests]:
+            if collection not in self.held:
+                self.held[collection] = BufferedWrites()
+            self.held[collection].add(len(self.writes), kind, members)
+            self.writes.append({"collection": collection, kind: members})
+            if self.snapshot is not None:
+                self.add_unchanged_check(collection, self.snapshot, [members["_id"]])
+
+
+def _merge_oldest_indexes(one: str, other: str) -> str:
+    """Merge two index tokens, keeping the lower index for each group."""
+    lowest: dict[str, int] = {}
+    for group, index in re.findall(r"(\d+):(\d+)", f"{one},{other}"):
+        lowest[group] = min(int(index), lowest.get(group, int(index)))
+    return ",".join(f"{group}:{index}" for group, index in lowest.items())
+
+
+def _id_conditions(filter: JsonObject) -> JsonObject:
+    """Return only the conditions of a filter that may select specific ids, in their original order."""
+    kept: JsonObject = {}
+    for name, value in filter.items():
+        if name == "$and" and (inner := [each for each in map(_id_conditions, value) if each]):
+            kept[name] = inner
+        elif name == "_id" and not _is_range(value):
+            kept[name] = value
+    return kept
+
+
+def may_target_ids(filter: JsonObject) -> bool:
+    """Return whether a possibly invalid filter might be routed to only the shards of specific ids."""
+    parts = filter.get("$and", [])
+    is_valid = isinstance(parts, list) and all(isinstance(part, dict) for part in parts)
+    return not is_valid or ("_id" in filter and not _is_range(filter["_id"])) or any(map(may_target_ids, parts))
+
+
+def _is_range(condition: Json) -> bool:
+    return (
+        isinstance(condition, dict) and set() < condition.keys() <= RANGE_OPERATORS and None not in condition.values()
+    )
+
+
+def _may_be_same(one: Json, other: Json) -> bool:
+    """Return whether two ids may identify the same document.
+
+    A date, a decimal or an object has several possible encodings, so only the cluster can compare those.
+    """
+    if isinstance(one, dict) or isinstance(other, dict):
+        return not isinstance(one, str | bool) and not isinstance(other, str | bool)
+    return bool(one == other)
