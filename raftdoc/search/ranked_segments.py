@@ -7,7 +7,7 @@ In a segmented index, a path whose terms are stemmed has a second sequence, of i
 autocomplete. Other indexes keep the format of 0.3.0, so that an upgraded node can serve them without a rebuild.
 
 In a normalized index, the parts of a compound take its place in these sequences. The rows with compounds are stored
-again with one token for each compound, so that `tax pd` completes to `tax_return pdf`.
+again with one token for each compound, so that `tax pd` completes to `tax_return.pdf`.
 """
 
 from __future__ import annotations

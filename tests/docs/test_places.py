@@ -33,7 +33,7 @@ FOREIGN_NAMES = {
     # Names that the code builds from parts
     "raftdoc_database_cpu_seconds_total", "node_joining", "read_p50_ms", "get_indexes",
     # Examples
-    "buy", "SoldOut", "tax_return", "refuse_other", "Vote", "cluster.nodes_in",
+    "buy", "SoldOut", "tax_return", "tax_return.pdf", "refuse_other", "Vote", "cluster.nodes_in",
 }  # fmt: skip
 """Names that are correct although they do not occur in the code."""
 
