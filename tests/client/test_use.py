@@ -299,7 +299,7 @@ def test_the_blocking_client_has_every_method_of_the_async_client() -> None:
     from raftdoc.client import blocking, collection, cursor, database
 
     pairs = [
-        (AsyncClient, blocking.Client, {"aclose", "call", "stream"}),
+        (AsyncClient, blocking.Client, {"aclose", "call", "identify_cluster", "stream"}),
         (database.AsyncDatabase, blocking.Database, {"attempts", "file_pages"}),
         (collection.AsyncCollection, blocking.Collection, set()),
         (cursor.AsyncCursor, blocking.Cursor, set()),
