@@ -1,0 +1,179 @@
+"""The common requests stay within a budget of Python calls, from the bytes of the request to those of the response.
+
+A one-node cluster runs in virtual time, without sockets, so the counts do not depend on the machine or its load. Only
+raftdoc's own functions count, because the standard library differs between patch releases. Resuming a coroutine or a
+generator counts as a call.
+
+If a change needs a larger budget, its commit says why. If it saves calls, lower the budget.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from itertools import count
+from pathlib import Path
+from random import Random
+from types import FrameType
+from typing import Any
+
+import orjson
+import pytest
+from bson import Binary, Int64, ObjectId
+
+import raftdoc
+from raftdoc.api.connection import Connection
+from raftdoc.api.server import HttpServer
+from raftdoc.api.settings import HttpSettings
+from raftdoc.gateway.connection import GatewayConnection
+from raftdoc.gateway.server import GatewayServer
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.telemetry.metrics import Registry
+from tests.database import virtual_time
+from tests.database.world import InProcessCluster
+from tests.gateway.wire import body_section, decode_response, op_msg
+
+BUDGETS = {
+    "http_get": 79,
+    "http_put": 400,
+    "find_by_id": 117,
+    "insert": 485,
+    "update_by_id": 747,
+    "find_page": 325,
+    "transaction": 1398,
+}
+"""The calls that each method of `Clients` may cost. Python 3.12 needs fewer, because it inlines comprehensions."""
+SAMPLE_COUNT = 11
+"""The median sample counts, because a few fill caches or start together with periodic work."""
+PAGE_DOCUMENTS = 20
+SOURCE = Path(raftdoc.__file__).parent
+TEST_DOUBLES = ("simulation/", "storage/memory.py", "storage/log/memory_files.py", "transport/memory.py")
+ORDER = {"customer": "ada", "total": 19.5, "version": 0, "items": ["pen", "ink"]}
+SESSION = {"id": Binary(bytes(range(16)), 4)}
+
+
+class LoopbackTransport(asyncio.Transport):
+    """Hands requests directly to a server's connection, which writes each response in one piece."""
+
+    def __init__(self, connection: asyncio.Protocol) -> None:
+        super().__init__({"peername": ("127.0.0.1", 1), "sockname": ("127.0.0.1", 2)})
+        self._connection = connection
+        self._responses = asyncio.Queue[bytes]()
+        connection.connection_made(self)
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        self._responses.put_nowait(bytes(data))
+
+    def is_closing(self) -> bool:
+        return False
+
+    async def exchange(self, request: bytes) -> bytes:
+        self._connection.data_received(request)
+        return await self._responses.get()
+
+
+class Clients:
+    """An HTTP client, and a driver with retryable writes."""
+
+    def __init__(self, http: HttpServer, gateway: GatewayServer) -> None:
+        self._http = LoopbackTransport(Connection(http, asyncio.get_running_loop()))
+        self._driver = LoopbackTransport(GatewayConnection(gateway, 1))
+        self._numbers = map(Int64, count(1))
+
+    async def load(self) -> None:
+        await self._command(createIndexes="history", indexes=[{"key": {"customer": 1, "day": -1}, "name": "recent"}])
+        await self._command(insert="history", documents=[{"_id": day, "day": day, **ORDER} for day in range(50)])
+        await self._command(insert="orders", documents=[{"_id": id, **ORDER} for id in "ab"])
+
+    async def http_get(self) -> None:
+        await self._call("GET")
+
+    async def http_put(self) -> None:
+        await self._call("PUT", orjson.dumps({**ORDER, "version": int(next(self._numbers))}))
+
+    async def find_by_id(self, **options: Any) -> None:
+        response = await self._command(find="orders", filter={"_id": "a"}, limit=1, singleBatch=True, **options)
+        assert len(response["cursor"]["firstBatch"]) == 1
+
+    async def insert(self) -> None:
+        number = next(self._numbers)
+        document = {"_id": ObjectId(number.to_bytes(12)), **ORDER}
+        assert (await self._command(insert="orders", documents=[document], ordered=True, txnNumber=number))["n"] == 1
+
+    async def update_by_id(self, **options: Any) -> None:
+        statement = {"q": {"_id": "b"}, "u": {"$inc": {"version": 1}}, "multi": False, "upsert": False}
+        options = options or {"txnNumber": next(self._numbers)}
+        assert (await self._command(update="orders", updates=[statement], ordered=True, **options))["nModified"] == 1
+
+    async def find_page(self) -> None:
+        response = await self._command(
+            find="history", filter={"customer": "ada"}, sort={"day": -1}, limit=PAGE_DOCUMENTS
+        )
+        assert len(response["cursor"]["firstBatch"]) == PAGE_DOCUMENTS
+
+    async def transaction(self) -> None:
+        options = {"txnNumber": next(self._numbers), "autocommit": False}
+        await self.find_by_id(startTransaction=True, **options)
+        await self.update_by_id(**options)
+        await self._command("admin", commitTransaction=1, **options)
+
+    async def _call(self, method: str, body: bytes = b"") -> None:
+        head = f"{method} /v1/dbs/shop/collections/orders/docs/a HTTP/1.1\r\nHost: localhost\r\n"
+        if body:
+            head += f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n"
+        response = await self._http.exchange(f"{head}\r\n".encode() + body)
+        assert response.startswith(b"HTTP/1.1 200"), response
+
+    async def _command(self, database: str = "shop", /, **command: Any) -> dict[str, Any]:
+        message = await self._driver.exchange(op_msg(body_section({**command, "lsid": SESSION, "$db": database})))
+        response = decode_response(message[21:])  # after the header, the flags and the kind of the section
+        assert response["ok"], response
+        return response
+
+
+@contextmanager
+def recording_files(files: list[str]) -> Iterator[None]:
+    """Append the source file of every Python function that is called or resumed during the block."""
+
+    def on_event(frame: FrameType, event: str, _argument: object) -> None:
+        if event == "call":
+            files.append(frame.f_code.co_filename)
+
+    previous = sys.getprofile()
+    sys.setprofile(on_event)
+    try:
+        yield
+    finally:
+        sys.setprofile(previous)
+
+
+async def count_calls_by_module(send: Callable[[], Awaitable[None]]) -> Counter[str]:
+    # Start in a new millisecond, because some values are cached for one.
+    await virtual_time.let_pass(0.001)
+    files: list[str] = []
+    with recording_files(files):
+        await send()
+    modules = [file.removeprefix(f"{SOURCE}/") for file in files if file.startswith(f"{SOURCE}/")]
+    return Counter(module for module in modules if not module.startswith(TEST_DOUBLES))
+
+
+async def test_common_requests_stay_within_their_call_budgets(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with InProcessCluster(1) as world:
+        database, on_fatal = world.database("n1"), world.members["n1"].fatal.append
+        http = HttpServer(database, HttpSettings(), Registry(), on_fatal)
+        gateway = GatewayServer(database, GatewaySettings(), Registry(), Random(1), on_fatal)
+        clients = Clients(http, gateway)
+        await clients.load()
+        # Let time pass only between requests, so that no timer fires during one.
+        monkeypatch.setattr(virtual_time, "TURN_NS_MAX", 1)
+        monkeypatch.setattr(virtual_time, "LOOK_NS", 0)
+        over_budget = []
+        for name, budget in BUDGETS.items():
+            samples = [await count_calls_by_module(getattr(clients, name)) for _ in range(SAMPLE_COUNT)]
+            calls = sorted(samples, key=Counter.total)[SAMPLE_COUNT // 2]
+            if calls.total() > budget:
+                over_budget.append(f"{name}: {calls.total()} calls, budget {budget}; most in {calls.most_common(5)}")
+        assert not over_budget, "\n".join(over_budget)
