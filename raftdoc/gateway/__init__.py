@@ -35,6 +35,6 @@ Where to find the logic for:
 - whether a command continues when its connection closes: `GatewayServer.serve_message`,
   `CommandDispatcher.is_read_only`
 - whether a command can be cancelled: `cancel` in `in_flight`, `_authorize_and_run` in `dispatcher`
-- whether a failed or cancelled command aborts its transaction: `_run_or_abort` and `_abort_if_cancelled` in
+- whether a failed or cancelled command aborts its transaction: `_run_or_abort` and `_run_in_transaction` in
   `dispatcher`
 """

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Mapping
-from contextlib import asynccontextmanager, nullcontext, suppress
+from collections.abc import Awaitable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from random import Random
 from typing import Final
@@ -354,14 +354,16 @@ class CommandDispatcher:
     async def _end_transaction(self, command: MongoCommand, row: CommandSpec) -> Body:
         """Run a commit or an abort after the earlier commands of its transaction."""
         transaction = self.transactions.find(command)
-        async with nullcontext() if transaction is None else self._serialize_in_transaction(command, transaction):
+        if transaction is None:
             return await maybe_await(row.handle(command))
+        await self._acquire_turn(command, transaction)
+        try:
+            return await maybe_await(row.handle(command))
+        finally:
+            transaction.turn.release()
 
-    @asynccontextmanager
-    async def _serialize_in_transaction(
-        self, command: MongoCommand, transaction: OpenTransaction
-    ) -> AsyncIterator[None]:
-        """Serialize the commands of a transaction: wait for the earlier ones, and block the later ones.
+    async def _acquire_turn(self, command: MongoCommand, transaction: OpenTransaction) -> None:
+        """Wait for the earlier commands of a transaction. The later ones wait until the caller releases the turn.
 
         Raises:
             DeadlineExceeded: the wait timed out. This aborts the transaction, unless the command is its commit.
@@ -370,8 +372,10 @@ class CommandDispatcher:
         transaction.waiting_count += 1
         try:
             # There is almost never a wait, and creating a timer costs more than the rest of this function.
-            has_to_wait = transaction.turn.locked() or transaction.waiting_count > 1
-            async with asyncio.timeout(left_s) if has_to_wait else nullcontext():
+            if transaction.turn.locked() or transaction.waiting_count > 1:
+                async with asyncio.timeout(left_s):
+                    await transaction.turn.acquire()
+            else:
                 await transaction.turn.acquire()
         except TimeoutError:
             is_commit = command.name == "commitTransaction"
@@ -382,20 +386,21 @@ class CommandDispatcher:
             raise DeadlineExceeded(detail, outcome="unknown" if is_commit else "not_applied") from None
         finally:
             transaction.waiting_count -= 1
-        try:
-            yield
-        finally:
-            transaction.turn.release()
 
-    @asynccontextmanager
-    async def _abort_if_cancelled(self, command: MongoCommand, transaction: OpenTransaction) -> AsyncIterator[None]:
-        """Abort the transaction if this command is cancelled, unless the commit has already started.
+    async def _run_in_transaction(self, command: MongoCommand, row: CommandSpec) -> Body:
+        """Run a command in a transaction. Cancelling it aborts the transaction, unless the commit has started.
 
         Raises:
             Cancelled: replaces the response, or a transient error that would make the driver retry the transaction.
         """
+        if command.name not in TRANSACTION_COMMANDS:
+            raise CommandRefused(
+                f"Cannot run '{command.name}' in a multi-document transaction.", NOT_SUPPORTED_IN_TRANSACTION
+            )
+        # Look up the transaction before any `await`, because its next command may already have arrived.
+        transaction = self.transactions.get_or_begin(command, _database_of(command))
         try:
-            yield
+            answer = await self._run_in_turn(command, row, transaction)
         except RaftdocError as error:
             if is_transient(error) and command.request.is_cancelled:
                 raise Cancelled(CANCELLED_MESSAGE) from None
@@ -404,25 +409,22 @@ class CommandDispatcher:
             if command.request.is_cancelled and not transaction.is_sealed:
                 self.transactions.fail(command, CANCELLED_MESSAGE)
         command.request.check_not_cancelled()
+        return {**answer, RECOVERY_TOKEN_FIELD: transaction.recovery_token}
 
-    async def _run_in_transaction(self, command: MongoCommand, row: CommandSpec) -> Body:
-        """Run a command in a transaction, after the earlier commands. An error aborts the transaction."""
-        if command.name not in TRANSACTION_COMMANDS:
-            raise CommandRefused(
-                f"Cannot run '{command.name}' in a multi-document transaction.", NOT_SUPPORTED_IN_TRANSACTION
-            )
-        # Look up the transaction before any `await`, because its next command may already have arrived.
-        transaction = self.transactions.get_or_begin(command, _database_of(command))
-        async with self._abort_if_cancelled(command, transaction), self._serialize_in_transaction(command, transaction):
+    async def _run_in_turn(self, command: MongoCommand, row: CommandSpec, transaction: OpenTransaction) -> Body:
+        """Run a command after the earlier commands of its transaction."""
+        await self._acquire_turn(command, transaction)
+        try:
             # One of the earlier commands may have ended the transaction.
             transaction.check_open()
             try:
-                answer = await self._run_or_abort(command, row, transaction)
+                return await self._run_or_abort(command, row, transaction)
             except RaftdocError as error:
                 if mongo_code_of(error) == WRITE_CONFLICT:
                     await back_off(transaction, command, self._database.now_ns(), self._random)
                 raise
-        return {**answer, RECOVERY_TOKEN_FIELD: transaction.recovery_token}
+        finally:
+            transaction.turn.release()
 
     async def _run_or_abort(self, command: MongoCommand, row: CommandSpec, transaction: OpenTransaction) -> Body:
         """Run a command, and abort its transaction if it fails.

@@ -39,11 +39,11 @@ from tests.gateway.wire import body_section, decode_response, op_msg
 BUDGETS = {
     "http_get": 79,
     "http_put": 400,
-    "find_by_id": 117,
-    "insert": 485,
-    "update_by_id": 747,
-    "find_page": 325,
-    "transaction": 1398,
+    "find_by_id": 116,
+    "insert": 483,
+    "update_by_id": 737,
+    "find_page": 324,
+    "transaction": 1356,
 }
 """The calls that each method of `Clients` may cost. Python 3.12 needs fewer, because it inlines comprehensions."""
 SAMPLE_COUNT = 11

@@ -34,7 +34,7 @@ from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.snapshot_sessions import SnapshotSessions
 from raftdoc.gateway.request.command import CommandSpec, MongoCommand
 from raftdoc.gateway.request.databases import ensure_ordered_collection, is_ordered_by_default, write_creating_database
-from raftdoc.gateway.request.retries import RETENTION_MS, encode_session, idempotency_key_of, next_idempotency_key
+from raftdoc.gateway.request.retries import RETENTION_MS, encode_session, next_idempotency_key
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import (
     LIFETIME_PER_STEP_MS,
@@ -404,7 +404,7 @@ class CommitCommands:
         """
         transaction = self._transactions.find(command)
         if transaction is None:
-            raise no_such_transaction_error(idempotency_key_of(command) or "")
+            raise no_such_transaction_error(command.idempotency_key or "")
         if transaction.is_committed or (
             transaction.is_sealed and await self._confirm_or_fence(command, transaction.recovery_token, transaction.key)
         ):
@@ -439,7 +439,7 @@ class CommitCommands:
 
     async def _recover_outcome(self, command: MongoCommand, token: object) -> Body:
         """Report the outcome of a commit whose transaction is not open on this node."""
-        key = idempotency_key_of(command)
+        key = command.idempotency_key
         if key is None or not await self._confirm_or_fence(command, token, key):
             raise no_such_transaction_error(key or "")
         return {"ok": 1.0}

@@ -20,7 +20,6 @@ from raftdoc.errors import OverBudget, RaftdocError, StalenessNotMet
 from raftdoc.gateway.codec.encoding import DocumentArray
 from raftdoc.gateway.protocol.failures import CURSOR_NOT_FOUND, CURSOR_OPENED_OUTSIDE_TRANSACTION, CommandRefused
 from raftdoc.gateway.request.command import MongoCommand
-from raftdoc.gateway.request.retries import idempotency_key_of
 from raftdoc.gateway.transactions.open_transactions import OpenTransaction, TransactionRegistry
 from raftdoc.limits import LIST_LIMIT_MAX, MIB, NS_PER_S
 from raftdoc.primitives.shared_budget import SharedBudget
@@ -300,4 +299,4 @@ def _build_cursor_response(name: str, batch: CursorBatch, id: int, namespace: st
 
 
 def _transaction_key_of(command: MongoCommand) -> str | None:
-    return idempotency_key_of(command) if command.is_in_transaction else None
+    return command.idempotency_key if command.is_in_transaction else None

@@ -57,11 +57,13 @@ from raftdoc.query.values.collation import is_simple
 from raftdoc.query.values.type_names import INT32_MAX
 from raftdoc.routing.fast_path import MaybeAwaitable
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.idempotency.records import SESSION_PREFIX
 from raftdoc.telemetry.tracing import Span
 
 WRITES_MAX: Final = 10_000
 """The maximum number of writes in one command. Drivers split longer lists."""
 INVALID_LENGTH: Final = 16
+UUID_BYTES: Final = 16
 NAMESPACE_BYTES_MAX: Final = 255
 """The maximum length of `database.collection`, as in MongoDB."""
 _UNREAD_FIELDS: Final = frozenset({("bulkWrite", "bulkWrite"), ("count", "fields")})
@@ -161,9 +163,12 @@ class MongoCommand:
         "converted",
         "database",
         "has_denied_write",
+        "idempotency_key",
         "is_feed",
+        "is_in_transaction",
         "is_of_account",
         "limit_ns",
+        "logical_session",
         "makes_database",
         "name",
         "nodes_wanted",
@@ -187,8 +192,7 @@ class MongoCommand:
         Raises:
             CommandRefused: the command names no database, or one of its fields is JavaScript code.
         """
-        self.body = body
-        self.name = next(iter(body), "")
+        self._set_body(body)
         self.session = session
         self.account: UsageAccount | None = None
         """The account for the command's usage, once the command is authorized for an existing database."""
@@ -229,6 +233,21 @@ class MongoCommand:
         if not isinstance(database, str):
             raise CommandRefused("a command must have a $db", UNKNOWN_FIELD)
         self.database = database
+
+    def _set_body(self, body: Body) -> None:
+        """Set the body, and parse the fields that identify the command and its transaction."""
+        self.body = body
+        self.name = next(iter(body), "")
+        self.is_in_transaction = body.get("autocommit") is False
+        self.idempotency_key: str | None = None
+        """The key of a retryable write or of a transaction. None if the driver would not retry the command."""
+        self.logical_session = ""
+        """The part of `idempotency_key` that names the driver's session, or empty if there is no key."""
+        lsid, number = body.get("lsid"), body.get("txnNumber")
+        id = lsid.get("id") if isinstance(lsid, dict) else None
+        if isinstance(number, int) and isinstance(id, bytes) and len(id) == UUID_BYTES:
+            self.logical_session = f"{SESSION_PREFIX}{id.hex()}"
+            self.idempotency_key = f"{self.logical_session}:{number:d}"
 
     def check_fields(self, known: frozenset[str]) -> None:
         """Reject unknown fields and unsupported options.
@@ -293,12 +312,8 @@ class MongoCommand:
     def with_body(self, body: Body) -> MongoCommand:
         """Return a command with another body, but the same caller and deadline."""
         other = copy(self)
-        other.body, other.name = body, next(iter(body), "")
+        other._set_body(body)
         return other
-
-    @property
-    def is_in_transaction(self) -> bool:
-        return self.body.get("autocommit") is False
 
     @property
     def diagnostic_collection_name(self) -> str | None:

@@ -19,7 +19,7 @@ from raftdoc.database.database import Database
 from raftdoc.document import DocumentId
 from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.gateway.request.databases import write_creating_database
-from raftdoc.gateway.request.retries import build_keyed_request, idempotency_key_of
+from raftdoc.gateway.request.retries import build_keyed_request, statement_key
 from raftdoc.levels import Feature
 from raftdoc.primitives.type_tags import OBJECT_ID_TAG
 
@@ -74,7 +74,7 @@ async def create_id_generator(database: Database, command: MongoCommand) -> IdGe
 
 
 def _retry_key(command: MongoCommand, position: int) -> str | None:
-    return None if command.is_in_transaction else idempotency_key_of(command, position)
+    return None if command.is_in_transaction else statement_key(command, position)
 
 
 def _generate_first_id() -> int:

@@ -18,7 +18,7 @@ from raftdoc.document.tagged import binary_value, long_value
 from raftdoc.errors import Cancelled, RaftdocError
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.protocol.failures import CommandRefused, is_command_level_error
-from raftdoc.gateway.request.command import MongoCommand
+from raftdoc.gateway.request.command import UUID_BYTES, MongoCommand
 from raftdoc.node.parser import InputParser
 from raftdoc.query.plans.inline_cost import has_too_many_parts
 from raftdoc.routing.fingerprints import Fingerprint
@@ -31,18 +31,14 @@ RETENTION_MS: Final = 30 * 60 * 1000
 
 Drivers discard a session that has been idle for this long, and they retry a command either immediately or never.
 """
-UUID_BYTES: Final = 16
 INLINE_FINGERPRINT_VALUES_MAX: Final = 10_000
 """A statement with up to this many values is fingerprinted on the event loop."""
 
 
-def idempotency_key_of(command: MongoCommand, position: int = 0) -> str | None:
+def statement_key(command: MongoCommand, position: int) -> str | None:
     """Return the idempotency key of a statement, or None if the driver would not retry it."""
-    session, number = command.body.get("lsid"), command.body.get("txnNumber")
-    id = session.get("id") if isinstance(session, dict) else None
-    if not isinstance(number, int) or not isinstance(id, bytes) or len(id) != UUID_BYTES:
-        return None
-    return f"{SESSION_PREFIX}{id.hex()}:{number:d}" + (f":{position}" if position else "")
+    key = command.idempotency_key
+    return f"{key}:{position}" if key is not None and position else key
 
 
 def encode_session(key: str) -> bytes:
@@ -59,8 +55,7 @@ def format_session(session: bytes) -> dict[str, JsonValue]:
 
 def next_idempotency_key(command: MongoCommand) -> str | None:
     """Return the idempotency key for the next transaction number of a command's session."""
-    key = idempotency_key_of(command)
-    return None if key is None else f"{key.rpartition(':')[0]}:{command.body['txnNumber'] + 1}"
+    return None if command.idempotency_key is None else f"{command.logical_session}:{command.body['txnNumber'] + 1}"
 
 
 def check_retry_key(command: MongoCommand) -> None:
@@ -69,7 +64,7 @@ def check_retry_key(command: MongoCommand) -> None:
     Raises:
         CommandRefused: the command has a `txnNumber`, but it or the session id is invalid.
     """
-    if "txnNumber" in command.body and idempotency_key_of(command) is None:
+    if "txnNumber" in command.body and command.idempotency_key is None:
         raise CommandRefused("a txnNumber must be a long, and needs an lsid whose id is a UUID", TYPE_MISMATCH)
 
 
@@ -81,7 +76,7 @@ def should_fail_command(command: MongoCommand, error: RaftdocError, count: int) 
     if isinstance(error, Cancelled):
         # Otherwise the driver would continue with the other commands of an unordered bulk.
         return True
-    if idempotency_key_of(command) is not None:
+    if command.idempotency_key is not None:
         # The driver retries the whole command, and the writes that were applied are not repeated.
         return is_command_level_error(error)
     # Safety: in an ordered command, a write error implies that the later writes were not applied, which is not known
@@ -95,7 +90,7 @@ def build_keyed_request(command: MongoCommand, content: object, position: int = 
     `content` is the JSON that distinguishes the statement from others. It goes into the key's fingerprint.
     """
     request = command.build_step_request()
-    key = idempotency_key_of(command, position)
+    key = statement_key(command, position)
     if key is not None:
         fingerprint = Fingerprint([command.name.encode(), command.database.encode()], request.caller)
         # Strip the tags of longs, because an earlier attempt may have run at a cluster version that had no such tags.
@@ -113,7 +108,7 @@ async def build_keyed_request_async(
     parser: InputParser, command: MongoCommand, content: JsonValue | bytes, position: int = 0
 ) -> Request:
     """Call `build_keyed_request`, in a thread if a large document would block the event loop."""
-    if command.size > SINGLE_DECODE_BYTES_MAX and idempotency_key_of(command) is not None and _is_large(content):
+    if command.size > SINGLE_DECODE_BYTES_MAX and command.idempotency_key is not None and _is_large(content):
         return await parser.run_without_rejecting(
             partial(build_keyed_request, command, content, position), command.size
         )

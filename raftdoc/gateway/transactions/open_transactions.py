@@ -33,7 +33,6 @@ from raftdoc.gateway.protocol.failures import (
 )
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import CommandHandler, MongoCommand
-from raftdoc.gateway.request.retries import idempotency_key_of
 from raftdoc.gateway.transactions.unique_values import UniqueValueDelta
 from raftdoc.gateway.transactions.write_set import BufferedWrite, WriteSet
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
@@ -268,7 +267,7 @@ class TransactionRegistry:
         Raises:
             CommandRefused: the transaction no longer exists.
         """
-        session, key = _session_key_of(command), idempotency_key_of(command)
+        session, key = _session_key_of(command), command.idempotency_key
         if key is None:
             raise CommandRefused("a command of a transaction must have an lsid and a txnNumber", ILLEGAL_OPERATION)
         number, known = command.body["txnNumber"], self._known.get(session)
@@ -294,7 +293,7 @@ class TransactionRegistry:
             return None
         found = self.find(command)
         if found is None:
-            raise no_such_transaction_error(idempotency_key_of(command) or "")
+            raise no_such_transaction_error(command.idempotency_key or "")
         return found
 
     def find(self, command: MongoCommand) -> OpenTransaction | None:
@@ -302,7 +301,7 @@ class TransactionRegistry:
         if "autocommit" not in command.body:
             return None
         found = self._known.get(_session_key_of(command))
-        return found if found is not None and found.key == idempotency_key_of(command) and not found.is_over else None
+        return found if found is not None and found.key == command.idempotency_key and not found.is_over else None
 
     def buffer_writes(self, transaction: OpenTransaction, collection: str, writes: Sequence[BufferedWrite]) -> None:
         """Buffer writes for the commit.
@@ -524,5 +523,5 @@ def _is_served_by_other_groups(first: TransactionRead, read: Request) -> bool:
 
 def _session_key_of(command: MongoCommand) -> tuple[str, str]:
     """Return the key of a session, which includes its user."""
-    key, caller = idempotency_key_of(command) or "", command.session.caller
-    return key.rpartition(":")[0], "" if caller is None else caller.name
+    caller = command.session.caller
+    return command.logical_session, "" if caller is None else caller.name

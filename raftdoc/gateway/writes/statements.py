@@ -30,7 +30,6 @@ from raftdoc.gateway.request.hints import HintResolver, UnusableHint, index_sort
 from raftdoc.gateway.request.retries import (
     build_keyed_request,
     build_keyed_request_async,
-    idempotency_key_of,
     should_fail_command,
 )
 from raftdoc.gateway.settings import GatewaySettings
@@ -138,10 +137,10 @@ class StatementRunner:
         found = await self._parser.run(read, command.size, command.request.deadline_ns, at_once_bytes=at_once)
         command.makes_database |= _has_upsert(found)
         results: list[StatementResult] = []
-        for is_together, group in groupby(found, self._make_bulk_predicate(command)):
+        for is_together, group in groupby(found, _has_bulk_item):
             some = [*group]
-            together = [each for each in some if isinstance(each, WriteStatement)]
-            if is_together and len(together) > 1:
+            if is_together and len(some) > 1:
+                together = [each for each in some if isinstance(each, WriteStatement)]
                 try:
                     results += await self._run_in_bulk(command, collection, together, is_ordered=is_ordered)
                 except RaftdocError as error:
@@ -151,11 +150,6 @@ class StatementRunner:
             if is_ordered and results and get_statement_error(results[-1]) is not None:
                 break
         return results
-
-    def _make_bulk_predicate(self, command: MongoCommand) -> Callable[[WriteStatement | RaftdocError], bool]:
-        if self._transactions.get_for_running_command(command) is not None:
-            return lambda _: False
-        return lambda each: isinstance(each, WriteStatement) and each.item is not None
 
     async def _run_in_bulk(
         self, command: MongoCommand, collection: str, statements: list[WriteStatement], *, is_ordered: bool
@@ -196,8 +190,9 @@ class StatementRunner:
     ) -> list[StatementResult]:
         results: list[StatementResult] = []
         may_batch = (
-            self._database.level >= Feature.STATEMENT_BATCHES
-            and self._transactions.get_for_running_command(command) is None
+            self._transactions.get_for_running_command(command) is None
+            and len(statements) > 1
+            and self._database.level >= Feature.STATEMENT_BATCHES
         )
         offer_max, alone_count, next_offer = STEPS_MAX - 1, 1, 0
         while len(results) < len(statements) and not (
@@ -382,7 +377,11 @@ def _is_undecided(command: MongoCommand, result: StatementResult) -> bool:
         is_unrecorded = command.request.caller is None or not command.request.caller.rights.has_filters
     else:
         is_unrecorded = isinstance(result, LoginRequired)
-    return is_unrecorded and idempotency_key_of(command) is not None and not command.is_in_transaction
+    return is_unrecorded and command.idempotency_key is not None and not command.is_in_transaction
+
+
+def _has_bulk_item(statement: WriteStatement | RaftdocError) -> bool:
+    return isinstance(statement, WriteStatement) and statement.item is not None
 
 
 def _has_upsert(statements: Sequence[WriteStatement | RaftdocError]) -> bool:
