@@ -208,8 +208,6 @@ class SnapshotReceiver:
 
     def run_turn(self, now_ns: int) -> bool:
         """Write one chunk of each stream, or advance it to its next stage. Return whether more work is ready."""
-        if not self.streams:
-            return False
         for stream in list(self.streams.values()):
             if stream.stage is SnapshotReceiveStage.RECEIVING and stream.queue and not stream.is_held_up:
                 self._write_chunk(stream)

@@ -205,8 +205,6 @@ class SnapshotSender:
 
     def run_turn(self, now_ns: int) -> bool:
         """Send one chunk. Return whether another could be sent immediately."""
-        if not self.streams:
-            return False
         ready = [stream for stream in self.streams.values() if stream.can_send_chunk]
         if not ready or not self._pace.can_send(now_ns):
             return False

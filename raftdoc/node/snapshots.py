@@ -66,6 +66,8 @@ class SnapshotManager:
         replica.switch_to_snapshot(installed.incarnation, installed.machine)
 
     def run_turn(self, now_ns: int) -> bool:
+        if not (self.receiver.streams or self.sender.streams):
+            return False
         has_more = self.receiver.run_turn(now_ns)
         return self.sender.run_turn(now_ns) or has_more
 

@@ -50,6 +50,8 @@ class StalenessTracker:
         """The maximum error of each value in `_wall_ahead_ms`."""
         self._lost_ahead_ms: dict[NodeId, int] = {}
         """The last values of `_wall_ahead_ms` for the peers whose link broke, in the order in which the links broke."""
+        self._compared_ahead_ms: dict[NodeId, int] = {}
+        """The offsets of the clocks that the local one is compared with. Derived, because every write needs them."""
         self._raw_ahead_ms: dict[NodeId, int] = {}
         """Each connected or lost peer's wall clock offset from the raw clock.
 
@@ -135,6 +137,7 @@ class StalenessTracker:
             self._raw_ahead_ms[peer] = pong.wall_ms + flight_ms // 2 - raw_ns // NS_PER_MS
             self._doubt_ms[peer] = flight_ms // 2 + ROUNDING_MS
             self._lost_ahead_ms.pop(peer, None)
+            self._compared_ahead_ms = self._select_compared_clocks()
         self._answered_ns[peer] = now_ns
         self._leads[peer] = frozenset(group for group, _ in pong.commits)
         for group, commit_index in pong.commits:
@@ -154,6 +157,7 @@ class StalenessTracker:
     def forget_peer(self, peer: NodeId) -> None:
         if peer in self._wall_ahead_ms:
             self._lost_ahead_ms[peer] = self._wall_ahead_ms.pop(peer)
+            self._compared_ahead_ms = self._select_compared_clocks()
         self._applied.pop(peer, None)
         self._named.pop(peer, None)
         self._leads.pop(peer, None)
@@ -245,7 +249,7 @@ class StalenessTracker:
         A step of the local clock is reflected immediately. With fewer than two other clocks, it is impossible to tell
         which one is wrong, so the result is 0.
         """
-        others_ms = self._peer_clock_offsets_ms()
+        others_ms = self._compared_ahead_ms
         if len(others_ms) < 2:
             return 0
         ahead_ms = wall_ms - now_ns // NS_PER_MS
@@ -269,7 +273,7 @@ class StalenessTracker:
         With two clocks, the earlier.
         """
         now_ms = now_ns // NS_PER_MS
-        return median_low([wall_ms, *(now_ms + ahead_ms for ahead_ms in self._peer_clock_offsets_ms().values())])
+        return median_low([wall_ms, *(now_ms + ahead_ms for ahead_ms in self._compared_ahead_ms.values())])
 
     def correct_for_suspend(self, raw_ns: int, time_ms: int) -> int:
         """Return `time_ms`, corrected for a long suspend of this machine that the peers' clocks have not confirmed.
@@ -277,9 +281,11 @@ class StalenessTracker:
         A machine can misjudge how long it was suspended. Its estimates of the peers' wall clocks are then all wrong by
         the same amount, so this uses their offsets from the raw clock.
         """
-        others_ms = [raw_ns // NS_PER_MS + self._raw_ahead_ms[peer] for peer in self._peer_clock_offsets_ms()]
+        if len(self._compared_ahead_ms) < 2:
+            return time_ms
+        others_ms = [raw_ns // NS_PER_MS + self._raw_ahead_ms[peer] for peer in self._compared_ahead_ms]
         middle_ms = median_low([time_ms, *others_ms])
-        return middle_ms if len(others_ms) >= 2 and time_ms - middle_ms > WALL_CLOCK_SKEW_MS_MAX else time_ms
+        return middle_ms if time_ms - middle_ms > WALL_CLOCK_SKEW_MS_MAX else time_ms
 
     def is_suspend_unconfirmed(self, now_ns: int, raw_ns: int) -> bool:
         """Return whether a responsive peer has yet to confirm a long suspend of this machine."""
@@ -289,7 +295,7 @@ class StalenessTracker:
             for peer, ahead_ms in self._wall_ahead_ms.items()
         )
 
-    def _peer_clock_offsets_ms(self) -> dict[NodeId, int]:
+    def _select_compared_clocks(self) -> dict[NodeId, int]:
         """Return the offsets of the peers' clocks. If the live clocks could tie, add the most recently lost peer's.
 
         However old that offset is, it cannot move the median beyond the two live clocks in the middle.

@@ -38,12 +38,12 @@ from tests.gateway.wire import body_section, decode_response, op_msg
 
 BUDGETS = {
     "http_get": 79,
-    "http_put": 400,
+    "http_put": 393,
     "find_by_id": 116,
-    "insert": 483,
-    "update_by_id": 737,
-    "find_page": 324,
-    "transaction": 1356,
+    "insert": 476,
+    "update_by_id": 728,
+    "find_page": 323,
+    "transaction": 1345,
 }
 """The calls that each method of `Clients` may cost. Python 3.12 needs fewer, because it inlines comprehensions."""
 SAMPLE_COUNT = 11
