@@ -41,9 +41,9 @@ BUDGETS = {
     "http_put": 393,
     "find_by_id": 116,
     "insert": 476,
-    "update_by_id": 728,
+    "update_by_id": 724,
     "find_page": 323,
-    "transaction": 1345,
+    "transaction": 1346,
 }
 """The calls that each method of `Clients` may cost. Python 3.12 needs fewer, because it inlines comprehensions."""
 SAMPLE_COUNT = 11

@@ -35,7 +35,7 @@ from raftdoc.errors import InvalidQuery, RaftdocError, UpgradeUnfinished
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE
 from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
 from raftdoc.limits import DOCUMENT_BYTES_MAX, FILTER_DEPTH_MAX, MIB
-from raftdoc.query.context import STEPS_PER_PAUSE, EvaluationContext, QueryBudget
+from raftdoc.query.context import REQUEST_STEPS_MAX, STEPS_PER_PAUSE, EvaluationContext, QueryBudget
 from raftdoc.query.expressions.calendar import tagged_now
 from raftdoc.query.expressions.scope import SpecParseState
 from raftdoc.query.filters.ast import And, Compare, FilterNode
@@ -215,8 +215,8 @@ class UpdatePlan:
         self.now_ms = now_ms
         self._level = level
         self._is_any_size = is_any_size
-        self.context = EvaluationContext(now=tagged_now(now_ms), seed=seed)
-        self._rested_at = self.context.budget.steps_left
+        self._seed = seed
+        self._rested_at = REQUEST_STEPS_MAX
         # Parse the caller's own filter first, so that an error's pointer refers to the request.
         collation = None if spec.collation is None else parse_collation(spec.collation, "/collation")
         own = None if spec.own_filter is None else _parse_spec_filter(spec.own_filter, collation)
@@ -258,6 +258,11 @@ class UpdatePlan:
             self.filter.root
         )
         self._upserted: bytes | None = None
+
+    @cached_property
+    def context(self) -> EvaluationContext:
+        """The context of all evaluations on this node. A change that runs in the state machine needs none."""
+        return EvaluationContext(now=tagged_now(self.now_ms), seed=self._seed)
 
     @cached_property
     def is_filter_cheap(self) -> bool:

@@ -101,16 +101,23 @@ OPERATORS: Final = (
 class Update:
     """A parsed update. It has no state, so it can be applied to any number of documents."""
 
-    __slots__ = ("_content", "_level", "is_portable", "is_replacement", "uses_position")
+    __slots__ = ("_content", "_level", "is_portable", "is_replacement", "reads_time", "uses_position")
 
     def __init__(
-        self, content: ObjectNode | dict[str, JsonValue] | Pipeline, *, portable: bool, level: int = CLUSTER_VERSION_MAX
+        self,
+        content: ObjectNode | dict[str, JsonValue] | Pipeline,
+        *,
+        portable: bool,
+        has_current_date: bool = False,
+        level: int = CLUSTER_VERSION_MAX,
     ) -> None:
         self._content = content
         self._level = level
         self.is_replacement = isinstance(content, dict)
         self.is_portable = portable
         """Whether it may run inside apply."""
+        self.reads_time = has_current_date or not portable
+        """Whether it may read the context's time. A portable update has no expressions, and so no `$$NOW`."""
         self.uses_position = isinstance(content, ObjectNode) and _has_positional(content)
         """Whether a path has `$`. Then the filter is needed to apply the update."""
 
@@ -292,7 +299,8 @@ def _parse_operators(
             condition.validate_for_request()
     portable = limits is PORTABLE_QUERY_LIMITS and not parser.has_later_form
     portable = portable and all(is_portable(condition.root) for condition in conditions)
-    return Update(parser.root, portable=portable and not (collation and _may_compare_strings(spec)), level=level)
+    portable = portable and not (collation and _may_compare_strings(spec))
+    return Update(parser.root, portable=portable, has_current_date="$currentDate" in spec, level=level)
 
 
 def _may_compare_strings(spec: dict[str, Any]) -> bool:

@@ -20,7 +20,7 @@ from raftdoc.document.patch import PatchOperation, apply_json_patch, apply_merge
 from raftdoc.document.pieces import SINGLE_DECODE_BYTES_MAX, decode_json
 from raftdoc.errors import InvalidDocument, InvalidName, InvalidQuery, PatchConflict, RaftdocError, TooLarge
 from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
-from raftdoc.query.context import EvaluationContext
+from raftdoc.query.context import EPOCH, EvaluationContext
 from raftdoc.query.expressions.calendar import tagged_now
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.spec_size import PORTABLE_QUERY_LIMITS, SHORT_QUERY_LIMITS
@@ -131,7 +131,7 @@ class ParsedChange:
         apply = partial(
             update.apply,
             filter=self._guard,
-            context=EvaluationContext(now=tagged_now(self._now_ms)),
+            context=self._build_context(update),
             is_insert=False,
             bytes_max=json_bytes_max(self._bytes_max, self._level),
         )
@@ -218,10 +218,14 @@ class ParsedChange:
         assert parsed.id is document["_id"] or not compare(id_to_json_value(parsed.id), document["_id"]), parsed.id
         return parsed.normal
 
+    def _build_context(self, update: Update) -> EvaluationContext:
+        # Few updates read the time, so the others do not pay for formatting it.
+        return EvaluationContext(now=tagged_now(self._now_ms) if update.reads_time else EPOCH)
+
     def _apply(self, document: Document, *, is_insert: bool) -> JsonValue:
         parsed = self._parsed
         if isinstance(parsed, Update):
-            context = EvaluationContext(now=tagged_now(self._now_ms))
+            context = self._build_context(parsed)
             try:
                 return parsed.apply(
                     document,

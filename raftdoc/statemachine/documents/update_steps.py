@@ -24,7 +24,7 @@ The result of a step:
 from __future__ import annotations
 
 from collections.abc import Sequence
-from enum import IntEnum, IntFlag
+from enum import IntEnum
 from stringprep import in_table_a1
 from typing import Any, Final, NamedTuple
 
@@ -139,7 +139,9 @@ class DocumentSelection(IntEnum):
     """
 
 
-class StepFlag(IntFlag):
+class StepFlag(IntEnum):
+    """The bits of `StepResult.flags`. Not an IntFlag, whose `&` runs in Python and is ten times slower."""
+
     NOTHING = 0
     CREATED = 1
     MODIFIED = 2
