@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
+from operator import attrgetter
 from typing import Any, Final, Literal, NamedTuple
 
 from raftdoc.access.caller import Caller
@@ -224,9 +225,12 @@ class Request:
 
     def for_shard(self, group: GroupId) -> Request:
         """Return a copy of the request for one group of a sharded database."""
-        return replace(
-            self, shard=group, group=None, indexes=(), oldest=(), leader=None, staleness_ms=None, violations=None
-        )
+        # Not `replace`, which visits each field in Python. A sharded write makes over a dozen copies.
+        copy = Request(*_get_field_values(self))
+        copy.shard = group
+        copy.group = copy.leader = copy.staleness_ms = copy.violations = None
+        copy.indexes = copy.oldest = ()
+        return copy
 
     def trace_shard(self) -> AbstractContextManager[object]:
         """Start a span for a request from `for_shard`, as the parent of its further steps. It ends with the block."""
@@ -284,3 +288,6 @@ class Request:
     def _add_violations(self, more: int, text: str) -> None:
         count, first = self.violations or (0, text)
         self.violations = count + more, first
+
+
+_get_field_values: Final = attrgetter(*[field.name for field in fields(Request)])
