@@ -146,12 +146,11 @@ class RpcDispatcher:
             OutcomeUnknown: a write was sent, but its response was lost. It is not retried.
             RaftdocError: whatever the operation raises, on whichever node it ran.
         """
-        act = partial(self._dispatch_in_database, kind, request, database, arguments)
+        act = partial(self.dispatch_once, kind, request, database, *arguments)
         return await self._placements.retry_on_database_change(request, database, act)
 
-    async def _dispatch_in_database(
-        self, kind: RpcKind[Result], request: Request, database: str, arguments: tuple[Any, ...]
-    ) -> Result:
+    async def dispatch_once(self, kind: RpcKind[Result], request: Request, database: str, *arguments: Any) -> Result:
+        """Like `dispatch`, for a caller that runs `PlacementResolver.retry_on_database_change` itself."""
         done: Result
         is_whole = request.shard is None and not request.is_forwarded
         replica = self._directory.database_replica(database) if is_whole else None

@@ -41,7 +41,7 @@ BUDGETS = {
     "http_put": 393,
     "find_by_id": 116,
     "insert": 476,
-    "update_by_id": 724,
+    "update_by_id": 717,
     "find_page": 323,
     "transaction": 1346,
 }

@@ -116,7 +116,7 @@ class SplitAwareUpdates:
                 # Safety: the primary shard still has the documents, and another attempt may still be running there.
                 earlier = None
         if earlier is None:
-            return await self._dispatcher.dispatch(CHANGE_BY_FILTER, request, database, collection, spec)
+            return await self._dispatcher.dispatch_once(CHANGE_BY_FILTER, request, database, collection, spec)
         assert request.idempotency is not None
         changed, shares = FilterUpdateResult(), []
         for group in earlier.groups if spec.single_target_id is None else [earlier.group]:

@@ -52,7 +52,7 @@ async def test_update_succeeds_if_the_database_is_renamed_after_all_shards_appli
 
 def rename_during(world: InProcessCluster, monkeypatch: pytest.MonkeyPatch, step: Any) -> None:
     """Rename the database away for the duration of each operation of kind `step`."""
-    do, rename = RpcDispatcher._dispatch_in_database, world.database("n1").rename_database
+    do, rename = RpcDispatcher.dispatch_once, world.database("n1").rename_database
 
     async def run_while_renamed(dispatcher: RpcDispatcher, kind: Any, *arguments: Any) -> Any:
         if kind is not step:
@@ -63,7 +63,7 @@ def rename_during(world: InProcessCluster, monkeypatch: pytest.MonkeyPatch, step
         finally:
             await rename(world.request(), "away", "shop")
 
-    monkeypatch.setattr(RpcDispatcher, "_dispatch_in_database", run_while_renamed)
+    monkeypatch.setattr(RpcDispatcher, "dispatch_once", run_while_renamed)
 
 
 @pytest.mark.parametrize("step", [QUERY, GET], ids=["query", "get"])

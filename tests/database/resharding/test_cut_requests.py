@@ -83,6 +83,8 @@ class ScriptedShards:
     async def dispatch(self, kind: object, request: Request, database: str, collection: str, spec: UpdateSpec) -> Any:
         return await self.write(request, spec)
 
+    dispatch_once = dispatch
+
     async def _write_joined(self, request: Request, work: Any) -> Any:
         return await self.write(request.for_shard(JOINED), work)
 
