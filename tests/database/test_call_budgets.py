@@ -38,7 +38,7 @@ from tests.gateway.wire import body_section, decode_response, op_msg
 
 BUDGETS = {
     "http_get": 79,
-    "http_put": 393,
+    "http_put": 389,
     "find_by_id": 116,
     "insert": 476,
     "update_by_id": 717,

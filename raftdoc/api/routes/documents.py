@@ -175,15 +175,15 @@ class DocumentRoutes:
             if_match=revision_to_match(fields),
             if_none_match=is_create_only(fields),
         )
-        return map_result(outcome, self._build_put_response, call)
+        return map_result(outcome, self._build_put_response, name, call)
 
-    def _build_put_response(self, call: Call, outcome: Outcome) -> Response:
+    def _build_put_response(self, name: DocumentId, call: Call, outcome: Outcome) -> Response:
         fields = format_replay_headers(call, outcome, self._retention_ms)
         status = 200
         if outcome.created:
             status = 201
             fields += f"Location: {call.message.target}\r\n"
-        return build_write_response(status, parse_path_document_id(call), outcome.revision, fields)
+        return build_write_response(status, name, outcome.revision, fields)
 
     @Operation(
         id="delete_document",
