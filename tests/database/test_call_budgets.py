@@ -41,7 +41,7 @@ BUDGETS = {
     "http_put": 389,
     "find_by_id": 116,
     "insert": 476,
-    "update_by_id": 717,
+    "update_by_id": 709,
     "find_page": 323,
     "transaction": 1346,
 }

@@ -8,9 +8,9 @@ from typing import Any
 import orjson
 import pytest
 
-from raftdoc.database.updates import task
+from raftdoc.database.updates import many_documents
+from raftdoc.database.updates.many_documents import MultiUpdate
 from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.task import UpdateTask
 from raftdoc.errors import Cancelled
 from raftdoc.query.reads.answers import make_count_work
 from raftdoc.query.reads.prepared import PreparedRead
@@ -37,7 +37,7 @@ async def changed_count(world: InProcessCluster) -> int:
 
 @pytest.mark.parametrize("parts", [1, 4])
 async def test_cancelled_update_stops_on_the_nodes_that_execute_it(parts: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(task, "CHUNK_LIMITS", task.CHUNK_LIMITS._replace(documents=CHUNK))
+    monkeypatch.setattr(many_documents, "CHUNK_LIMITS", many_documents.CHUNK_LIMITS._replace(documents=CHUNK))
     async with InProcessCluster(4) as world:
         await create_filled_database(world, parts)
         here = next(
@@ -45,9 +45,9 @@ async def test_cancelled_update_stops_on_the_nodes_that_execute_it(parts: int, m
         )
         request = world.request()
         request.cancellation = cancellation = Cancellation()
-        send = UpdateTask._send_chunk
+        send = MultiUpdate._send_chunk
 
-        async def send_and_cancel(self: UpdateTask, *arguments: Any) -> Any:
+        async def send_and_cancel(self: MultiUpdate, *arguments: Any) -> Any:
             sent = await send(self, *arguments)
             cancellation.cancel()
             own = self._request.cancellation
@@ -57,7 +57,7 @@ async def test_cancelled_update_stops_on_the_nodes_that_execute_it(parts: int, m
                     await asyncio.sleep(0)
             return sent
 
-        monkeypatch.setattr(UpdateTask, "_send_chunk", send_and_cancel)
+        monkeypatch.setattr(MultiUpdate, "_send_chunk", send_and_cancel)
         wanted = UpdateSpec(filter={}, update={"$set": {"done": True}}, multi=True)
         with pytest.raises(Cancelled) as caught:
             await world.database(here).change_documents(request, "shop", "orders", wanted)

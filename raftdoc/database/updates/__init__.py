@@ -1,11 +1,13 @@
 """Updates, deletions and find-and-modify by filter. They are optimistic: search, write if unchanged, or search again.
 
-    updates           the operations
+    updates           the operations; chooses among a change by id, of the first match, and of all matches
     plan              decides what to do with a document; no I/O
     search            finds the documents
     first_match       the search for one document in one snapshot, and its read set; no I/O
     shard_search      that search in all shards of a collection
-    task              sends the commands, and searches again for documents that have changed
+    one_document      changes the first match, and searches again after a lost race
+    many_documents    changes all matches, in chunks or atomically
+    task              the state and the steps that these two share
     results           the result of an update, and how it is derived from outcomes
     progress          the progress that each chunk records for a retry
     contention        queues the writers that compete for the same document
@@ -19,9 +21,9 @@ Where to find the logic for:
 
 - whether an update is computed by the state machine or before it is proposed:
   `plan.UpdatePlan.runs_in_state_machine`, `build_step`
-- which writer gets a contended document: `task.UpdateTask._build_step`, `task.UpdateTask._reserve`
+- which writer gets a contended document: `one_document.FirstMatchUpdate._build_step`, `task.UpdateTask._reserve`
 - whether a search is still valid when its write is applied: `statemachine.documents.searches.is_search_valid`
-- whether an upsert retries after a duplicate key: `task.UpdateTask._is_blocked_by_match`
-- which chunks a retry does not send again: `task.UpdateTask._send_chunk`
+- whether an upsert retries after a duplicate key: `task.UpdateTask.is_blocked_by_match`
+- which chunks a retry does not send again: `many_documents.MultiUpdate._send_chunk`
 - which statements of a driver's bulk share a command: `statement_batch.evaluate_batch`
 """

@@ -16,8 +16,9 @@ from typing import Final, NamedTuple
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.updates.contention import ContentionQueues
+from raftdoc.database.updates.plan import UpdatePlan
 from raftdoc.database.writes.writes import CommandWriter
-from raftdoc.document import DocumentId
+from raftdoc.document import DocumentId, check_id, decode_key
 from raftdoc.document.pieces import SINGLE_DECODE_BYTES_MAX
 from raftdoc.errors import NotFound, PreconditionFailed, RaftdocError
 from raftdoc.routing.requests import Request
@@ -56,6 +57,20 @@ class DocumentModification(NamedTuple):
     bytes_max: int
     aim: DocumentSelection
     search: SearchCheck | None = None
+
+    @classmethod
+    def from_plan(
+        cls,
+        collection: str,
+        plan: UpdatePlan,
+        step: WriteStep,
+        aim: DocumentSelection,
+        search: SearchCheck | None = None,
+    ) -> DocumentModification:
+        """Return the modification that executes one step of an update by filter."""
+        spec = plan.spec
+        document = check_id(decode_key(step[1])[0]) if spec.upsert else spec.named
+        return cls(collection, document, step, plan.changes_used_by([step]), spec.answer, spec.bytes_max, aim, search)
 
     def encode_command(self, request: Request, level: int) -> bytes:
         """Return the command for this change, encoded for a cluster version."""

@@ -431,6 +431,16 @@ class UpdatePlan:
         """Return the changes that the steps of this plan refer to."""
         return self._encode_changes(is_settled=is_id_only_filter(self.spec.filter))
 
+    def changes_used_by(self, steps: Sequence[WriteStep]) -> list[EncodedChange]:
+        """Return only the changes that these steps need.
+
+        A large new document and its update may not fit in one command together.
+        """
+        using = [step for step in steps if update_steps.change_position_of(step) is not None]
+        if not using:
+            return []
+        return self.encoded_changes() if any(step[2] is None for step in using) else self.revision_checked_changes
+
     def _encode_changes(self, *, is_settled: bool) -> list[EncodedChange]:
         if not self.runs_in_state_machine:
             return []

@@ -26,12 +26,14 @@ from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.updates import statement_batch
 from raftdoc.database.updates.contention import SHARD_CHANGE_TIMEOUT_MESSAGE, ContentionQueues, add_contention_cause
 from raftdoc.database.updates.long_changes import DocumentModification, ExpensiveUpdates
+from raftdoc.database.updates.many_documents import CHUNK_BYTES, MultiUpdate
+from raftdoc.database.updates.one_document import FirstMatchUpdate
 from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.updates.reservation import DocumentHoldClient, DocumentReservation
 from raftdoc.database.updates.results import FilterUpdateResult, build_single_result
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
 from raftdoc.database.updates.search import UpdateTargetSearch
-from raftdoc.database.updates.task import CHUNK_BYTES, UpdateTask
+from raftdoc.database.updates.task import UpdateTask
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.errors import Cancelled, DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError, Unavailable
@@ -115,35 +117,35 @@ class UpdateService:
             if changed is not None:
                 return changed
             spec = replace(spec, following=())
-        reservation = self.create_reservation(request, database, collection)
+        step = plan.build_by_id_step()
+        if step is not None:
+            modification = DocumentModification.from_plan(collection, plan, step, DocumentSelection.FILTERED)
+            outcome = await self._long_changes.modify(request, database, modification)
+            return await build_single_result(self._queries, outcome, plan)
         search = UpdateTargetSearch(self._queries, self._reads, request, database, collection, plan, routing_key)
-        task = UpdateTask(
-            self._writes,
-            self._long_changes,
-            self._queries,
-            self._contention,
-            reservation,
-            search,
-            request,
-            database,
-            collection,
-            plan,
-        )
+        reservation = self.create_reservation(request, database, collection)
+        task = UpdateTask(request, database, collection, plan, search, reservation, self._writes)
+        return await self._search_and_change(task, spec)
+
+    async def _search_and_change(self, task: UpdateTask, spec: UpdateSpec) -> FilterUpdateResult:
+        """Run a change that needs a search. `spec` is not restricted to the caller's rights, so it can be forwarded."""
+        request, database, collection = task.request, task.database, task.collection
         try:
             if not spec.multi:
-                return await task.change_one(partial(self._forward_to_leader, request, database, collection, spec))
+                first_match = FirstMatchUpdate(task, self._long_changes, self._queries, self._contention)
+                return await first_match.change(partial(self._forward_to_leader, request, database, collection, spec))
             if spec.atomic:
-                return await task.change_atomically()
+                return await MultiUpdate(task).change_atomically()
             # A chunk has at least one document. If every shard sent a large one concurrently, nodes would miss
             # heartbeats.
             is_large = spec.is_share and self._placements.mean_document_bytes(database, collection) > CHUNK_BYTES
-            return await task.change_in_chunks(self._large_shares if is_large else None)
+            return await MultiUpdate(task).change_in_chunks(self._large_shares if is_large else None)
         except DeadlineExceeded as error:
             if task.is_overtaken:
                 add_contention_cause(error)
             raise
         finally:
-            reservation.release()
+            task.reservation.release()
 
     def create_reservation(self, request: Request, database: str, collection: str) -> DocumentReservation:
         """Return a new, empty reservation for an update."""

@@ -26,8 +26,9 @@ from raftdoc.database.store import find_first_page, find_first_page_raw, get_doc
 from raftdoc.database.transactions import intent_resolver
 from raftdoc.database.transactions.coordinator import TwoPhaseCoordinator
 from raftdoc.database.transactions.found import ShardedSingleUpdates
-from raftdoc.database.updates import search, task
+from raftdoc.database.updates import many_documents, search
 from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.updates.results import FilterUpdateResult
 from raftdoc.database.updates.search import UpdateTargetSearch
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.errors import DeadlineExceeded, NoLeader, NotFound, PreconditionFailed, RaftdocError
@@ -41,7 +42,7 @@ with_and_without_parts = pytest.mark.parametrize("world", [{}, {"parts": 3}], in
 
 @pytest_asyncio.fixture
 async def world(request: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
-    monkeypatch.setattr(task, "CHUNK_LIMITS", task.CHUNK_LIMITS._replace(documents=2))
+    monkeypatch.setattr(many_documents, "CHUNK_LIMITS", many_documents.CHUNK_LIMITS._replace(documents=2))
     monkeypatch.setattr(search, "SLICE_DOCUMENTS", 3)
     async with InProcessCluster(1) as world:
         for name in ("shop", "twin"):
@@ -86,7 +87,7 @@ async def read_n_values(world: InProcessCluster, database: str = "shop", collect
     ]
 
 
-async def change_documents(world: InProcessCluster, key: str | None = None, **wanted: Any) -> task.FilterUpdateResult:
+async def change_documents(world: InProcessCluster, key: str | None = None, **wanted: Any) -> FilterUpdateResult:
     return await world.database("n1").change_documents(world.request(key=key), "shop", "c", UpdateSpec(**wanted))
 
 
@@ -102,7 +103,7 @@ async def test_partly_done_delete_stops_when_its_collection_is_swapped(
 
 
 async def test_retried_delete_does_not_resume_in_a_replacement_collection(world: InProcessCluster, after: Any) -> None:
-    after(task.UpdateTask, "_send_chunk", 1, partial(replace_collection, world))
+    after(many_documents.MultiUpdate, "_send_chunk", 1, partial(replace_collection, world))
     for _ in range(2):
         with pytest.raises(NotFound) as ended:
             await change_documents(world, "k", filter={}, is_delete=True, multi=True)

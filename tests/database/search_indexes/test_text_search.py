@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import orjson
 import pytest
 
+from raftdoc.database.updates.many_documents import CHUNK_LIMITS
 from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.task import CHUNK_LIMITS
 from raftdoc.errors import InvalidQuery, LibraryMissing, Unavailable
 from raftdoc.ids import NodeId
 from raftdoc.query.reads.prepared import READ_KINDS, PreparedRead
@@ -96,7 +96,7 @@ async def test_a_search_on_any_node_sees_the_write_before_it(tmp_path, options):
 @pytest.mark.parametrize("options", [{}, pytest.param({"parts": 3}, marks=pytest.mark.extended)])
 @pytest.mark.parametrize("change", [{"$inc": {"n": 1}}, {"$inc": {"n": 1}, "$set": {"t": "tea"}}])
 async def test_a_retried_update_of_many_matches_changes_each_once(tmp_path, monkeypatch, options, change):
-    monkeypatch.setattr("raftdoc.database.updates.task.CHUNK_LIMITS", CHUNK_LIMITS._replace(documents=3))
+    monkeypatch.setattr("raftdoc.database.updates.many_documents.CHUNK_LIMITS", CHUNK_LIMITS._replace(documents=3))
     spec = UpdateSpec(filter=text_filter("cafe -w5"), update=change, multi=True)
     async with InProcessCluster(3, segments=tmp_path) as world:
 

@@ -13,9 +13,9 @@ from raftdoc.database.store import find_first_page
 from raftdoc.database.transactions import bulks
 from raftdoc.database.transactions.coordinator import DistributedTransaction, TwoPhaseCoordinator
 from raftdoc.database.updates import contention, updates
+from raftdoc.database.updates.many_documents import MultiUpdate
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import FilterUpdateResult
-from raftdoc.database.updates.task import UpdateTask
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.errors import DeadlineExceeded, OutcomeUnknown
@@ -181,9 +181,9 @@ async def update(world: InProcessCluster, matching: Any, timeout_ms: int = 10_00
 
 def delay_chunks(monkeypatch: pytest.MonkeyPatch, chunk_s: float) -> list[int]:
     """Delay the response to each chunk. Return a list that collects the number in flight whenever one is sent."""
-    send, sending, counts = UpdateTask._send_chunk, set[UpdateTask](), list[int]()
+    send, sending, counts = MultiUpdate._send_chunk, set[MultiUpdate](), list[int]()
 
-    async def send_slowly(self: UpdateTask, *arguments: Any) -> Any:
+    async def send_slowly(self: MultiUpdate, *arguments: Any) -> Any:
         sending.add(self)
         counts.append(len(sending))
         reached = await send(self, *arguments)
@@ -191,7 +191,7 @@ def delay_chunks(monkeypatch: pytest.MonkeyPatch, chunk_s: float) -> list[int]:
         sending.remove(self)
         return reached
 
-    monkeypatch.setattr(UpdateTask, "_send_chunk", send_slowly)
+    monkeypatch.setattr(MultiUpdate, "_send_chunk", send_slowly)
     return counts
 
 

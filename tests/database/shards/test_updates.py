@@ -12,8 +12,8 @@ import pytest_asyncio
 
 from raftdoc.database.descriptions import UNFINISHED_OUTCOME_CODE
 from raftdoc.database.transactions.found import ShardedSingleUpdates
+from raftdoc.database.updates.many_documents import MultiUpdate
 from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.task import UpdateTask
 from raftdoc.errors import KeyReused, NoLeader, NotFound, OnePartOnly, RaftdocError, UpdateRefused
 from raftdoc.query.reads.answers import make_find_work
 from raftdoc.query.reads.prepared import PreparedRead
@@ -82,13 +82,13 @@ async def test_an_operation_is_not_found_by_a_prefix_of_its_id(world: InProcessC
 async def test_an_update_stays_in_its_database_if_another_takes_the_name_midway(
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    database, send = world.database("n1"), UpdateTask._send_chunk
+    database, send = world.database("n1"), MultiUpdate._send_chunk
     await database.create_database(world.request(), "other", {})
     items = [(f"o{n}", orjson.dumps({"_id": f"o{n}", "n": -1})) for n in range(COUNT)]
     await database.create_documents(world.request(), "other", "orders", items, atomic=False)
     all_have_searched, is_renamed = asyncio.Barrier(SHARD_COUNT), asyncio.Event()
 
-    async def rename_then_send(task: UpdateTask, *arguments: Any) -> Any:
+    async def rename_then_send(task: MultiUpdate, *arguments: Any) -> Any:
         if not is_renamed.is_set():
             if await all_have_searched.wait() == 0:
                 await database.rename_database(world.request(), "shop", "old")
@@ -97,7 +97,7 @@ async def test_an_update_stays_in_its_database_if_another_takes_the_name_midway(
             await is_renamed.wait()
         return await send(task, *arguments)
 
-    monkeypatch.setattr(UpdateTask, "_send_chunk", rename_then_send)
+    monkeypatch.setattr(MultiUpdate, "_send_chunk", rename_then_send)
     changed = await change(world, "n1", filter={}, update={"$inc": {"n": 1}})
     assert changed.modified == COUNT
     assert await stored_numbers(world) == [-1] * COUNT

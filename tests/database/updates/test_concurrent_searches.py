@@ -16,6 +16,7 @@ from raftdoc.database.outputs.merging import MergeExecutor
 from raftdoc.database.outputs.progress import OutputProgress
 from raftdoc.database.store import find_first_page
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
+from raftdoc.database.updates.one_document import FirstMatchUpdate
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import FilterUpdateResult
 from raftdoc.database.updates.search import UpdateTargetSearch
@@ -121,7 +122,8 @@ async def test_an_upsert_is_rejected_only_if_a_document_still_has_its_unique_val
     await shop.create(index={"fields": {"user": 1}} | ({"partial": {"open": True}} if is_partial else {}))
     job = {"_id": "a", "user": "ada", "n": 0}
     shop.run_before_calls(
-        UpdateTask, "_write_command" if options else "_modify", partial(shop.put, job | {"open": True})
+        *((UpdateTask, "write_command") if options else (FirstMatchUpdate, "_modify")),
+        partial(shop.put, job | {"open": True}),
     )
     shop.run_before_calls(UpdateTargetSearch, "exists_without_matching", partial(shop.put, job))
     with nullcontext() if is_partial else pytest.raises(DuplicateKey):

@@ -11,10 +11,10 @@ import orjson
 import pytest
 import pytest_asyncio
 
+from raftdoc.database.updates.many_documents import CHUNK_RESULT_BYTES
 from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan, UpdateSpec
 from raftdoc.database.updates.results import FilterUpdateResult
 from raftdoc.database.updates.search import UpdateTargetSearch
-from raftdoc.database.updates.task import CHUNK_RESULT_BYTES
 from raftdoc.errors import TooLarge
 from raftdoc.limits import MIB
 from tests.database.world import InProcessCluster

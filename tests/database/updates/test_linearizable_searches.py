@@ -16,10 +16,10 @@ import pytest_asyncio
 from raftdoc.database.store import find_first_page
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.updates import first_match, shard_search
+from raftdoc.database.updates.one_document import FirstMatchUpdate
 from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.updates.reservation import DocumentReservation
 from raftdoc.database.updates.shard_search import ShardedSearch
-from raftdoc.database.updates.task import UpdateTask
 from raftdoc.errors import InvalidRequest
 from raftdoc.limits import FILTER_DEPTH_MAX
 from raftdoc.node.document_holds import DocumentHold
@@ -115,7 +115,7 @@ async def test_an_upsert_locks_no_other_shard_if_a_unique_index_would_reject_a_s
 async def test_a_document_that_moves_to_the_front_after_the_search_is_taken(shop: RaceHarness, parts: int) -> None:
     await shop.create(*[{"_id": id, "n": n} for n, id in enumerate("abcdef", 1)], parts=parts)
     for id in "bcdef":
-        owner, name = (UpdateTask, "_modify") if parts == 1 else (CrossShardTransactions, "commit")
+        owner, name = (FirstMatchUpdate, "_modify") if parts == 1 else (CrossShardTransactions, "commit")
         shop.run_before_calls(owner, name, partial(shop.put, {"_id": id, "n": 0}))
         taken = await shop.change(filter={}, sort={"n": 1}, is_delete=True, answer=ReturnDocument.BEFORE)
         assert orjson.loads(taken.document) == {"_id": id, "n": 0}
@@ -125,7 +125,7 @@ async def test_an_older_document_that_starts_to_match_after_the_search_is_taken(
     await shop.world.create()
     await shop.world.database("n1").create_collection(shop.world.request(), "shop", "jobs", {"insertion_order": True})
     await shop.put({"_id": "old", "n": 5}, {"_id": "new", "n": 0})
-    shop.run_before_calls(UpdateTask, "_modify", partial(shop.put, {"_id": "old", "n": 0}))
+    shop.run_before_calls(FirstMatchUpdate, "_modify", partial(shop.put, {"_id": "old", "n": 0}))
     await shop.change(filter={"n": 0}, update=ADD)
     assert await shop.numbers() == {"old": 1, "new": 0}
 
@@ -222,7 +222,7 @@ async def test_a_sorted_write_accepts_a_filter_of_the_greatest_depth(shop: RaceH
     condition: Any = {"$gte": 0}
     for _ in range(FILTER_DEPTH_MAX):
         condition = {"$not": condition}
-    owner, name = (UpdateTask, "_modify") if parts == 1 else (CrossShardTransactions, "commit")
+    owner, name = (FirstMatchUpdate, "_modify") if parts == 1 else (CrossShardTransactions, "commit")
     shop.run_before_calls(owner, name, partial(shop.put, {"_id": 6, "n": 0}))
     taken = await shop.change(filter={"n": condition}, sort={"n": 1}, is_delete=True, answer=ReturnDocument.BEFORE)
     assert taken.document == b'{"_id":6,"n":0}'

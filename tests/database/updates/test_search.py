@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftdoc.database.updates import search
+from raftdoc.database.updates.many_documents import CHUNK_BYTES, CHUNK_LIMITS
 from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.updates.search import CommandLimits, UpdateTargetSearch
-from raftdoc.database.updates.task import CHUNK_BYTES, CHUNK_LIMITS
 from raftdoc.document import id_key
 from raftdoc.limits import MIB
 from raftdoc.query.filters.filter import parse_filter

@@ -11,10 +11,11 @@ import orjson
 import pytest
 import pytest_asyncio
 
+from raftdoc.database.updates.many_documents import CHUNK_LIMITS
+from raftdoc.database.updates.one_document import FirstMatchUpdate
 from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.updates.results import FilterUpdateResult
 from raftdoc.database.updates.search import SLICE_DOCUMENTS, CommandLimits, UpdateTargetSearch
-from raftdoc.database.updates.task import CHUNK_LIMITS, UpdateTask
 from raftdoc.database.updates.updates import UpdateService
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
@@ -201,7 +202,7 @@ async def test_a_retry_neither_searches_nor_sends_all_earlier_chunks_again(
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch, action: Any
 ) -> None:
     """Otherwise the retries of a long update would spend all their time on that, and never make progress."""
-    monkeypatch.setattr("raftdoc.database.updates.task.CHUNK_LIMITS", CHUNK_LIMITS._replace(documents=10))
+    monkeypatch.setattr("raftdoc.database.updates.many_documents.CHUNK_LIMITS", CHUNK_LIMITS._replace(documents=10))
     await load_documents(world, MANY)
     wanted = {"filter": {"n": {"$mod": [2, 0]}}, "multi": True, **action}
     first = await change(world, key="k", **wanted)
@@ -221,7 +222,7 @@ async def test_an_update_records_its_progress_even_while_nothing_matches(
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a busy database would evict the last chunk's key before the next chunk arrives, and reject that."""
-    monkeypatch.setattr("raftdoc.database.updates.task.CHUNK_LIMITS", CHUNK_LIMITS._replace(search_ns=0))
+    monkeypatch.setattr("raftdoc.database.updates.many_documents.CHUNK_LIMITS", CHUNK_LIMITS._replace(search_ns=0))
     await load_documents(world, MANY)
     wanted = {"filter": {"n": {"$in": [0, MANY - 1]}}, "update": {"$inc": {"n": MANY}}, "multi": True}
     first = await change(world, key="k", **wanted)
@@ -236,7 +237,9 @@ async def test_an_update_records_its_progress_even_while_nothing_matches(
 async def test_a_deletion_has_small_chunks_if_its_documents_have_many_index_entries(
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch, entry_count: int, chunk_count: int
 ) -> None:
-    monkeypatch.setattr("raftdoc.database.updates.task.CHUNK_LIMITS", CHUNK_LIMITS._replace(deleted_entries=20))
+    monkeypatch.setattr(
+        "raftdoc.database.updates.many_documents.CHUNK_LIMITS", CHUNK_LIMITS._replace(deleted_entries=20)
+    )
     await world.database("n1").create_index(world.request(), "shop", "c", {"fields": {"tags": 1}})
     await load_documents(world, 6, tags=list(range(entry_count)))
     first = await change(world, key="k", filter={}, is_delete=True, multi=True)
@@ -447,12 +450,12 @@ async def test_an_update_that_loses_a_race_is_forwarded_to_the_leader(
     """Writers on the leader always win the race, so otherwise one of three workers would get all the jobs."""
     await load_documents(world, 1, state="new")
     leader = await world.wait_for_leader()
-    at_leader, change_first = world.database(leader).components.updates, UpdateTask._change_first
+    at_leader, change_first = world.database(leader).components.updates, FirstMatchUpdate._change_first
 
-    async def lose_race_unless_on_leader(task: UpdateTask) -> FilterUpdateResult | None:
+    async def lose_race_unless_on_leader(task: FirstMatchUpdate) -> FilterUpdateResult | None:
         return await change_first(task) if task._contention is at_leader._contention else None
 
-    monkeypatch.setattr(UpdateTask, "_change_first", lose_race_unless_on_leader)
+    monkeypatch.setattr(FirstMatchUpdate, "_change_first", lose_race_unless_on_leader)
     for number, id in enumerate(world.ids):
         changed = await change(world, on=id, filter={}, update={"$inc": {"count": 1}}, answer=ReturnDocument.AFTER)
         assert orjson.loads(changed.document or b"{}")["count"] == number + 1
