@@ -43,7 +43,7 @@ BUDGETS = {
     "insert": 476,
     "update_by_id": 709,
     "find_page": 323,
-    "transaction": 1346,
+    "transaction": 1338,
 }
 """The calls that each method of `Clients` may cost. Python 3.12 needs fewer, because it inlines comprehensions."""
 SAMPLE_COUNT = 11

@@ -61,8 +61,8 @@ async def acquire_write_intents(database: Database, transaction: OpenTransaction
     Raises:
         CommandRefused: another open transaction has written one of them.
     """
-    unchecked, primary = transaction.unchecked, database.primary_shard_of(transaction.database)
-    if unchecked is None or not unchecked.keys or primary is None:
+    unchecked = transaction.unchecked
+    if unchecked is None or not unchecked.keys or (primary := database.primary_shard_of(transaction.database)) is None:
         return
     written, unchecked.keys = unchecked.keys, {}
     for collection, keys in written.items():
