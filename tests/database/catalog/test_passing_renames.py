@@ -14,8 +14,9 @@ from raftdoc.database.files.layout import CHUNKS, UPKEEP
 from raftdoc.database.files.versions import build_deletion_note
 from raftdoc.database.rpcs import GET, QUERY
 from raftdoc.database.store import get_document_or_none
-from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
+from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER, SEARCH_SHARD
 from raftdoc.errors import NotFound
+from raftdoc.levels import CLUSTER_VERSION_MAX
 from raftdoc.routing.dispatcher import RpcDispatcher
 from tests.database.broken_requests import ORDERS, Client, HttpCall
 from tests.database.world import InProcessCluster
@@ -24,8 +25,8 @@ INCREASE = {"update": {"$inc": {"n": 1}}}
 
 
 @pytest_asyncio.fixture
-async def world() -> AsyncIterator[InProcessCluster]:
-    async with InProcessCluster(1) as world:
+async def world(request: pytest.FixtureRequest) -> AsyncIterator[InProcessCluster]:
+    async with InProcessCluster(1, old=["n1"], old_level=getattr(request, "param", CLUSTER_VERSION_MAX)) as world:
         await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
         await Client(world, "n1").send(HttpCall("PUT", f"{ORDERS}/docs/a", {"n": 1}))
         yield world
@@ -52,21 +53,27 @@ async def test_update_succeeds_if_the_database_is_renamed_after_all_shards_appli
 
 def rename_during(world: InProcessCluster, monkeypatch: pytest.MonkeyPatch, step: Any) -> None:
     """Rename the database away for the duration of each operation of kind `step`."""
-    do, rename = RpcDispatcher.dispatch_once, world.database("n1").rename_database
+    method = "dispatch_to_groups" if step is SEARCH_SHARD else "dispatch_once"
+    do, rename = getattr(RpcDispatcher, method), world.database("n1").rename_database
 
-    async def run_while_renamed(dispatcher: RpcDispatcher, kind: Any, *arguments: Any) -> Any:
-        if kind is not step:
-            return await do(dispatcher, kind, *arguments)
+    async def run_while_renamed(dispatcher: RpcDispatcher, *arguments: Any) -> Any:
+        if not any(argument is step for argument in arguments):
+            return await do(dispatcher, *arguments)
         await rename(world.request(), "shop", "away")
         try:
-            return await do(dispatcher, kind, *arguments)
+            return await do(dispatcher, *arguments)
         finally:
             await rename(world.request(), "away", "shop")
 
-    monkeypatch.setattr(RpcDispatcher, "dispatch_once", run_while_renamed)
+    monkeypatch.setattr(RpcDispatcher, method, run_while_renamed)
 
 
-@pytest.mark.parametrize("step", [QUERY, GET], ids=["query", "get"])
+@pytest.mark.parametrize(
+    ("world", "step"),
+    [(4, QUERY), (4, GET), (CLUSTER_VERSION_MAX, SEARCH_SHARD)],
+    ids=["query", "get", "search"],
+    indirect=["world"],
+)
 async def test_upsert_inserts_nothing_if_the_database_was_renamed_during_its_search(
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch, step: Any
 ) -> None:
