@@ -17,6 +17,7 @@ from raftdoc.database.resharding import backpressure, copying
 from raftdoc.database.resharding.copying import SplitCopier
 from raftdoc.errors import DuplicateKey
 from raftdoc.ids import NodeId
+from raftdoc.levels import CLUSTER_VERSION_MAX
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.indexes import maintenance
@@ -313,7 +314,7 @@ async def test_a_split_that_begins_at_cluster_version_3_finishes_under_writes(
         async with background_writers(write):
             gate.open()
             await shop.wait_for_split_end()
-        assert (len(shop.record.parts), shop.database.level) == (3, 3 + is_upgraded)
+        assert (len(shop.record.parts), shop.database.level) == (3, CLUSTER_VERSION_MAX if is_upgraded else 3)
         assert {each["_id"]: each["n"] for each in await shop.find()} == model
         with pytest.raises(DuplicateKey):
             await shop.put("bob", "users", user=1)
