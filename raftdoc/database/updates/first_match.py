@@ -10,6 +10,7 @@ only the documents that were written in the meantime, so it is brief enough to r
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
+from itertools import islice
 from typing import NamedTuple
 
 from raftdoc.database.updates.plan import UpdatePlan
@@ -27,7 +28,7 @@ from raftdoc.query.plans.position_token import INDEX_POSITION_KINDS, CursorPosit
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.find import FindQuery, choose_find_plans, ordered_rows
 from raftdoc.query.search_indexes.columns import ColumnsView
-from raftdoc.statemachine.capped.order import SEQUENCE_NUMBER_MAX
+from raftdoc.statemachine.capped.order import ORDER_INDEX_ID, SEQUENCE_NUMBER_MAX, range_before
 from raftdoc.statemachine.documents.searches import VALIDATED_KEYS_MAX, SearchedRanges, SearchReadSet
 from raftdoc.statemachine.staging import DIGEST_BYTES
 
@@ -93,17 +94,23 @@ def describe_read_set(
 ) -> SearchReadSet:
     """Return the read set of a search that has run a plan up to a position, or to its end. No plan gives no ranges."""
     id, digest, time_ms = reader.version
+    order = reader.insertion_order if plan is not None and plan.insertions == "forward" else None
+    number = 0 if order is None or found is None else order.sequence_number_of(found.id_key)
     searched = None
     is_short = max(counters.keys_examined, counters.documents_examined) <= VALIDATED_KEYS_MAX
-    if plan is not None and is_short and not counters.is_on_columns:
+    if plan is not None and is_short and not counters.is_on_columns and not (number and _is_wide(plan)):
         searched = _list_searched_ranges(plan, found)
-    if found is None:
-        return SearchReadSet(id, digest.to_bytes(DIGEST_BYTES), reader.document_count, time_ms, searched)
-    order = reader.insertion_order if plan is not None and plan.insertions == "forward" else None
-    number = 0 if order is None else order.sequence_number_of(found.id_key)
-    return SearchReadSet(
-        id, digest.to_bytes(DIGEST_BYTES), reader.document_count, time_ms, searched, found.id_key, number
-    )
+    elif number and order is not None:
+        # Only older documents matter, and the plan's ranges have the newer ones too.
+        oldest = islice(order.scan(None, reverse=False), VALIDATED_KEYS_MAX)
+        if any(each == number for each, _ in oldest):
+            searched = [SearchedRanges(ORDER_INDEX_ID, (), [range_before(number)])]
+    found_key = b"" if found is None else found.id_key
+    return SearchReadSet(id, digest.to_bytes(DIGEST_BYTES), reader.document_count, time_ms, searched, found_key, number)
+
+
+def _is_wide(plan: Plan) -> bool:
+    return plan.is_full_scan or plan.estimated_keys > VALIDATED_KEYS_MAX // 2
 
 
 def _list_searched_ranges(plan: Plan, found: CursorPosition | None) -> list[SearchedRanges] | None:

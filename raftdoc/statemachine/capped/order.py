@@ -33,6 +33,11 @@ LOOK_AHEAD_MAX: Final = 1024
 _SEQUENCE_NUMBER: Final = Struct(">Q")
 
 
+def range_before(number: int) -> tuple[bytes, bytes]:
+    """Return the (start, stop) key range of the inserts before a sequence number, without the order's prefix."""
+    return b"n", b"n" + _SEQUENCE_NUMBER.pack(number)
+
+
 @dataclass(slots=True)
 class OrderIndex:
     prefix: bytes

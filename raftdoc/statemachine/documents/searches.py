@@ -15,12 +15,13 @@ exceed it, only the digest can pass, and the proposer has to keep other writes o
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftdoc.errors import InvalidRequest
 from raftdoc.limits import MIB
 from raftdoc.query.indexes.searches import KeyRange
+from raftdoc.statemachine.capped.order import ORDER_INDEX_ID
 from raftdoc.statemachine.changes.since import build_read_to_validate, may_match_any, parse_documents
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.database_slice import DatabaseSlice
@@ -37,7 +38,7 @@ SEEK_EFFORT: Final = 30
 
 
 class SearchedRanges(NamedTuple):
-    """Key ranges of one index, or of the documents themselves."""
+    """Key ranges of one index, of the insertion order, or of the documents themselves."""
 
     index_id: int | None
     multikey_paths: tuple[bool, ...]
@@ -107,18 +108,15 @@ def _read_written_documents(
     ):
         return None
     written, key_count, byte_count = [], 0, 0
-    for index_id, multikey_paths, ranges in read_set.searched or ():
-        index = next((each for each in collection.indexes if each.definition.id == index_id), None)
-        if index_id is not None and (
-            index is None or not index.definition.is_usable or index.definition.multikey_paths != multikey_paths
-        ):
+    for searched in map(SearchedRanges._make, read_set.searched or ()):
+        if (entries := _open_entries(collection, searched)) is None:
             return None
-        prefix = collection.prefix if index is None else index.prefix
-        for key, value in _scan_ranges(staged, prefix, ranges):
-            id_key = key[len(prefix) :] if index is None else parse_entry(index, key, value).id_key
+        prefix, id_key_of = entries
+        for key, value in _scan_ranges(staged, prefix, searched.ranges):
+            id_key = id_key_of(key, value)
             if id_key == read_set.found:
                 continue
-            stored = value if index is None else staged.get(collection.prefix + id_key)
+            stored = value if searched.index_id is None else staged.get(collection.prefix + id_key)
             assert stored is not None, (collection.name, id_key)
             staged.charge_effort(DOCUMENT_EFFORT)
             key_count, byte_count = key_count + 1, byte_count + len(stored)
@@ -130,6 +128,20 @@ def _read_written_documents(
             ):
                 written.append(stored[DOCUMENT_HEADER.size :])
     return written
+
+
+def _open_entries(
+    collection: Collection, searched: SearchedRanges
+) -> tuple[bytes, Callable[[bytes, bytes], bytes]] | None:
+    """Return the prefix of the searched keys and a parser of their ids, or None if the index has changed."""
+    if searched.index_id is None:
+        return collection.prefix, lambda key, _: key[len(collection.prefix) :]
+    if searched.index_id == ORDER_INDEX_ID and (order := collection.order) is not None:
+        return order.prefix, lambda key, _: order.parse_key(key)[1]
+    index = next((each for each in collection.indexes if each.definition.id == searched.index_id), None)
+    if index is None or not index.definition.is_usable or index.definition.multikey_paths != searched.multikey_paths:
+        return None
+    return index.prefix, lambda key, value: parse_entry(index, key, value).id_key
 
 
 def _scan_ranges(staged: StagedWrites, prefix: bytes, ranges: Sequence[KeyRange]) -> Iterator[tuple[bytes, bytes]]:

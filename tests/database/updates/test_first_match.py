@@ -116,7 +116,7 @@ def test_a_write_is_applied_only_if_its_search_would_have_the_same_result(seed: 
 
 
 def test_a_repeated_search_that_catches_up_finds_the_same_as_a_full_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(first_match, "VALIDATED_KEYS_MAX", -1)
+    monkeypatch.setattr(first_match, "VALIDATED_KEYS_MAX", 0)
     random, full_searches, search_fully = Random(0), [], first_match.ordered_rows
     monkeypatch.setattr(first_match, "ordered_rows", lambda *args: full_searches.append(1) or search_fully(*args))
     for _ in range(200):
@@ -145,6 +145,15 @@ def test_writes_behind_the_front_of_a_long_queue_do_not_invalidate_a_claim(index
     plan = build_plan({"a": 1}, sort)
     write = collection.build_write(plan, collection.search(plan))
     assert collection.apply(collection.put(length, a=1, b=0), collection.put(5, a=1, b=1), write)[-1].is_ok
+
+
+@pytest.mark.parametrize("index", [None, {"a": 1}])
+def test_only_an_older_match_invalidates_a_claim_from_a_long_queue_in_insertion_order(index: Any) -> None:
+    collection, plan = Collection(index, {"insertion_order": True}), build_plan({"a": 1})
+    collection.apply(*[collection.put(-id, a=int(id > 2)) for id in range(2 * VALIDATED_KEYS_MAX)])
+    write = collection.build_write(plan, collection.search(plan))
+    assert collection.apply(collection.put(1, a=1), collection.put(-1, a=2), collection.put(-9, a=1), write)[-1].is_ok
+    assert not collection.apply(collection.put(-2, a=1), write)[-1].is_ok
 
 
 def test_a_search_beyond_the_budget_passes_only_if_the_collection_is_unchanged() -> None:
