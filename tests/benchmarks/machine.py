@@ -144,10 +144,11 @@ def processor_s(process_ids: Collection[int]) -> float:
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
-def argument_parser(description: str | None, document_count: int = 100_000) -> argparse.ArgumentParser:
-    """Return a parser with the flags of all comparisons."""
+def argument_parser(description: str | None, document_count: int | None = 100_000) -> argparse.ArgumentParser:
+    """Return a parser with the flags of all comparisons. If `document_count` is None, it has no `--documents`."""
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--documents", type=int, default=document_count, help="(%(default)s)")
+    if document_count is not None:
+        parser.add_argument("--documents", type=int, default=document_count, help="(%(default)s)")
     parser.add_argument("--port", type=int, default=19300, help="servers take free ports from this one on (19300)")
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to this file")
     return parser

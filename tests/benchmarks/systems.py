@@ -10,6 +10,7 @@ import shutil
 import signal
 import sys
 import urllib.request
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -80,6 +81,7 @@ class MongoDB:
         node_count: int = len(NODES),
         cache_mib: int = 1024,
         variables: dict[str, str] | None = None,
+        parameters: Sequence[str] = (),
     ) -> None:
         import pymongo
 
@@ -92,6 +94,7 @@ class MongoDB:
             "rs",
             "--wiredTigerCacheSizeGB",
             cache_mib / 1024,
+            *(f"--setParameter={parameter}" for parameter in parameters),
         ]
         environment = os.environ | (variables or {})
         self.process_ids = [

@@ -13,7 +13,7 @@ import pytest
 
 from . import shop_suite
 from .compare_mongodb import is_same
-from .machine import ComparisonFailed, find_program
+from .machine import ComparisonFailed, find_program, output_of
 from .systems import ROOT, postgres_bin_dir
 
 
@@ -99,6 +99,15 @@ def test_growth_benchmark_runs_every_step_and_reports_the_peak_memory(tmp_path: 
     figures = run_and_load_results("compare_growth", 31700, tmp_path, "--alone", "--memory-mib", 1024)
     assert [*figures["raftdoc"]][-1] == "drop"
     assert 0 < figures["peak_mib"] < figures["memory_mib_max"]
+
+
+@pytest.mark.extended
+@pytest.mark.processes
+def test_aged_benchmark_measures_both_systems(tmp_path: Path) -> None:
+    skip_unless_installed("mongod")
+    flags = "--only", "retries", "--scale", 0.02, "--mongod", "mongod", "--port", 31900, "--json", tmp_path / "rows"
+    output_of([sys.executable, "-m", "tests.benchmarks.compare_aged", *flags], cwd=ROOT)
+    assert [list(row) for row in json.loads((tmp_path / "rows").read_text()).values()] == [["raftdoc", "MongoDB"]] * 2
 
 
 @pytest.mark.extended
