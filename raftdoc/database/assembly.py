@@ -32,6 +32,7 @@ from raftdoc.node.replica import Replica, StateMachine
 from raftdoc.node.snapshot_metrics import SnapshotMetrics
 from raftdoc.node.snapshots import SnapshotManager
 from raftdoc.node.ticker import Ticker
+from raftdoc.node.turn import TurnRunner
 from raftdoc.raft import Configuration
 from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.leaders import LeaderTracker
@@ -64,13 +65,11 @@ class NodeAssembly:
             random=random,
             election_timeout_ms=tuning.election_timeout_ms,
             on_fatal=platform.on_fatal,
-            on_applied=self._on_applied,
             quiesce_after_ms=tuning.quiesce_after_ms,
         )
         self.node.health.is_state_full = engine.is_full
         self.node.tracer = platform.tracer
         self.persister = platform.make_persister(self.node)
-        self.node.start(self.persister)
         self.directory = ClusterDirectory(self.node, settings.peers, settings.dial)
         platform.registry.gauge("raftdoc_cluster_groups", "Raft groups of the cluster.", self.directory.group_count)
         self.maintenance = StorageMaintenance(
@@ -106,6 +105,8 @@ class NodeAssembly:
             flush=self.maintenance.flush,
             bytes_per_s=settings.snapshot_bytes_per_s,
         )
+        turns = TurnRunner(self.node, self._log, self.persister, self.snapshots, self._on_applied)
+        self.node.start(self.persister, self.snapshots, turns.run)
         self._ticker = Ticker(self.node, self.maintenance, self.directory.addresses)
         self.leaders = LeaderTracker(self.node)
         self.releases = ReleaseTracker(self.node, transport, platform.store, random, platform.release)

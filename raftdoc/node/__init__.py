@@ -1,29 +1,31 @@
 """The node runs many replicas on one event loop, with one fsync per turn. It executes what the Raft cores decide.
 
-    node       the turn: one pass of the main loop, which drives all replicas
+    node       the hosted replicas, and the queues through which events and requests reach them
+    turn       one pass of the main loop, which drives all replicas
     replica    one group's Raft core, state machine and waiting requests
 
 The other modules, by subject:
 
 - writes: `admission`, `proposals`, `large_commands`, `document_holds`, `forwarding`, `log_writer`, `waiters`
 - reads: `reads`, `staleness`
-- peers: `outbox`, `heartbeats`, `unknown_groups`, `campaigns`, `applying`, `loads`, `digests`, `round_trips`
+- peers: `peer_messages`, `outbox`, `heartbeats`, `unknown_groups`, `applying`, `loads`, `digests`, `round_trips`
 - idle groups: `quiescent_groups`, `liveness`, `patrol`
 - snapshots: `snapshots`, `snapshot_stream`, `snapshot_sender`, `snapshot_receiver`, `incarnations`
-- time and disk: `clock`, `ticker`, `health`, `disk_reserve`, `maintenance`
+- time and disk: `clock`, `ticker`, `campaigns`, `health`, `disk_reserve`, `maintenance`
 - sharing between databases: `tenants`, `fairness`, `heavy_turns`, `usage`
 - work off the turn: `executors`, `prefetching`, `parser`, `background_tasks`
 - metrics: `metrics`, `gauges`, `snapshot_metrics`
 
 The code that hosts a Node must follow these rules:
 
-1. Use one event loop, and call every method on it. Call `start` with a Persister before the first turn.
+1. Use one event loop, and call every method on it. Call `start` before the first turn.
 2. Call `on_frames_persisted` with the tickets in the order of `submit`. Call `on_log_write_failed` at most once, and
    nothing after it (P9).
 3. Call `tick` every TICK_INTERVAL_MS: deadlines, elections, heartbeats and leases depend on it.
 4. `on_fatal` must end the process: a replica in an unknown state must not continue.
 
-    node = Node(...); node.start(LogWriter(...)); node.add_replica(replica, record)
+    node = Node(...); node.start(LogWriter(...), snapshots, TurnRunner(node, ...).run)
+    node.add_replica(replica, record)
     outcome = await node.propose_locally(replica, command, deadline_ns)  # or `propose`, with the caller's own waiter
     await node.read_barrier(replica, deadline_ns)            # then read replica.machine before the next await
 
@@ -40,8 +42,8 @@ Where to find the logic for:
 - when a group becomes quiescent, and how fast groups wake: `quiescent_groups`
 - whether a node is fit to lead: `Node.can_lead`; for one group, `PeerApplyTracker.find_lagging_voters`
 - which writes a group accepts when its disks are full: `disk_reserve`
-- which peer takes over from a leader with a full disk: `Node._transfer_leadership_if_full`
-- whether a peer that missed the rename of a database is rejected: `Node._may_have_missed_rename`
+- which peer takes over from a leader with a full disk: `peer_messages._transfer_leadership_if_full`
+- whether a peer that missed the rename of a database is rejected: `peer_messages._may_have_missed_rename`
 - whether a learner has applied enough to vote: `PeerApplyTracker.catch_up_status`
 - when the state is flushed and the log is truncated: `StorageMaintenance.tick`
 - what a node does about a full or stalled disk: `health`

@@ -231,10 +231,9 @@ class StorageMaintenance:
         index = replica.durable_applied_index
         if not is_over_budget:
             index = min(index, replica.matched_everywhere)
-        snapshots = self._node.snapshots
         # No write needs a read replica, so a slow one must not fill the leader's disk. It gets another snapshot later.
         ignored = core.read_replicas if is_over_budget else frozenset()
-        floor = None if snapshots is None else snapshots.log_retention_index(replica.group, ignored)
+        floor = self._node.snapshots.log_retention_index(replica.group, ignored)
         if floor is not None:
             index = min(index, floor)
         if index > core.log.compacted_index and core.may_compact(self._node.clock.now_ns()):

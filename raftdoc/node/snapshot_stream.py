@@ -19,14 +19,12 @@ UNKNOWN and the same id.
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container
 from enum import IntEnum
 from typing import Protocol
 
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
-from raftdoc.node.replica import Replica
-from raftdoc.raft.snapshots import SnapshotMeta
 
 LOAD_INTERVAL_NS = 250 * NS_PER_MS
 BUSY_BYTES_MIN = 32 * 1024
@@ -51,19 +49,7 @@ class StreamState(IntEnum):
 
 
 class SnapshotHost(Protocol):
-    """The interface through which the turn drives snapshot transfers."""
-
-    def queue_snapshots(self, replica: Replica, peers: Sequence[NodeId]) -> None:
-        """Queue snapshots for these peers (Ready.snapshots). Each starts when a stream slot is free."""
-
-    def activate_installed(self, replica: Replica, meta: SnapshotMeta) -> None:
-        """Activate the state that the log has just switched to (Ready.installed)."""
-
-    def run_turn(self, now_ns: int) -> bool:
-        """Do a slice of work that takes less than LOOP_BLOCK_MS_MAX. Return whether more work is ready."""
-
-    def tick(self, now_ns: int) -> None:
-        """Handle timeouts and retries, and start queued streams."""
+    """The part of `SnapshotManager` that the components below it need."""
 
     def log_retention_index(self, group: GroupId, ignored: Container[NodeId] = ()) -> Index | None:
         """Return the index above which the log must be retained for current or recent snapshot receivers, or None."""

@@ -1,9 +1,5 @@
 """Snapshot transfers of a node's groups: those that it sends as a leader, and those that it receives.
 
-Create this object after the node and before the first turn. It attaches itself to the node:
-
-    SnapshotManager(node, engine, incarnations, metrics, ...)
-
 All work happens in slices within the turn, except for the flush, which runs in a thread of the host.
 """
 
@@ -11,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Container, Sequence
+from functools import partial
 from random import Random
 
 from raftdoc.ids import BootId, GroupId, Index, NodeId
@@ -28,8 +25,6 @@ from raftdoc.wire.messages import SnapshotAbort, SnapshotBegin, SnapshotChunk, S
 
 
 class SnapshotManager:
-    """The SnapshotHost of a Node."""
-
     def __init__(
         self,
         node: Node,
@@ -51,27 +46,28 @@ class SnapshotManager:
         self._pace = SnapshotRateLimiter(bytes_per_s, idle_bytes_per_s)
         self.sender = SnapshotSender(node, engine, self._pace, metrics, boot_id, random)
         self.receiver = SnapshotReceiver(node, engine, incarnations, metrics, make_machine=make_machine, flush=flush)
-        node.register_handler(SnapshotBegin, self._on_begin)
-        node.register_handler(SnapshotChunk, self._on_chunk)
-        node.register_handler(SnapshotEnd, self._on_end)
-        node.register_handler(SnapshotAbort, self._on_abort)
-        node.register_handler(SnapshotStatus, self._on_status)
-        node.enable_snapshots(self)
+        node.register_handler(SnapshotBegin, partial(self._deliver, self.receiver.on_begin))
+        node.register_handler(SnapshotChunk, partial(self._deliver, self.receiver.on_chunk))
+        node.register_handler(SnapshotEnd, partial(self._deliver, self.receiver.on_end))
+        node.register_handler(SnapshotStatus, partial(self._deliver, self.sender.on_status))
+        node.register_handler(SnapshotAbort, self.receiver.on_abort)
 
     def queue_snapshots(self, replica: Replica, peers: Sequence[NodeId]) -> None:
+        """Queue snapshots for these peers (Ready.snapshots). Each starts when a stream slot is free."""
         self.sender.queue_snapshots(replica, peers, self._now_ns())
 
     def activate_installed(self, replica: Replica, meta: SnapshotMeta) -> None:
+        """Activate the state that the log has just switched to (Ready.installed)."""
         installed = self.receiver.finish_install(replica, meta, self._now_ns())
         replica.switch_to_snapshot(installed.incarnation, installed.machine)
 
     def run_turn(self, now_ns: int) -> bool:
-        if not (self.receiver.streams or self.sender.streams):
-            return False
+        """Do a slice of work that takes less than LOOP_BLOCK_MS_MAX. Return whether more work is ready."""
         has_more = self.receiver.run_turn(now_ns)
         return self.sender.run_turn(now_ns) or has_more
 
     def tick(self, now_ns: int) -> None:
+        """Handle timeouts and retries, and start queued streams."""
         self._pace.update_load(int(self._node.metrics.applied_bytes.value), now_ns)
         self.receiver.tick(now_ns)
         self.sender.tick(now_ns)
@@ -88,17 +84,5 @@ class SnapshotManager:
         self.sender.close()
         self._incarnations.close()
 
-    def _on_begin(self, peer: NodeId, group: GroupId, message: SnapshotBegin) -> None:
-        self.receiver.on_begin(peer, group, message, self._now_ns())
-
-    def _on_chunk(self, peer: NodeId, group: GroupId, message: SnapshotChunk) -> None:
-        self.receiver.on_chunk(peer, group, message, self._now_ns())
-
-    def _on_end(self, peer: NodeId, group: GroupId, message: SnapshotEnd) -> None:
-        self.receiver.on_end(peer, group, message, self._now_ns())
-
-    def _on_abort(self, peer: NodeId, group: GroupId, message: SnapshotAbort) -> None:
-        self.receiver.on_abort(peer, group, message)
-
-    def _on_status(self, peer: NodeId, group: GroupId, message: SnapshotStatus) -> None:
-        self.sender.on_status(peer, group, message, self._now_ns())
+    def _deliver(self, handle: Callable[..., None], peer: NodeId, group: GroupId, message: object) -> None:
+        handle(peer, group, message, self._now_ns())

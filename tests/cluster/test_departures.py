@@ -216,7 +216,7 @@ async def test_node_can_join_while_all_hosts_of_a_moving_group_are_unresponsive(
             if fault == "dead":
                 await world.kill(node)
             else:
-                monkeypatch.setitem(world.node(node)._services, GroupCall, lambda *_: None)
+                monkeypatch.setitem(world.node(node).handlers, GroupCall, lambda *_: None)
         command = commands.place_group(lost.group, lost.generation, [NodeId("n1"), *lost.replicas[1:]])
         await world.router("n1").write(CATALOG_GROUP, command, world.request().deadline_ns, has_key=True)
         await world.join("n8")

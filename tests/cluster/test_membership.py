@@ -505,7 +505,7 @@ async def test_hung_leader_is_not_shown_as_leader(monkeypatch: pytest.MonkeyPatc
         await world.wait_until("it has answered a ping", lambda: leader in node.staleness._answered_ns, timeout_s=5)
         await world.wait_until("the leader is shown", lambda: shown(created.group) == leader, timeout_s=5)
         monkeypatch.setattr(staleness, "PEER_SILENCE_NS", 50 * NS_PER_MS)
-        monkeypatch.setattr(node, "_inbox", deque(maxlen=0))
+        monkeypatch.setattr(node, "inbox", deque(maxlen=0))
         await world.wait_until("no leader is shown", lambda: shown(created.group) is None, timeout_s=5)
 
 

@@ -40,6 +40,7 @@ from raftdoc.routing.fast_path import maybe_await
 from tests.database.broken_requests import Client, HttpCall
 from tests.database.virtual_time import SteadyLoop, let_pass
 from tests.database.world import InProcessCluster
+from tests.node.lost_messages import lose_messages
 
 INCREASE = {"$inc": {"n": 1}}
 INSERT = {"collection": "<collection>", "insert": {"_id": "b"}}
@@ -273,16 +274,12 @@ class Trial:
     async def block_catalog_updates(self, patch: pytest.MonkeyPatch) -> None:
         """Make the node drop catalog entries and snapshots, and partition it so that it leads no group."""
         world, node = self.world, self.world.node(self.node)
-        take = node._handle_frame
 
         def is_catalog_update(group: int, message: Any) -> bool:
             return group == CATALOG_GROUP and (getattr(message, "entries", ()) or "Snapshot" in type(message).__name__)
 
-        def drop_catalog_updates(peer: NodeId, items: list[Any], now_ns: int) -> None:
-            take(peer, [item for item in items if not is_catalog_update(*item)], now_ns)
-
         await let_pass(0.2)
-        patch.setattr(node, "_handle_frame", drop_catalog_updates)
+        lose_messages(patch, node, is_catalog_update)
         for other in world.ids[:-1]:
             world.hub.cut(self.node, other)
         await let_pass(0.8)

@@ -20,7 +20,7 @@ DB = "shop"
 
 def hang_node(monkeypatch: pytest.MonkeyPatch, world: InProcessCluster, id: NodeId) -> None:
     """Make a node drop all messages, and make the others treat it as silent for several seconds."""
-    monkeypatch.setattr(world.node(id), "_inbox", deque(maxlen=0))
+    monkeypatch.setattr(world.node(id), "inbox", deque(maxlen=0))
     for other in set(world.ids) - {id}:
         monkeypatch.setattr(world.node(other).staleness, "silent_peers", lambda: {id})
 
@@ -47,7 +47,7 @@ async def test_read_fails_over_from_a_hung_node_and_no_write_is_sent_to_it(
         leader = world.node(created.replicas[0]).replicas[created.group].core.leader
         hung = max(set(created.replicas) - {leader})
         monkeypatch.setattr(world.processes[outsider].leaders, "best_guess", lambda _: hung)
-        monkeypatch.setattr(world.node(hung), "_inbox", deque(maxlen=0))
+        monkeypatch.setattr(world.node(hung), "inbox", deque(maxlen=0))
         read = asyncio.ensure_future(database.compute_checksums(world.request(), DB))
         await world.wait_until("the read waits", lambda: database._dispatcher._client._waiting)
         hang_node(monkeypatch, world, hung)
@@ -71,12 +71,12 @@ async def test_write_stops_waiting_for_a_hung_node_when_another_node_leads(
         leader = next(id for id in created.replicas if world.node(id).replicas[created.group].is_leader)
         asked = next(id for id in world.ids if id != leader and (id in created.replicas) == has_replica)
         world.processes[asked].leaders.record_hint(created.group, leader)
-        monkeypatch.setattr(world.node(leader), "_inbox", deque(maxlen=0))
+        monkeypatch.setattr(world.node(leader), "inbox", deque(maxlen=0))
         deadline_ns = world.request(timeout_ms=600_000).deadline_ns
         write = asyncio.ensure_future(
             world.router(asked).write(created.group, commands.assign_shard_role(None), deadline_ns, has_key=has_key)
         )
-        await world.wait_until("the write waits", lambda: world.node(asked)._forwarding._sent)
+        await world.wait_until("the write waits", lambda: world.node(asked).forwarding._sent)
         hang_node(monkeypatch, world, leader)
         await world.wait_until("the write ends", write.done)
         assert write.exception() is None if has_key else isinstance(write.exception(), OutcomeUnknown)
@@ -91,7 +91,7 @@ async def test_write_leaves_a_leader_in_a_lost_region_before_that_counts_as_sile
             await world.database(id).compute_checksums(world.request(), DB)
         leader = next(id for id in world.ids if world.node(id).replicas[group].is_leader)
         asked = next(id for id in world.ids if id != leader)
-        monkeypatch.setattr(world.node(leader), "_inbox", deque(maxlen=0))
+        monkeypatch.setattr(world.node(leader), "inbox", deque(maxlen=0))
         monkeypatch.setattr(world.node(asked).staleness, "silent_peers", set)
         deadline_ns = world.request().deadline_ns
         assert (await world.router(asked).write(group, commands.sweep(1), deadline_ns, has_key=True)).is_ok
@@ -101,7 +101,7 @@ async def test_write_rpc_waits_for_a_hung_node_only_while_no_other_node_leads(mo
     async with InProcessCluster(4) as world:
         created = (await world.database("n1").create_database(world.request(), DB, {}))[-1]
         outsider, hung = max(set(world.ids) - set(created.replicas)), created.replicas[0]
-        monkeypatch.setattr(world.node(hung), "_inbox", deque(maxlen=0))
+        monkeypatch.setattr(world.node(hung), "inbox", deque(maxlen=0))
         caller = world.database(outsider)._dispatcher._client
         deadline_ns = world.request(timeout_ms=600_000).deadline_ns
         unled, led = (

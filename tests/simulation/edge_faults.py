@@ -374,9 +374,9 @@ STORAGE = (
 SERVING = (
     InjectedBug(
         "a reply sent before persist",
-        "raftdoc.node.node",
+        "raftdoc.node.turn",
         "                notes.append(PostPersistWork(replica, task.mark, task.messages_after))\n",
-        "                self._outbox.put_all(replica.group, task.messages_after)\n"
+        "                node.outbox.put_all(replica.group, task.messages_after)\n"
         "                notes.append(PostPersistWork(replica, task.mark, []))\n",
         "nodes",
         test="database/test_database.py::test_p1_a_write_persisted_on_only_one_disk_is_not_acknowledged",

@@ -45,14 +45,14 @@ QUIESCENCE = (
     ),
     InjectedBug(
         "a parked replica that gets no ticks for its work",
-        "raftdoc.node.node",
+        "raftdoc.node.turn",
         "if replica.is_parked or replica.core.can_skip_ticks:",
         "if replica.core.can_skip_ticks:",
         level="nodes",
     ),
     InjectedBug(
         "a node with a stalled disk that counts as live",
-        "raftdoc.node.node",
+        "raftdoc.node.peer_messages",
         "if not alive.is_disk_stalled and",
         "if",
         level="nodes",

@@ -35,8 +35,8 @@ HASTY_RENAME = InjectedBug(
 )
 TRUSTING_LEADER = InjectedBug(
     "a leader serves a node that has missed a rename",
-    "raftdoc.node.node",
-    "index = self.renamed_at.get(group)",
+    "raftdoc.node.peer_messages",
+    "index = node.renamed_at.get(group)",
     "index = None",
     level="nodes",
 )

@@ -1,7 +1,7 @@
 """Renames a database, and makes sure that no node continues serving it under its old name.
 
 Only the catalog stores database names, and a group keeps working while the catalog is unreachable. A node that knows of
-a rename neither serves nor votes for a node that has missed it (`Node._may_have_missed_rename`). So the old name is out
+a rename neither serves nor votes for a node that has missed it (`node.peer_messages`). So the old name is out
 of use once, in each group, the leader knows of the rename and the nodes that do not know are too few to elect another
 leader. A rename reports success only then.
 """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextvars import Context
 from functools import partial
 from pathlib import Path
@@ -17,9 +17,11 @@ from raftdoc.database.assembly import NodeAssembly
 from raftdoc.database.dependencies import NodeSettings, Platform
 from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, GroupId, NodeId, StoreId
 from raftdoc.levels import CLUSTER_VERSION_MAX, CLUSTER_VERSIONS
+from raftdoc.node.log_writer import Persister
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica, StateMachine
 from raftdoc.node.snapshot_receiver import SnapshotReceiveStage
+from raftdoc.node.snapshot_stream import SnapshotHost
 from raftdoc.raft.invariants import require
 from raftdoc.raft.messages import Entry
 from raftdoc.simulation.nodes.clock import MachineClock
@@ -109,9 +111,12 @@ class ObservedNode(Node):
         self._watcher = watcher
         self._process = process
 
-    def _execute_turn(self) -> None:
-        super()._execute_turn()
-        self._watcher.on_turn_end(self._process)
+    def start(self, persister: Persister, snapshots: SnapshotHost, execute_turn: Callable[[], None]) -> None:
+        def execute_and_report() -> None:
+            execute_turn()
+            self._watcher.on_turn_end(self._process)
+
+        super().start(persister, snapshots, execute_and_report)
 
 
 class SimulatedProcess:

@@ -23,6 +23,7 @@ from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.checksum import Checksum, combine_checksums
 from tests.database.world import InProcessCluster
+from tests.node.lost_messages import has_catalog_entries, lose_messages
 
 ABOVE = Index(1 << 32)
 
@@ -194,12 +195,7 @@ async def _block_catalog_entries_on_one_node(
     )
     catalogs = [process.directory.catalog for process in world.processes.values()]
     await world.wait_until("all know the same", lambda: len({catalog.applied_index for catalog in catalogs}) == 1)
-    node, take = world.node(deaf), world.node(deaf)._handle_frame
-
-    def drop_catalog_entries(peer: NodeId, items: list[tuple[GroupId, object]], now_ns: int) -> None:
-        take(peer, [item for item in items if item[0] != CATALOG_GROUP or not getattr(item[1], "entries", ())], now_ns)
-
-    monkeypatch.setattr(node, "_handle_frame", drop_catalog_entries)
+    lose_messages(monkeypatch, world.node(deaf), has_catalog_entries)
     if not is_quiet:
         await world.database(informed).create_database(world.request(), "missed", {})
     return deaf, informed, group

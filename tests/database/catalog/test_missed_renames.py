@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from raftdoc.ids import CATALOG_GROUP
 from tests.api.wire import WireResponse
 from tests.database.broken_requests import ORDERS, SHOP, Client, HttpCall
 from tests.database.virtual_time import let_pass
 from tests.database.world import InProcessCluster
+from tests.node.lost_messages import has_catalog_entries, lose_messages
 
 INCREASE = {"update": {"$inc": {"n": 1}}}
 INSERTS = [{"insert": {"_id": id}} for id in "wxyz"]
@@ -57,13 +57,8 @@ async def world(request: Any) -> AsyncIterator[InProcessCluster]:
 
 
 async def send_before_n3_sees_rename(world: InProcessCluster, ask: HttpCall, **headers: str) -> WireResponse:
-    take = world.node("n3")._handle_frame
-
-    def drop_catalog_entries(peer: Any, items: list[Any], now_ns: int) -> None:
-        take(peer, [item for item in items if item[0] != CATALOG_GROUP or not getattr(item[1], "entries", ())], now_ns)
-
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(world.node("n3"), "_handle_frame", drop_catalog_entries)
+        lose_messages(patch, world.node("n3"), has_catalog_entries)
         world.hub.heal()
         await let_pass(0.1)
         sent = asyncio.ensure_future(Client(world, "n3").send(ask, **headers))
@@ -118,7 +113,7 @@ async def test_idempotency_key_is_looked_up_in_the_current_holder_of_the_name(wo
 )
 async def test_age_of_a_stale_read_grows_while_its_node_has_missed_a_rename(options: dict[str, Any]) -> None:
     async with InProcessCluster(**options) as world:
-        database, take = world.database("n1"), world.node("n3")._handle_frame
+        database = world.database("n1")
         for name in ("shop", "twin", "other"):
             await database.create_database(world.request(), name, {})
             await Client(world, "n3").send(HttpCall("PUT", f"/v1/dbs/{name}/collections/orders/docs/a", {"of": name}))
@@ -129,19 +124,12 @@ async def test_age_of_a_stale_read_grows_while_its_node_has_missed_a_rename(opti
         await database.rename_database(world.request(), "shop", "old")
         await database.rename_database(world.request(), "twin", "shop")
 
-        def drop_catalog_entries(peer: Any, items: list[Any], now_ns: int) -> None:
-            take(
-                peer,
-                [item for item in items if item[0] != CATALOG_GROUP or not getattr(item[1], "entries", ())],
-                now_ns,
-            )
-
         def read(name: str) -> Awaitable[WireResponse]:
             call = HttpCall("GET", f"/v1/dbs/{name}/collections/orders/docs/a")
             return Client(world, "n3").send(call, Raftdoc_Consistency="stale", Raftdoc_Max_Staleness="1s")
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(world.node("n3"), "_handle_frame", drop_catalog_entries)
+            lose_messages(patch, world.node("n3"), has_catalog_entries)
             world.hub.heal()
             await let_pass(2)
             assert (await read("shop")).json().get("code") == "staleness_not_met"

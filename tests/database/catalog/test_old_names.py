@@ -12,6 +12,7 @@ from raftdoc.database.catalog.databases import DatabaseCatalog
 from raftdoc.errors import NoLeader
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from tests.database.world import InProcessCluster
+from tests.node.lost_messages import has_catalog_entries, lose_messages
 
 
 @pytest.fixture(autouse=True)
@@ -32,17 +33,9 @@ def block_catalog_entries_from_rename(
 ) -> None:
     rename = DatabaseCatalog.rename
 
-    def block_catalog_entries(node: Any) -> None:
-        take = node._handle_frame
-
-        def drop_catalog_entries(peer: NodeId, items: list[Any], now_ns: int) -> None:
-            take(peer, [one for one in items if one[0] != CATALOG_GROUP or not getattr(one[1], "entries", ())], now_ns)
-
-        patch.setattr(node, "_handle_frame", drop_catalog_entries)
-
     async def block_then_rename(*arguments: Any) -> Any:
         for node in nodes:
-            block_catalog_entries(world.node(node))
+            lose_messages(patch, world.node(node), has_catalog_entries)
         return await rename(*arguments)
 
     patch.setattr(DatabaseCatalog, "rename", block_then_rename)

@@ -9,6 +9,7 @@ import pytest
 from raftdoc.database.store import find_first_page, get_document_or_none
 from raftdoc.errors import TRANSIENT_ERRORS
 from raftdoc.ids import CATALOG_GROUP, NodeId
+from raftdoc.node import peer_messages
 from raftdoc.node.node import Node
 from raftdoc.routing.requests import Request
 from tests.database.resharding.shop import NAME, ShopFixture
@@ -25,7 +26,7 @@ async def test_a_replica_that_missed_a_split_forwards_stale_reads_or_fails(
     async with InProcessCluster() as world:
         shop = ShopFixture(world)
         ids = await shop.create(1, 20)
-        primary, step = shop.record.group, Node._step_replica
+        primary, step = shop.record.group, peer_messages._step_replica
         leaders = {world.node("n1").replicas[group].core.leader for group in (CATALOG_GROUP, primary)}
         behind = NodeId(min(set(world.ids) - leaders))
         shop.node = min(leaders)
@@ -41,7 +42,7 @@ async def test_a_replica_that_missed_a_split_forwards_stale_reads_or_fails(
             request.consistency = "stale"
             return request
 
-        monkeypatch.setattr(Node, "_step_replica", lose_entries)
+        monkeypatch.setattr(peer_messages, "_step_replica", lose_entries)
         await shop.split(3)
         await let_pass(1)
         database = world.database(behind)

@@ -1,0 +1,341 @@
+"""The node's main loop. One pass, called a *turn*, drives many replicas with a single fsync.
+
+Every event is queued for the next turn: messages, proposals, reads, completed writes and ticks. A turn takes all queued
+events, steps every affected replica, and then does each of these things once:
+
+    1. messages from peers         -> core.step
+    2. completed log writes        -> core.on_persisted, and the messages that waited for them
+    3. a tick, when one is due     -> core.tick, deadlines, the clock watchdog, a stalled disk
+    4. proposals and reads         -> core.propose, core.read: one entry and one read context per group
+    5. every Ready                 -> one frame per peer, and one log frame for the log writer
+    6. apply, in slices            -> waiting calls get their results; a leader's next entry is computed in advance
+
+The groups of a heavy tenant skip the proposals and apply. They get those in a turn that `fairness` starts for them.
+
+No `await` stands between reading and writing replica state: the turn is the lock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import NamedTuple
+
+from raftdoc.ids import GroupId, Index, NodeId
+from raftdoc.levels import Feature
+from raftdoc.limits import APPLY_SLICE_MS, NS_PER_MS, NS_PER_US, WALL_CLOCK_SKEW_MS_MAX
+from raftdoc.node.fairness import ROUND_NS
+from raftdoc.node.heavy_turns import HEAVY_EFFORT_US_MAX, HeavyTurns
+from raftdoc.node.log_writer import LogWriteTicket, Persister, build_persist_record
+from raftdoc.node.node import Node
+from raftdoc.node.peer_messages import handle_frame
+from raftdoc.node.replica import Replica, StateMachine
+from raftdoc.node.snapshots import SnapshotManager
+from raftdoc.node.tenants import LOG_COST_NS_PER_BYTE
+from raftdoc.node.ticker import process_tick
+from raftdoc.raft import LogMark, RoleChange
+from raftdoc.raft.messages import Message
+from raftdoc.statemachine.effort import UNLIMITED_EFFORT
+from raftdoc.storage.engine import UncachedKeys
+from raftdoc.storage.log.log import LogRecord, SharedLog
+
+SHORT_ENTRY_BYTES_MAX = 2048
+"""In each turn, one replica may apply ahead of the others that are waiting, if its next entry is at most this large."""
+
+
+class PostPersistWork(NamedTuple):
+    """The work to do for one group once a log frame is durable."""
+
+    replica: Replica
+    mark: LogMark
+    messages: list[tuple[NodeId, Message]]
+
+
+class TurnRunner:
+    """Executes the turns of a node. Pass `run` to `Node.start`."""
+
+    def __init__(
+        self,
+        node: Node,
+        log: SharedLog,
+        persister: Persister,
+        snapshots: SnapshotManager,
+        on_applied: Callable[[Replica], None],
+    ) -> None:
+        """`on_applied` is called whenever the state of a replica has changed, by entries or by a snapshot."""
+        self._node = node
+        self._log, self._persister = log, persister
+        self._snapshots = snapshots
+        self._on_applied = on_applied
+        self._heavy = HeavyTurns(node.tenants, node.run_turn)
+
+    def run(self) -> None:
+        node = self._node
+        now_ns = node.clock.now_ns()
+        node.metrics.turns.value += 1
+        if node.inbox:
+            inbox, node.inbox = node.inbox, []
+            for peer, items in inbox:
+                handle_frame(node, peer, items, now_ns)
+        if node.durable:
+            self._process_durable_frames(now_ns)
+        if node.is_tick_due:
+            node.is_tick_due = False
+            process_tick(node, self._persister.oldest_submitted_ns(), now_ns)
+            self._snapshots.tick(now_ns)
+        for peer, group, forward in node.forwarding.take_messages(now_ns, node.level):
+            node.outbox.put(peer, group, forward)
+        if node.patient and any(replica.proposals.is_due for replica in node.touched.values()):
+            self._piggyback_non_urgent()
+        touched = [replica for replica in node.touched.values() if node.is_hosting(replica)]
+        node.touched = {}
+        has_heavy = bool(node.fairness.backlogs)
+        for replica in touched:
+            if replica.proposals.is_due and not (has_heavy and self._heavy.is_heavy(replica)):
+                self._propose_queued(replica, now_ns)
+            if replica.reads.asking:
+                node.read_context += 1
+                replica.request_read_index(node.read_context, now_ns)
+        self._send_and_persist(touched, now_ns)
+        if has_heavy:
+            touched = self._defer_heavy(touched, now_ns)
+        self._apply_committed(touched, now_ns, APPLY_SLICE_MS * NS_PER_MS, UNLIMITED_EFFORT)
+        if self._heavy.granted is not None:
+            self._serve_deferred(self._heavy.take_granted())
+        snapshots = self._snapshots
+        if (snapshots.receiver.streams or snapshots.sender.streams) and snapshots.run_turn(now_ns):
+            node.schedule_turn()
+
+    def _process_durable_frames(self, now_ns: int) -> None:
+        node = self._node
+        tickets, node.durable = node.durable, []
+        for done in tickets:
+            self._acknowledge_durable_frame(done, now_ns)
+            # Safety: a removed replica must not displace a later replica of the same group in `touched`.
+            waiting = [*[note.replica for note in done.notes], *self._heavy.on_frame_durable(done)]
+            node.touched.update((replica.group, replica) for replica in waiting if node.is_hosting(replica))
+
+    def _acknowledge_durable_frame(self, ticket: LogWriteTicket, now_ns: int) -> None:
+        """Report a durable frame to the log and the cores, and queue the messages that waited for it."""
+        self._log.durable(ticket.pending)
+        for note in ticket.notes:
+            replica: Replica = note.replica
+            if self._node.is_hosting(replica):
+                replica.core.on_persisted(note.mark, now_ns)
+                self._node.outbox.put_all(replica.group, note.messages)
+
+    def _piggyback_non_urgent(self) -> None:
+        """Add the non-urgent proposals to this turn, which writes a log frame and sends messages anyway."""
+        node = self._node
+        patient, node.patient = node.patient, {}
+        for replica in patient.values():
+            replica.proposals.is_due = bool(replica.proposals.queued)
+        node.touched.update(patient)
+
+    def _propose_queued(self, replica: Replica, now_ns: int, bytes_max: int | None = None) -> None:
+        node = self._node
+        time_ms = node.entry_time_ms()
+        is_early = node.clock.wall_ms() - time_ms > WALL_CLOCK_SKEW_MS_MAX
+        if is_early and node.staleness.is_suspend_unconfirmed(now_ns, node.clock.raw_ns()):
+            # The clock has jumped. If the machine really was suspended, the earlier timestamp would make new
+            # idempotency keys fail (`key_ahead`). Wait for the peers' clocks, and retry on the next tick.
+            replica.proposals.is_due = False
+        else:
+            if node.health.is_disk_full or node.loads.full:
+                node.reserve.reject_if_out_of_space(replica, node.level)
+            replica.proposals.round_trip_ns = node.round_trips.to_quorum_ns(replica.core.configuration.voters)
+            served_us = replica.served_us
+            replica.propose(time_ms, now_ns, node.level, bytes_max)
+            if (tenant := node.tenants.by_group.get(replica.group)) is not None:
+                tenant.charge((replica.served_us - served_us) * NS_PER_US)
+
+    def _send_and_persist(self, touched: Iterable[Replica], now_ns: int) -> LogWriteTicket | None:
+        """Send the messages and submit the log frame. If the write completes inline, also send what waited for it.
+
+        Return the frame's ticket if it is not durable yet.
+        """
+        while True:
+            records, notes = self._collect_ready(touched)
+            # Send before writing, so that the peers write to their disks in parallel with this node.
+            self._node.outbox.send()
+            if not records:
+                return None
+            ticket = LogWriteTicket(self._log.append(records), notes, now_ns)
+            if not self._persister.submit(ticket):
+                return ticket
+            now_ns = self._node.clock.now_ns()
+            self._acknowledge_durable_frame(ticket, now_ns)
+
+    def _collect_ready(self, touched: Iterable[Replica]) -> tuple[list[LogRecord], list[PostPersistWork]]:
+        """Collect every Ready. Return the records for one shared log frame, and put the messages into the outbox."""
+        node = self._node
+        records, node.records = node.records, []
+        notes: list[PostPersistWork] = []
+        roles: list[tuple[GroupId, RoleChange]] = []
+        for replica in touched:
+            if not (replica.core.has_ready() and node.is_hosting(replica)):
+                continue
+            ready = replica.core.take_ready()
+            node.outbox.put_all(replica.group, ready.messages)
+            if ready.snapshots:
+                self._snapshots.queue_snapshots(replica, ready.snapshots)
+            if ready.installed is not None:
+                # Safety: the entries of this Ready follow the snapshot, so switch to its state first.
+                self._snapshots.activate_installed(replica, ready.installed)
+                self._on_applied(replica)
+            replica.handle_ready(ready)
+            if ready.role is not None and ready.role != replica.logged_role:
+                replica.logged_role = ready.role
+                roles.append((replica.group, ready.role))
+            task = ready.persist
+            if task is not None:
+                if task.entries and (uncached := replica.machine.find_uncached_for_entries(task.entries)):
+                    self._prefetch_for_entries(replica, task.entries[0].index, uncached)
+                records.append(build_persist_record(replica.group, task))
+                notes.append(PostPersistWork(replica, task.mark, task.messages_after))
+        if roles:
+            node.metrics.record_role_changes(roles)
+        return records, notes
+
+    def _prefetch_for_entries(self, replica: Replica, first: Index, uncached: UncachedKeys) -> None:
+        """Load what newly appended entries will read, while they are replicated. Their apply waits for that."""
+        replica.prefetching.append(first)
+        self._node.executors.prefetch(uncached).add_done_callback(partial(self._on_prefetched, replica, first))
+
+    def _on_prefetched(self, replica: Replica, first: Index, future: asyncio.Future[None]) -> None:
+        node = self._node
+        replica.prefetching.remove(first)
+        error = None if future.cancelled() else future.exception()
+        if node.is_closed:
+            return
+        if error is not None:
+            node.fail(error)
+        elif node.is_hosting(replica):
+            node.schedule_replica(replica)
+
+    def _apply_committed(self, touched: Iterable[Replica], now_ns: int, budget_ns: int, effort_max: int) -> None:
+        """Apply at least one slice, and more until the time budget is used up. The next turn continues."""
+        read_ns = self._node.clock.now_ns
+        until_ns = read_ns() + budget_ns
+        served: list[Replica] = []
+        short: list[Replica] = []
+        for replica in touched:
+            if not self._node.is_hosting(replica):
+                continue  # Removed by a catalog entry that was applied earlier in this loop.
+            has_more = replica.should_apply_now(now_ns)
+            if has_more and (not served or read_ns() < until_ns + budget_ns):
+                served.append(replica)
+                has_more = self._apply_slices(replica, until_ns, now_ns, effort_max)
+            elif has_more and len(replica.to_apply[0].payload) <= SHORT_ENTRY_BYTES_MAX:
+                short.append(replica)
+            self._reschedule(replica, now_ns, has_more=has_more or replica.proposals.is_due)
+        if short:
+            # One request can give a long slice to each of 64 shards. A small write must not wait for all of them.
+            shortest = min(short, key=lambda each: len(each.to_apply[0].payload))
+            self._apply_slices(shortest, until_ns, now_ns, effort_max)
+            served.append(shortest)
+        if self._node.touched:
+            self._move_to_back(served)
+        for replica in touched:
+            if read_ns() >= until_ns:
+                return
+            replica.speculate_next_entry()
+
+    def _apply_slices(self, replica: Replica, until_ns: int, now_ns: int, effort_max: int) -> bool:
+        """Apply at least one slice of a replica; return whether it has more to do now."""
+        node = self._node
+        before, before_bytes = replica.applied_entries, replica.applied_bytes
+        tenants = node.tenants
+        started_ns = tenants.cpu_ns()
+        has_more = replica.apply_until(until_ns, now_ns, node.clock.now_ns, effort_max)
+        if (tenant := tenants.by_group.get(replica.group)) is not None:
+            tenant.charge(tenants.cpu_ns() - started_ns + (replica.applied_bytes - before_bytes) * LOG_COST_NS_PER_BYTE)
+        if replica.applied_entries != before:
+            node.metrics.applied_entries.value += replica.applied_entries - before
+            node.metrics.applied_bytes.value += replica.applied_bytes - before_bytes
+            node.digests.broadcast_new_digest(replica, node.outbox.put)
+            self._on_applied(replica)
+            node.health.state_refuses_since_ns = None
+        elif replica.is_busy and node.health.state_refuses_since_ns is None:
+            node.health.state_refuses_since_ns = now_ns
+        if replica.is_working_out:
+            self._compute_entry_in_thread(replica)
+        return has_more
+
+    def _compute_entry_in_thread(self, replica: Replica) -> None:
+        """Compute the effects of a replica's next entry in a thread, because it would block the event loop too long."""
+        node = self._node
+        node.metrics.entries_beside.value += 1
+        machine = replica.machine
+        tenant = node.tenants.by_group.get(replica.group)
+        future = node.executors.run_apply(tenant, machine.compute_next_entry, replica.to_apply[0])
+        future.add_done_callback(partial(self._on_entry_computed, replica, machine))
+
+    def _on_entry_computed(self, replica: Replica, machine: StateMachine, future: asyncio.Future[None]) -> None:
+        node = self._node
+        if future.cancelled() or node.is_closed:
+            return
+        error = future.exception()
+        if not node.is_hosting(replica) or replica.machine is not machine:
+            # A snapshot has replaced that state, or the replica was removed, so the result is not needed.
+            return
+        if error is not None:
+            node.is_closed = True
+            node.fail(error)
+            return
+        replica.is_working_out = False
+        node.schedule_replica(replica)
+
+    def _reschedule(self, replica: Replica, now_ns: int, *, has_more: bool) -> None:
+        """Decide when a replica gets its next turn and its next tick."""
+        if has_more or replica.core.has_ready() or replica.reads.asking:
+            self._node.schedule_replica(replica)
+        replica.reschedule_tick()
+        if replica.is_parked or replica.core.can_skip_ticks:
+            self._update_parking(replica, now_ns)
+
+    def _update_parking(self, replica: Replica, now_ns: int) -> None:
+        """Park or unpark a replica. The log of a group that has become quiescent can be truncated."""
+        node = self._node
+        # A follower can become quiescent before its own catalog has reached the required cluster version.
+        may_park = node.level >= Feature.QUIESCENCE or replica.is_parked or replica.core.is_quiescent
+        if may_park and node.quiescent.update_parking(replica, now_ns):
+            node.staleness.on_quiescent(replica)
+            if replica.is_leader:
+                node.broadcast_match_index(replica)
+
+    def _move_to_back(self, served: list[Replica]) -> None:
+        """Let the replicas that were not served in this turn come first in the next one."""
+        for replica in served:
+            again = self._node.touched.pop(replica.group, None)
+            if again is not None:
+                self._node.touched[replica.group] = again
+
+    def _defer_heavy(self, replicas: list[Replica], now_ns: int) -> list[Replica]:
+        """Set aside the replicas that must wait for the turn of a heavy tenant, and return the others."""
+        others = []
+        for replica in replicas:
+            if self._heavy.try_defer(replica, now_ns):
+                self._reschedule(replica, now_ns, has_more=False)
+            else:
+                others.append(replica)
+        return others
+
+    def _serve_deferred(self, deferred: Iterable[Replica]) -> None:
+        """Propose and apply a limited amount for the replicas of one heavy tenant."""
+        now_ns = self._node.clock.now_ns()
+        replicas = [replica for replica in deferred if self._node.is_hosting(replica)]
+        bytes_left = self._heavy.proposal_bytes_max
+        proposed: list[Replica] = []
+        for replica in replicas:
+            if replica.proposals.is_due and bytes_left > 0:
+                before = replica.proposals.in_flight_bytes
+                self._propose_queued(replica, now_ns, bytes_left)
+                bytes_left -= replica.proposals.in_flight_bytes - before
+                proposed.append(replica)
+        ticket = self._send_and_persist(replicas, now_ns)
+        if ticket is not None and proposed:
+            self._heavy.on_frame_submitted(ticket)
+        self._apply_committed(replicas, now_ns, ROUND_NS // 2, HEAVY_EFFORT_US_MAX)
+        self._move_to_back(proposed)
