@@ -293,6 +293,8 @@ class Feature:
 
     # Cluster version 5 (release 0.5.0)
 
+    KNOWN_ADDRESSES: Final = 5
+    """A node stores the last addresses of its peers' host names, so that it can restart while DNS is down."""
     KEY_OWNERS: Final = 5
     """An idempotency key names its user, so that one user's keys cannot crowd out those of the others."""
     TOKEN_RESERVE: Final = 5

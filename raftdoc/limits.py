@@ -400,6 +400,7 @@ PEER_CLOSE_TIMEOUT_MS: Final = 500
 PEER_FIRST_MEETING_MS: Final = 10_000
 """For this long after startup, a node does not warn about peers that it has never connected to."""
 HANDSHAKE_TIMEOUT_MS: Final = 2000
+"""The minimum. A node allows twice its election timeout, because a handshake takes up to five round trips."""
 PEER_RENEWAL_MS_MAX: Final = 600_000
 """The time allowed for reconnecting to all peers, one link at a time, after certificates have changed."""
 RECONNECT_BACKOFF_MS_MIN: Final = 20

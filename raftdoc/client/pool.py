@@ -23,8 +23,6 @@ from raftdoc.tls.failures import CONNECTION_CLOSED_ERRORS
 
 IDLE_S_MAX: Final = 30.0
 """A connection that was idle for longer is not reused: the node, or a middlebox, may have dropped it."""
-LATE_DNS_CACHE_TTL_S: Final = 30.0
-"""How long to cache the result of a DNS lookup that finished after every dial had stopped waiting for it."""
 
 
 class ConnectionPool:
@@ -220,7 +218,7 @@ class Dialler:
         self._port = port
         self._answered = ""
         """The address that most recently accepted a connection. It is tried first."""
-        self._resolver = Resolver(host, port, keep_addresses_s=LATE_DNS_CACHE_TTL_S, keep_failure_s=0)
+        self._resolver = Resolver(host)
 
     def close(self) -> None:
         self._resolver.close()
@@ -234,7 +232,8 @@ class Dialler:
         """
         until_s = self._loop.time() + timeout_s
         async with timeout_at(until_s):
-            addresses = sorted(await self._resolver.resolve_addresses(), key=lambda address: address != self._answered)
+            addresses = await self._resolver.resolve_addresses(timeout_s / 2)
+        addresses.sort(key=lambda address: address != self._answered)
         while True:
             address = addresses.pop(0)
             now_s = self._loop.time()

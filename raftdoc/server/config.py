@@ -286,12 +286,13 @@ def _fill_derived_defaults(values: dict[str, Any], host: str) -> None:
 
 def _advertised_http_address(http: Address, peer_advertise: str | None) -> Address:
     """Return the HTTP address to advertise. A wildcard such as 0.0.0.0 would send every caller to its own machine."""
+    own = Address("0.0.0.0", http.port) if http.host == "*" else http
     if not http.is_wildcard or peer_advertise is None:
-        return http
+        return own
     peer = setting_values.parse_address(peer_advertise)
     # A node on 0.0.0.0 does not listen for IPv6, nor one on [::] for IPv4.
-    is_other_family = ":" in peer.host if http.host == "0.0.0.0" else peer.host.replace(".", "").isdecimal()
-    return http if peer.is_loopback or peer.is_wildcard or is_other_family else Address(peer.host, http.port)
+    is_other_family = {"0.0.0.0": ":" in peer.host, "::": peer.host.replace(".", "").isdecimal()}.get(http.host)
+    return own if peer.is_loopback or peer.is_wildcard or is_other_family else Address(peer.host, http.port)
 
 
 def _find_conflicts(values: Mapping[str, Any]) -> list[str]:

@@ -39,7 +39,7 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import CATALOG_GROUP, BootId, GroupId, NodeId, StoreId
 from raftdoc.levels import CLUSTER_VERSIONS, Feature
-from raftdoc.limits import NS_PER_MS, NS_PER_S
+from raftdoc.limits import HANDSHAKE_TIMEOUT_MS, NS_PER_MS, NS_PER_S
 from raftdoc.node.clock import Clock, FileClock, SystemClock
 from raftdoc.node.gauges import register_disk_metrics, register_node_gauges
 from raftdoc.node.log_writer import LogWriter
@@ -85,7 +85,9 @@ from raftdoc.transport.handshake import (
     removed_detail,
     superseded_detail,
 )
+from raftdoc.transport.host_names import HostNames
 from raftdoc.transport.metrics import TransportMetrics
+from raftdoc.transport.settings import TcpSettings
 from raftdoc.transport.tcp import TcpTransport
 from raftdoc.transport.transport import Peer, Refusal
 
@@ -100,6 +102,7 @@ DUPLICATE_CHECK_INTERVAL_S = 0.5
 PREDECESSOR_POLLS_MAX = 60
 """30 seconds, which is long after the links of an exited process are gone. A process still connected then is alive."""
 ADDRESS_ROTATION_INTERVAL_S = 2.0
+ADDRESS_SAVE_INTERVAL_S = 0.2
 MONGO_CLOSE_DELAY_MS = 500
 """The delay from the start of a drain until MongoDB connections are closed, so that drivers can switch to other nodes.
 
@@ -129,13 +132,16 @@ class Runtime:
         self._admission = PeerAdmission(data.known_stores(), data.save_known_stores)
         self._starts = PeerBootHistory(data.known_boot_ids(), data.save_known_boot_ids)
         self._engine = _open_engine(settings, data, self._log)
+        self._names = HostNames(data.known_addresses())
         self._transport = TcpTransport(
             _build_local_identity(settings, data, self._boot_id, self._bootstrap_members),
             listen=None if settings.http.is_unix else str(settings.peer),
             admit=self._check_peer_admission,
             random=random,
             metrics=TransportMetrics(self._registry),
+            settings=TcpSettings(handshake_timeout_ms=max(HANDSHAKE_TIMEOUT_MS, 2 * settings.election_timeout_ms)),
             tls=self._certificates.peers,
+            names=self._names,
         )
         self._tracing = start_tracing(otel_variables(), settings.node, THIS_RELEASE.version)
         platform = Platform(
@@ -270,6 +276,20 @@ class Runtime:
                     self._assembly.reconciler.update_peer_addresses()
             away = lost
 
+    async def save_known_addresses(self) -> None:
+        """Store the addresses of host names whenever they change, for the next start. Runs until cancelled."""
+        saved = self._data.known_addresses()
+        while True:
+            known = self._names.known_addresses()
+            is_changed = any({*addresses} != {*saved.get(host, ())} for host, addresses in known.items())
+            if is_changed and self.node.level >= Feature.KNOWN_ADDRESSES:
+                saved = known
+                try:
+                    self._data.save_known_addresses(known)
+                except OSError as error:
+                    log.warning("the next start will need DNS reason=%s", error)
+            await asyncio.sleep(ADDRESS_SAVE_INTERVAL_S)
+
     async def start(self, join: Callable[[StoreId], Awaitable[JoinedCluster]] | None = None) -> None:
         """Join the other nodes and start serving.
 
@@ -306,10 +326,10 @@ class Runtime:
             # Tick now: its groups campaign on the first tick, and a program may be waiting for that.
             self.node.tick()
         with translate_bind_errors("http", settings.http):
-            await self._http.start(settings.http.host, settings.http.port)
+            await self._http.start(*await self._choose_listen_address(settings.http))
         if self._mongo is not None and settings.mongo is not None:
             with translate_bind_errors("mongo", settings.mongo):
-                await self._mongo.start(settings.mongo.host, settings.mongo.port)
+                await self._mongo.start(*await self._choose_listen_address(settings.mongo))
 
     @property
     def is_single_node(self) -> bool:
@@ -336,7 +356,10 @@ class Runtime:
             AddressUnusable: the address cannot be listened on.
         """
         with translate_bind_errors("http", address):
-            await self._http.listen_on_shared_port(address.host, address.port)
+            await self._http.listen_on_shared_port(*await self._choose_listen_address(address))
+
+    async def _choose_listen_address(self, address: Address) -> Address:
+        return address if address.is_unix else Address(await self._names.choose_listen_host(address.host), address.port)
 
     async def drain(self, timeout_ms: int) -> None:
         """Stop accepting proposals, hand over every leadership, and finish open requests, including other nodes'."""

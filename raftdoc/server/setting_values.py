@@ -50,7 +50,7 @@ class Address(NamedTuple):
 
     @property
     def is_wildcard(self) -> bool:
-        return self.host in {"", "0.0.0.0", "::"}
+        return self.host in {"", "*", "0.0.0.0", "::"}
 
 
 def parse_label(raw: Any) -> str:
@@ -110,7 +110,7 @@ def parse_address(raw: Any) -> Address:
 def parse_reachable_address(raw: Any) -> str:
     parsed = parse_address(raw)
     if parsed.is_wildcard:
-        raise ValueError("an address that others can reach: not 0.0.0.0 or [::]")
+        raise ValueError("an address that others can reach: not 0.0.0.0, [::] or *")
     return str(parsed)
 
 

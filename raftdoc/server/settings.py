@@ -117,7 +117,11 @@ class Settings:
         values.parse_path, REQUIRED, "DIR", "directory of this node's log and state; created if it does not exist"
     )
     http: Address = declare_setting(
-        values.parse_address, Address("127.0.0.1", 8101), ADDRESS_METAVAR, "address on which the node serves clients"
+        values.parse_address,
+        Address("127.0.0.1", 8101),
+        ADDRESS_METAVAR,
+        "address on which the node serves clients; here and in `peer` and `mongo`, the host `*` means all IPv4 and "
+        "IPv6 addresses",
     )
     mongo: Address | None = declare_setting(
         values.parse_address,
@@ -185,7 +189,7 @@ class Settings:
         DERIVED,
         "URL",
         "URL at which clients reach this node, if it differs from the address it listens on",
-        "http:// and the `http` setting, with the host of `peer_advertise` for 0.0.0.0; https:// with `tls_cert`",
+        "http:// and the `http` setting, with the host of `peer_advertise` for a wildcard; https:// with `tls_cert`",
     )
     """Has no trailing slash."""
     peer_advertise: str = declare_setting(

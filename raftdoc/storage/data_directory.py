@@ -11,6 +11,7 @@
                             leaders may rely on the vote promises of this and earlier runs; why the node must not start
                             again
       known_starts.json     {node: start}: the latest boot id of each peer
+      known_addresses.json  {host: [address]}: the last result of DNS for the names of this node and its peers
       log/                  segments of the Raft log, and spares
         owner.json          a copy of the identity, and "start": the latest boot id that has used this log
       state/                RocksDB
@@ -344,6 +345,17 @@ class DataDirectory:
     def save_known_boot_ids(self, starts: Mapping[NodeId, BootId]) -> None:
         """Durably replace the record of the peers' boot ids."""
         write_json_file(self.path / "known_starts.json", dict(starts.items()))
+
+    def known_addresses(self) -> dict[str, list[str]]:
+        """Return the last known addresses of host names. A damaged record counts as empty, because DNS replaces it."""
+        with suppress(OSError, StateCorrupt, TypeError):
+            record = read_json_file(self.path / "known_addresses.json") or {}
+            return {host: [str(address) for address in addresses] for host, addresses in record.items()}
+        return {}
+
+    def save_known_addresses(self, addresses: Mapping[str, list[str]]) -> None:
+        """Durably replace the record of the addresses of host names."""
+        write_json_file(self.path / "known_addresses.json", addresses)
 
     def forget_boot_ids(self) -> None:
         """Accept this directory and the peers' directories as they are, when an operator recovers from data loss."""

@@ -4,6 +4,7 @@
     tcp              Transport over TCP
     memory           Transport inside one process, for tests and simulation: deterministic, with links that can be cut
     sender           the sending end of one lane to one peer: queue, dialling, backoff
+    host_names       resolves the names of peers, and keeps their last addresses
     listener         the receiving end: the connections that peers have dialled
     links            connections: asyncio protocols around the handshake and frames
     handshake        authenticates the other end of a connection, without I/O

@@ -17,7 +17,7 @@ from contextlib import suppress
 from errno import EAFNOSUPPORT
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from raftdoc.platform.current import system
 from raftdoc.platform.interface import is_tcp
@@ -28,6 +28,8 @@ from raftdoc.transport.tasks import spawn
 log = logging.getLogger("raftdoc.transport")
 
 ACCEPT_RETRY_S: Final = 0.1
+ALL_ADDRESSES: Final = "*"
+"""The host that stands for all IPv4 and IPv6 addresses of this machine."""
 TLS_HANDSHAKE: Final = 0x16
 """The first byte of a TLS handshake. No peer frame and no HTTP request starts with it."""
 
@@ -186,17 +188,23 @@ class Acceptor:
             connection.close()
 
 
+def list_listen_addresses(host: str, port: int) -> list[tuple[socket.AddressFamily, Any]]:
+    """Return the family and the socket address of each address of `host`. This blocks while a name is looked up."""
+    name = None if host == ALL_ADDRESSES else host
+    infos = socket.getaddrinfo(name, port, socket.AF_UNSPEC, socket.SOCK_STREAM, 0, socket.AI_PASSIVE)
+    return list(dict.fromkeys([(info[0], info[4]) for info in infos]))
+
+
 async def _listen_on_all_addresses(host: str, port: int, backlog: int, is_shared: bool) -> list[socket.socket]:
     # Avoid uvloop's getaddrinfo, which drops the interface of an address such as fe80::1%eth0.
-    infos = await asyncio.to_thread(socket.getaddrinfo, host, port, socket.AF_UNSPEC, socket.SOCK_STREAM)
-    addresses = dict.fromkeys([(info[0], info[4]) for info in infos])
+    addresses = await asyncio.to_thread(list_listen_addresses, host, port)
     opened: list[socket.socket] = []
     try:
         for number, (family, address) in enumerate(addresses, 1):
             try:
                 opened.append(socket.create_server(address, family=family, backlog=backlog, reuse_port=is_shared))
             except OSError as error:
-                # `localhost` can resolve to an IPv6 address on a system without IPv6.
+                # `localhost` and `*` can have an IPv6 address on a system without IPv6.
                 if error.errno != EAFNOSUPPORT or (number == len(addresses) and not opened):
                     raise
     except OSError:

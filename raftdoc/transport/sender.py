@@ -15,13 +15,13 @@ from typing import Any, Final, Protocol
 from raftdoc.ids import NodeId
 from raftdoc.levels import Feature
 from raftdoc.limits import MIB, PEER_QUEUE_RESERVE_FACTOR
-from raftdoc.platform.resolver import Resolver
 from raftdoc.primitives.backoff import exponential_backoff
 from raftdoc.telemetry.metrics import Counter
 from raftdoc.telemetry.reasons import describe_failure
 from raftdoc.tls.failures import explain_handshake_failure, is_plaintext_peer
 from raftdoc.transport.encryption import PeerTls
 from raftdoc.transport.handshake import NONCE_BYTES, DiallerHandshake, LocalIdentity
+from raftdoc.transport.host_names import HostNames
 from raftdoc.transport.links import SECRET_WITHDRAWN, OutboundLink
 from raftdoc.transport.metrics import TransportMetrics
 from raftdoc.transport.settings import TcpSettings
@@ -36,6 +36,8 @@ log = logging.getLogger("raftdoc.transport")
 COPIED_BYTES_MAX: Final = 2 * MIB
 """A larger body is written separately instead of being copied after its header."""
 REPLACED: Final = "a new link has replaced it"
+DNS_TIME_FRACTION: Final = 1 / 4
+"""The part of a dial's timeout after which it uses the peer's last known addresses. The handshake needs the rest."""
 
 
 class FrameQueue:
@@ -106,6 +108,7 @@ class Sender:
         *,
         local: LocalIdentity,
         tls: PeerTls,
+        names: HostNames,
         settings: TcpSettings,
         random: Random,
         metrics: TransportMetrics,
@@ -122,7 +125,7 @@ class Sender:
         """Why the last dial failed with TLS. The next dial then uses plaintext, unless TLS is required."""
         self.queue = FrameQueue(settings.queue_frames_max, settings.queue_bytes_max[lane])
         self._host, self._port = parse_address(address)
-        self._resolver = Resolver(self._host)
+        self._resolver = names.resolver_of(self._host)
         self._timeout_count = 0
         """After each timeout, the next dial starts with the next address.
 
@@ -263,7 +266,6 @@ class Sender:
             self._link.close("this node closes the link")
         if self._replaced is not None:
             ending.append(self._replaced.lost)
-        self._resolver.close()
         self._drop_queue(self._metrics.dropped_no_link)
         self._is_down = True
         return ending
@@ -358,15 +360,16 @@ class Sender:
     async def _dial(self, link: OutboundLink) -> str | None:
         """Connect and perform the handshake. Return None on success, or the reason for the failure."""
         timeout_ms = self._settings.handshake_timeout_ms
+        addresses: list[str] = []
         try:
             async with asyncio.timeout(timeout_ms / 1000):
-                addresses = await self._resolver.resolve_addresses()
+                addresses = await self._resolver.resolve_addresses(timeout_ms / 1000 * DNS_TIME_FRACTION)
                 first = self._timeout_count % len(addresses)
                 await self._connect(link, addresses[first:] + addresses[:first])
                 if await asyncio.shield(link.opened):
                     return None
         except TimeoutError:
-            if self._resolver.is_pending:
+            if not addresses:
                 return f"the name {self._host} was not resolved within {timeout_ms} ms"
             self._timeout_count += 1
             link.abort(f"no handshake with {self.address} within {timeout_ms} ms")

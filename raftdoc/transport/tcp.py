@@ -16,6 +16,7 @@ from raftdoc.limits import NS_PER_MS
 from raftdoc.telemetry.log import RepeatSuppressor
 from raftdoc.transport.encryption import PeerTls
 from raftdoc.transport.handshake import LocalIdentity
+from raftdoc.transport.host_names import HostNames
 from raftdoc.transport.listener import Listener
 from raftdoc.transport.metrics import TransportMetrics
 from raftdoc.transport.roster import PeerRoster
@@ -49,6 +50,7 @@ class TcpTransport:
         metrics: TransportMetrics,
         settings: TcpSettings | None = None,
         tls: PeerTls | None = None,
+        names: HostNames | None = None,
     ) -> None:
         self._local = local
         self._listen = None if listen is None else parse_address(listen)
@@ -58,6 +60,7 @@ class TcpTransport:
         self._metrics = metrics
         self._settings = settings or TcpSettings()
         self._tls = tls or PeerTls()
+        self._names = names or HostNames({})
         self._receiver: Receiver | None = None
         self._on_unreachable: Unreachable | None = None
         self._faults: dict[NodeId, str] = {}
@@ -124,7 +127,8 @@ class TcpTransport:
         assert self._receiver is not None, "set_receiver comes before start"
         listener = Listener(self._local, self._tls, self._settings, self._metrics, self, self._receiver)
         if self._listen is not None:
-            await listener.start(*self._listen)
+            host, port = self._listen
+            await listener.start(await self._names.choose_listen_host(host), port)
         self._listener = listener
         for sender in self._senders.values():
             sender.start()
@@ -141,6 +145,7 @@ class TcpTransport:
             await asyncio.wait(self._ending, timeout=self._settings.close_timeout_ms / 1000)
         for sender in self._senders.values():
             sender.abort()
+        self._names.close()
         if self._listener is not None:
             await self._listener.close()
 
@@ -270,6 +275,7 @@ class TcpTransport:
             address,
             local=self._local,
             tls=self._tls,
+            names=self._names,
             settings=self._settings,
             random=self._random,
             metrics=self._metrics,

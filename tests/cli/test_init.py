@@ -72,6 +72,11 @@ def test_every_node_gets_valid_settings_and_all_referenced_files(folder: Path) -
     assert (folder / "n4/secret").read_text() == (folder / "n1/secret").read_text()
 
 
+def test_a_node_with_a_host_name_listens_for_both_ipv4_and_ipv6(folder: Path) -> None:
+    nodes = [read_settings(folder, node) for node in ("n1", "n2", "n3")]
+    assert [{node.http.host, node.peer.host, node.mongo.host} for node in nodes] == [{"*"}, {"0.0.0.0"}, {"::"}]
+
+
 def test_nodes_get_their_regions_and_zones(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = tmp_path / "cluster"
     for bad in ("eu,us", "eu,,us", "e u"):

@@ -18,7 +18,7 @@ from raftdoc.client.credentials import Credentials, build_credentials
 from raftdoc.client.nodes import is_same_machine, parse_nodes
 from raftdoc.client.options import CallOptions, ClientOptions
 from raftdoc.client.topology import Topology
-from raftdoc.platform.resolver import Resolver
+from raftdoc.platform import resolver
 from tests.client.scripted import Received, ScriptedServer, echo, http_response, problem_response, run_servers
 from tests.client.virtual import VirtualCluster, VirtualNode
 
@@ -183,10 +183,10 @@ async def test_loopback_member_address_is_accepted_only_from_a_local_node(
 async def test_loopback_members_are_accepted_from_node_whose_name_resolves_to_loopback(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def look_up(_: Resolver) -> list[str]:
+    async def look_up(_: str) -> list[str]:
         return ["127.0.0.1"]
 
-    monkeypatch.setattr(Resolver, "resolve_addresses", look_up)
+    monkeypatch.setattr(resolver, "look_up", look_up)
     loop = asyncio.get_running_loop()
     async with await loop.create_server(asyncio.Protocol, "127.0.0.1", 0) as server:
         found = Topology(parse_nodes([f"http://laptop:{server.sockets[0].getsockname()[1]}"]), ClientOptions(), loop)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from socket import AF_INET, SOCK_STREAM
 
 import pytest
 from hypothesis import example, given, settings
@@ -19,6 +18,7 @@ from raftdoc.client.client import AsyncClient
 from raftdoc.client.health_probe import PROBE_TIMEOUT_S
 from raftdoc.client.hedging import hedge_delay_s
 from raftdoc.client.options import CallOptions, ClientOptions
+from raftdoc.platform import resolver
 from tests.client.virtual import Health, VirtualCluster, VirtualNode, wait_until
 from tests.long import scale_example_count
 
@@ -261,16 +261,14 @@ def test_stream_is_hedged_and_losing_attempt_releases_its_connection() -> None:
 def test_host_is_reached_even_if_dns_lookup_outlasts_one_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = VirtualCluster(1)
 
-    async def slow_getaddrinfo(host: str, port: int, **_: object) -> list[object]:
-        found: asyncio.Future[list[object]] = cluster.loop.create_future()
-        cluster.loop.call_later(3, found.set_result, [(AF_INET, SOCK_STREAM, 6, "", ("10.0.0.1", port))])
-        return await asyncio.shield(found)
+    async def look_up_slowly(host: str) -> list[str]:
+        return await asyncio.sleep(3, ["10.0.0.1"])
 
     async def use(client: AsyncClient) -> object:
         return await client.database("d").collection("c").get("a")
 
     monkeypatch.setattr(VirtualNode, "url", property(lambda node: f"http://db.test:{node.port}"))
-    monkeypatch.setattr(cluster.loop, "getaddrinfo", slow_getaddrinfo)
+    monkeypatch.setattr(resolver, "look_up", look_up_slowly)
     assert cluster.run(use) == {"_id": "a"}
 
 
@@ -278,8 +276,8 @@ def test_host_is_reached_even_if_its_first_ip_address_is_unresponsive(monkeypatc
     cluster, tried = VirtualCluster(1), []
     connect = cluster.loop.create_connection
 
-    async def getaddrinfo(host: str, port: int, **_: object) -> list[object]:
-        return [(AF_INET, SOCK_STREAM, 6, "", (address, port)) for address in ("10.0.0.2", "10.0.0.1")]
+    async def look_up(host: str) -> list[str]:
+        return ["10.0.0.2", "10.0.0.1"]
 
     async def dial(make: Callable[[], asyncio.Protocol], host: str, port: int, **_: object) -> object:
         tried.append(host)
@@ -293,7 +291,7 @@ def test_host_is_reached_even_if_its_first_ip_address_is_unresponsive(monkeypatc
         await asyncio.gather(*[docs.get("a") for _ in range(5)])
 
     monkeypatch.setattr(VirtualNode, "url", property(lambda node: f"http://db.test:{node.port}"))
-    monkeypatch.setattr(cluster.loop, "getaddrinfo", getaddrinfo)
+    monkeypatch.setattr(resolver, "look_up", look_up)
     monkeypatch.setattr(cluster.loop, "create_connection", dial)
     cluster.run(use)
     assert tried == ["10.0.0.2", *["10.0.0.1"] * (len(tried) - 1)]

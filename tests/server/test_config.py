@@ -193,6 +193,9 @@ def test_clients_may_come_from_other_machines_over_tls() -> None:
         ("0.0.0.0:8101", "127.0.0.1:7101", "http://0.0.0.0:8101"),
         ("0.0.0.0:8101", "[fd00::1]:7101", "http://0.0.0.0:8101"),
         ("[::]:8101", "10.0.0.1:7101", "http://[::]:8101"),
+        ("*:8101", "10.0.0.1:7101", "http://10.0.0.1:8101"),
+        ("*:8101", "[fd00::1]:7101", "http://[fd00::1]:8101"),
+        ("*:8101", "127.0.0.1:7101", "http://0.0.0.0:8101"),
     ],
 )
 def test_a_node_that_listens_everywhere_advertises_the_host_that_its_peers_know(

@@ -8,6 +8,7 @@ import os
 import shutil
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -463,3 +464,12 @@ def test_dangling_symlink_is_reported_as_a_dangling_symlink(tmp_path: Path, name
     with pytest.raises(DiskFailed, match="link is a link to volume, which does not exist"):
         open_directory(tmp_path / name)
     assert not (tmp_path / "volume").exists()
+
+
+@pytest.mark.parametrize("damage", [b"{", b"[]", b'{"db2": 1}'])
+def test_damaged_record_of_addresses_counts_as_empty(tmp_path: Path, damage: bytes) -> None:
+    with closing(DataDirectory.open(tmp_path, cluster=ClusterId("c"), node=NodeId("n1"))) as data:
+        data.save_known_addresses({"db2": ["192.0.2.1"]})
+        assert data.known_addresses() == {"db2": ["192.0.2.1"]}
+        (tmp_path / "known_addresses.json").write_bytes(damage)
+        assert data.known_addresses() == {}

@@ -1,4 +1,4 @@
-"""Peers that are addressed by host name, with several addresses or a slow resolver."""
+"""Peers that are addressed by host name, with several addresses, or with DNS that is slow or down."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
+from raftdoc.platform import resolver
+from raftdoc.transport.host_names import HostNames
 from raftdoc.transport.settings import TcpSettings
 from raftdoc.transport.tcp import TcpTransport
 from raftdoc.transport.transport import Lane, parse_address
@@ -25,22 +27,22 @@ class Network:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.addresses = ["127.0.0.1"]
-        self.lookup_count = 0
+        self.lookup_count = self.error_code = 0
         self.answers = asyncio.Event()
         loop = asyncio.get_running_loop()
         self._connect = loop.create_connection
-        monkeypatch.setattr(loop, "getaddrinfo", self._look_up)
+        monkeypatch.setattr(resolver, "look_up", self._look_up)
         monkeypatch.setattr(loop, "create_connection", self._dial)
 
-    async def _look_up(self, host: str, port: int | None, **_: Any) -> list[Any]:
+    async def _look_up(self, host: str) -> list[str]:
         assert host == "db2"
         self.lookup_count += 1
         await self.answers.wait()
-        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (address, port)) for address in self.addresses]
+        if self.error_code:
+            raise socket.gaierror(self.error_code, "no address")
+        return self.addresses
 
     async def _dial(self, factory: Any, host: str, port: int) -> Any:
-        if host == "db2":
-            host = (await self._look_up(host, port))[0][4][0]
         if host == SILENT:
             await asyncio.Event().wait()
         if host == REFUSING:
@@ -80,6 +82,46 @@ async def test_slow_dns_lookup_is_reported_and_its_result_serves_a_later_dial(
     n1.set_peers({N2: address})
     await wait_until(lambda: n1._metrics.dials_failed.value >= 2 * len(Lane))
     assert n1.fault(N2) == "the name db2 was not resolved within 50 ms"
-    assert network.lookup_count == len(Lane)
+    assert network.lookup_count == 1
     network.answers.set()
     await wait_until(lambda: n1.connected(N2))
+
+
+@pytest.mark.parametrize("error_code", [0, socket.EAI_AGAIN, socket.EAI_NONAME], ids=["hangs", "fails", "lacks name"])
+async def test_a_peer_is_reached_at_its_last_address_while_dns_is_down(
+    dialler: tuple[TcpTransport, str], monkeypatch: pytest.MonkeyPatch, error_code: int
+) -> None:
+    n1, address = dialler
+    network = Network(monkeypatch)
+    network.answers.set()
+    n1.set_peers({N2: address})
+    await wait_until(lambda: n1.connected(N2))
+    network.error_code = error_code
+    if not error_code:
+        network.answers.clear()
+    n1.set_peers({})
+    n1.set_peers({N2: address})
+    await wait_until(lambda: n1.connected(N2))
+
+
+async def test_a_late_result_of_dns_replaces_the_last_address(
+    dialler: tuple[TcpTransport, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    n1, address = dialler
+    network = Network(monkeypatch)
+    n1._names.resolver_of("db2").known = [REFUSING]
+    n1.set_peers({N2: address})
+    await wait_until(lambda: n1._metrics.dials_failed.value >= len(Lane))
+    network.answers.set()
+    await wait_until(lambda: n1.connected(N2))
+    assert n1._names.known_addresses() == {"db2": ["127.0.0.1"]}
+
+
+@pytest.mark.parametrize(("error_code", "expected"), [(0, "db2"), (socket.EAI_AGAIN, REFUSING)])
+async def test_a_node_listens_on_its_last_address_only_while_dns_is_down(
+    monkeypatch: pytest.MonkeyPatch, error_code: int, expected: str
+) -> None:
+    network = Network(monkeypatch)
+    network.error_code = error_code
+    network.answers.set()
+    assert await HostNames({"db2": [REFUSING]}).choose_listen_host("db2") == expected

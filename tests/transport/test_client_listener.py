@@ -184,3 +184,7 @@ def test_a_link_local_address_keeps_its_interface(monkeypatch: pytest.MonkeyPatc
     with pytest.raises(OSError, match="not bound"):
         uvloop.run(acceptor.Acceptor(lambda _: asyncio.sleep(0), arriving_max=1).open(f"fe80::1%{name}", 0, backlog=1))
     assert addresses == [("fe80::1", 0, 0, number)]
+
+
+def test_a_star_stands_for_all_addresses_of_both_families() -> None:
+    assert {address[0] for _, address in acceptor.list_listen_addresses("*", 1)} == {"0.0.0.0", "::"}

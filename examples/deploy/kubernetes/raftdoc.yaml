@@ -116,7 +116,7 @@ spec:
             - name: RAFTDOC_LOG_FORMAT
               value: json
             - name: RAFTDOC_HTTP
-              value: 0.0.0.0:8101
+              value: "*:8101"
             - name: RAFTDOC_HTTP_ADVERTISE
               value: https://$(POD).raftdoc-peers.$(NAMESPACE).svc:8101
             - name: RAFTDOC_TLS_CERT
@@ -126,7 +126,7 @@ spec:
             - name: RAFTDOC_TLS_CA
               value: /run/raftdoc/ca.crt
             - name: RAFTDOC_PEER
-              value: 0.0.0.0:7101
+              value: "*:7101"
             - name: RAFTDOC_PEER_ADVERTISE
               value: $(POD).raftdoc-peers:7101
             - name: RAFTDOC_PEER_TLS

@@ -35,6 +35,7 @@ from raftdoc.server.crash import EXIT_BUG, EXIT_INTERRUPTED, reject_optimised_py
 from raftdoc.server.memory import default_memory_limit
 from raftdoc.server.settings import Settings
 from raftdoc.storage.data_directory import has_had_log
+from raftdoc.transport.acceptor import list_listen_addresses
 
 log = logging.getLogger("raftdoc.server")
 
@@ -66,8 +67,9 @@ def supervise(settings: Settings, layers: Sequence[SettingsLayer]) -> int:
 
 def _check_shared_port(settings: Settings) -> None:
     """Fail if the shared port is in use. The processes would share it with another node, and take half its clients."""
-    with translate_bind_errors("http", settings.http):
-        family, _, _, _, address = socket.getaddrinfo(*settings.http, type=socket.SOCK_STREAM)[0]
+    # If DNS is down, the processes use the name's last known address, or report the error.
+    with translate_bind_errors("http", settings.http), suppress(socket.gaierror):
+        family, address = list_listen_addresses(*settings.http)[0]
         with socket.socket(family) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind(address)

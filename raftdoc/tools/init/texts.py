@@ -67,12 +67,15 @@ def _lines(values: dict[str, object]) -> str:
 
 
 def _listen_address(host: str) -> str:
-    """Return the address to listen on. It is usually a wildcard, because `host` may not be a
-    local interface address.
+    """Return the address to listen on. It is usually a wildcard, because `host` may not be a local interface address.
+
+    A name may have IPv4 or IPv6 addresses, and this machine may not be able to resolve it.
     """
     if Address(host, 0).is_loopback:
         return host
-    return "::" if ":" in host else "0.0.0.0"
+    if ":" in host:
+        return "::"
+    return "0.0.0.0" if host.replace(".", "").isdecimal() else "*"
 
 
 def unit_text(plan: Plan) -> str:
