@@ -65,6 +65,8 @@ _U64 = Struct(">Q")
 _INDEX_IDS = Struct(">II")
 HEAD_BYTES = _HEAD.size
 COLLECTION_ID_BYTES = _U32.size
+COLLECTION_PREFIX_BYTES = HEAD_BYTES + COLLECTION_ID_BYTES
+"""The length of the prefix that all documents of a collection share. So do the entries of all its indexes."""
 
 
 class KeyHead(NamedTuple):

@@ -17,7 +17,9 @@ These behaviors of rocksdict 0.3.29 shape this module (measured with CPython 3.1
   snapshot's state. So a snapshot here uses the `Snapshot` only for gets, and creates its iterators along with it.
 - It raises bare `Exception`, and `OSError` if it cannot open one of its own files. `_ErrorTranslator` converts them to
   our errors, based on their messages.
-- `set_iterate_lower_bound` has no effect, so reverse scans stop by comparing keys.
+- `set_iterate_lower_bound` has no effect, and a snapshot's iterators exist before their ranges are known. An unbounded
+  iterator skips over all tombstones beyond its range, up to the next live key. So the database has a prefix extractor,
+  and a *confined* iterator ends with the prefix of its last seek. Every other iterator must request total order.
 - An iterator does not copy its upper bound, and ends at a wrong key if those bytes are freed. So scans keep a reference
   to `stop`.
 - If the MANIFEST is truncated, or a length in it is too large, RocksDB silently opens an earlier flush. The node then
@@ -49,6 +51,7 @@ from raftdoc.limits import BLOCK_CACHE_BYTES, KIB, MIB, STATE_OPEN_FILES_MAX
 from raftdoc.platform.current import system
 from raftdoc.storage.engine import EngineBusy, KeyChanges, KeyValueBatch, group_into_batches, is_large_value
 from raftdoc.storage.estimate import COUNT_EXACT_MAX, SAMPLE_KEY_COUNT, estimate_key_count
+from raftdoc.storage.keyspace import COLLECTION_PREFIX_BYTES, prefix_stop
 from raftdoc.storage.misses import MissDetector
 
 try:
@@ -63,6 +66,7 @@ try:
         Rdict,
         RdictIter,
         ReadOptions,
+        SliceTransform,
         Snapshot,
         WriteBatch,
         WriteOptions,
@@ -96,6 +100,8 @@ INDEX_RESTART_KEYS: Final = 4
 """A file's index stores one in this many keys in full. The others omit the prefix shared with the previous key,
 and a lookup decodes them one by one.
 """
+PREFIX_BYTES: Final = COLLECTION_PREFIX_BYTES
+"""Safety: this must never change. The bloom filters of existing files contain the prefixes, but not their length."""
 DELETION_WINDOW_KEYS: Final = 1000
 DELETIONS_PER_WINDOW_TRIGGER: Final = 750
 """A file with this many deletions among DELETION_WINDOW_KEYS adjacent keys is compacted, however few files there are.
@@ -113,6 +119,8 @@ SEEKS_BEFORE_CACHING_GAP: Final = 4
 """After this many seeks into the same gap, a snapshot finds both ends of the gap and caches them."""
 CACHED_GAPS_MAX: Final = 1024
 """A snapshot clears its gap cache once it has seen this many gaps."""
+_SHORT, _LONG, _UNCONFINED = range(3)
+"""The iterators of a snapshot. The first two are confined to a prefix, and the last two read ahead."""
 _FIRST_ITEM: Final = itemgetter(0)
 _FIRST_TWO_ITEMS: Final = itemgetter(0, 1)
 
@@ -198,6 +206,23 @@ class _ErrorTranslator:
         )
 
 
+def _build_read_options(*, stop: bytes | None = None, is_confined: bool = False, readahead: int = 0) -> ReadOptions:
+    """Return the options for an iterator. The caller must keep a reference to `stop` for as long as it iterates."""
+    options = ReadOptions()
+    options.set_total_order_seek(not is_confined)
+    options.set_prefix_same_as_start(is_confined)
+    options.set_readahead_size(readahead)
+    if stop is not None:
+        options.set_iterate_upper_bound(stop)
+    return options
+
+
+def _is_within_prefix(start: bytes, stop: bytes, *, reverse: bool) -> bool:
+    """Return whether a confined iterator can read a non-empty range. It starts at `stop` if it reads in reverse."""
+    prefix = start[:PREFIX_BYTES]
+    return len(prefix) == PREFIX_BYTES and (stop.startswith(prefix) or (not reverse and stop == prefix_stop(prefix)))
+
+
 class _UnchangedState:
     """Serves a snapshot with the faster reads of the current state, for as long as nothing is written.
 
@@ -225,16 +250,14 @@ class _UnchangedState:
 
     def try_scan(self, start: bytes, stop: bytes) -> Iterator[tuple[Any, Any]] | None:
         """Return native items for a long pass. They bypass the block cache, and take half the time of a scan."""
-        options = ReadOptions()
-        options.set_iterate_upper_bound(stop)
-        options.set_readahead_size(READAHEAD_BYTES)
+        options = _build_read_options(stop=stop, readahead=READAHEAD_BYTES)
         options.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks the argument
         items = self._db.items(from_key=start, read_opt=options)
         return items if self._db.latest_sequence_number() == self._sequence_number else None
 
 
 class RocksSnapshot:
-    """See EngineSnapshot. All its short scans reposition one native iterator, and all its long scans another.
+    """See EngineSnapshot. Its scans share three native iterators, and reposition them.
 
     A seek into the *gap* between two live keys skips over all tombstones up to the next key. A query for many deleted
     values would repeat that for each of them. So a snapshot caches the gaps that it hits repeatedly.
@@ -254,29 +277,32 @@ class RocksSnapshot:
     def __init__(
         self,
         values: Snapshot,
-        iterators: tuple[RdictIter, RdictIter],
+        iterators: tuple[RdictIter, RdictIter, RdictIter],
         translated: _ErrorTranslator,
         unchanged: _UnchangedState | None = None,
     ) -> None:
-        """`values` and both iterators must show the same state. The second iterator reads ahead."""
+        """`values` and the iterators (_SHORT, _LONG and _UNCONFINED) must show the same state."""
         self._values: Any = values
         self._iterators: Sequence[RdictIter] = iterators
         self._unchanged = unchanged
         self._requested_count = 0
         self._translated = translated
-        self._movers: list[object] = [None, None]
+        self._movers: list[object] = [None, None, None]
         """The scan that last moved each iterator. Any other scan must seek back to its own position."""
-        self._gaps: list[tuple[bytes, bytes | None, bytes | None]] = []
-        """The cached gaps in order: the start of each, and the live keys before and after it, if there are any."""
-        self._seek_counts: dict[tuple[bytes | None, bool], int] = {}
-        """How many seeks into a gap have ended at each key, by direction."""
+        self._gaps: dict[bytes | None, list[tuple[bytes, bytes | None, bytes | None]]] = {}
+        """The cached gaps in order: the start of each, and the live keys before and after it, if there are any.
+
+        A confined iterator sees only the keys of one prefix, so each prefix has its own list. None is for _UNCONFINED.
+        """
+        self._seek_counts: dict[tuple[bytes | None, bytes | None, bool], int] = {}
+        """How many seeks into a gap have ended at each key, by prefix and direction."""
 
     def get(self, key: bytes) -> bytes | None:
         # Not a seek, which ignores the bloom filters and reads a block of every level.
         try:
             value: bytes = self._values[key]
         except Exception as error:  # The binding raises a bare Exception for a missing key too.
-            self._require_iterator(0)
+            self._require_iterator(_SHORT)
             if error.args == (MISSING_KEY_MESSAGE,):
                 return None
             raise self._translated.translate_and_report(error) from error
@@ -292,7 +318,7 @@ class RocksSnapshot:
         return [*map(self.get, keys)] if values is None else values
 
     def keys(self, start: bytes, stop: bytes, count: int) -> list[bytes]:
-        iterator = self._take_iterator(count)
+        iterator = self._take_iterator(start, stop, count)
         if start >= stop or self._seek(iterator, start, reverse=False) is None:
             return []
         # No Python code runs per key. Safety: `zip` advances the iterator only after a key was read, because
@@ -304,7 +330,9 @@ class RocksSnapshot:
         return found
 
     def read(self, start: bytes, stop: bytes, count: int, *, reverse: bool = False) -> list[tuple[bytes, bytes]]:
-        iterator = self._take_iterator(0 if reverse else count)
+        if reverse:
+            stop = self._move_into_prefix(start, stop)
+        iterator = self._take_iterator(start, stop, 0 if reverse else count, reverse=reverse)
         first = None if start >= stop else self._seek(iterator, stop if reverse else start, reverse=reverse)
         if first is None:
             return []
@@ -321,7 +349,7 @@ class RocksSnapshot:
     def skip_scan(
         self, start: bytes, stop: bytes, count: int, next_start: Callable[[bytes], bytes]
     ) -> list[tuple[bytes, bytes]]:
-        iterator, found = self._take_iterator(0), list[tuple[bytes, bytes]]()
+        iterator, found = self._take_iterator(start, stop, 0), list[tuple[bytes, bytes]]()
         key = self._seek(iterator, start, reverse=False)
         while key is not None and key < stop:
             found.append((key, iterator.value()))
@@ -331,16 +359,29 @@ class RocksSnapshot:
             key = self._seek_natively(iterator, next_start(key), False)
         return found
 
-    def _take_iterator(self, count: int) -> RdictIter:
-        """Return the iterator for a forward read of `count` keys: the one that reads ahead, in a long pass."""
+    def _take_iterator(self, start: bytes, stop: bytes, count: int, *, reverse: bool = False) -> RdictIter:
+        """Return the iterator for a read of a range. `count` is the number of keys that it could read ahead."""
         assert self._iterators, "the snapshot is closed"
-        number = count >= READAHEAD_READ_KEYS_MIN and self._requested_count >= KEYS_BEFORE_READAHEAD
+        if start < stop and not _is_within_prefix(start, stop, reverse=reverse):
+            number = _UNCONFINED
+        elif count >= READAHEAD_READ_KEYS_MIN and self._requested_count >= KEYS_BEFORE_READAHEAD:
+            number = _LONG
+        else:
+            number = _SHORT
         self._requested_count += count
         self._movers[number] = None
         return self._iterators[number]
 
+    def _move_into_prefix(self, start: bytes, stop: bytes) -> bytes:
+        """If `stop` is the end of the prefix of `start`, try to return an equivalent bound that has this prefix."""
+        if start < stop and not stop.startswith(start[:PREFIX_BYTES]) and _is_within_prefix(start, stop, reverse=False):
+            bound = start[:PREFIX_BYTES] + b"\xff"
+            if self._seek_natively(self._take_iterator(bound, stop, 0), bound, False) is None:
+                return max(start, bound)
+        return stop
+
     def batches(self, start: bytes, stop: bytes, bytes_min: int) -> Iterator[KeyValueBatch]:
-        self._require_iterator(0)
+        self._require_iterator(_SHORT)
         items = None if self._unchanged is None or start >= stop else self._unchanged.try_scan(start, stop)
         for keys, values in group_into_batches(items or (), bytes_min):
             start = keys[-1] + b"\0"
@@ -350,7 +391,8 @@ class RocksSnapshot:
 
     def _scan_forward(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
         me, movers, last = object(), self._movers, None
-        for number, steps in enumerate((range(KEYS_BEFORE_READAHEAD), repeat(0))):
+        numbers = (_SHORT, _LONG) if _is_within_prefix(start, stop, reverse=False) else (_UNCONFINED, _UNCONFINED)
+        for number, steps in zip(numbers, (range(KEYS_BEFORE_READAHEAD), repeat(0)), strict=True):
             iterator = self._require_iterator(number)
             for _ in steps:
                 if movers[number] is me:
@@ -368,11 +410,13 @@ class RocksSnapshot:
 
     def _scan_reverse(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
         # RocksDB cannot read ahead backwards.
-        me, movers, last, iterator = object(), self._movers, stop, self._require_iterator(0)
+        me, movers, last = object(), self._movers, self._move_into_prefix(start, stop)
+        number = _SHORT if _is_within_prefix(start, last, reverse=True) else _UNCONFINED
+        iterator = self._require_iterator(number)
         while True:
             key: bytes | None = last
-            if movers[0] is not me:
-                movers[0] = me
+            if movers[number] is not me:
+                movers[number] = me
                 key = self._seek(iterator, last, reverse=True)
             if key == last:
                 iterator.prev()
@@ -389,8 +433,9 @@ class RocksSnapshot:
 
         If the result is None, the iterator's position is undefined.
         """
-        if self._gaps and (place := bisect_left(self._gaps, key, key=_FIRST_ITEM)):
-            _, before, after = self._gaps[place - 1]
+        prefix = None if iterator is self._iterators[_UNCONFINED] else key[:PREFIX_BYTES]
+        if (gaps := self._gaps.get(prefix)) and (place := bisect_left(gaps, key, key=_FIRST_ITEM)):
+            _, before, after = gaps[place - 1]
             if after is None or key < after:
                 end = before if reverse else after
                 return None if end is None else self._seek_natively(iterator, end, reverse)
@@ -401,14 +446,13 @@ class RocksSnapshot:
         if len(counts) >= CACHED_GAPS_MAX:
             counts.clear()
             self._gaps.clear()
-        counts[found, reverse] = count = counts.get((found, reverse), 0) + 1
-        return self._cache_gap(iterator, key, found, reverse=reverse) if count == SEEKS_BEFORE_CACHING_GAP else found
-
-    def _cache_gap(self, iterator: RdictIter, key: bytes, found: bytes | None, *, reverse: bool) -> bytes | None:
-        """Cache the gap around a missing key, for which a seek has found the key `found`. Returns like `_seek`."""
+        counts[prefix, found, reverse] = count = counts.get((prefix, found, reverse), 0) + 1
+        if count != SEEKS_BEFORE_CACHING_GAP:
+            return found
+        # Find the other end of the gap, cache both ends, and seek back.
         other = self._seek_natively(iterator, key, not reverse)
         before, after = (found, other) if reverse else (other, found)
-        insort(self._gaps, (before or b"", before, after), key=_FIRST_ITEM)
+        insort(self._gaps.setdefault(prefix, []), (before or b"", before, after), key=_FIRST_ITEM)
         return None if found is None else self._seek_natively(iterator, found, reverse)
 
     def _seek_natively(self, iterator: RdictIter, key: bytes, reverse: bool) -> bytes | None:
@@ -513,8 +557,11 @@ class RocksEngine:
         self._write_options = WriteOptions()
         self._write_options.disable_wal = True  # type: ignore[assignment, method-assign]  # a property, whatever the stub says
         self._write_options.no_slowdown = True
-        self._readahead_options = ReadOptions()
-        self._readahead_options.set_readahead_size(READAHEAD_BYTES)
+        self._snapshot_options = (
+            _build_read_options(is_confined=True),
+            _build_read_options(is_confined=True, readahead=READAHEAD_BYTES),
+            _build_read_options(readahead=READAHEAD_BYTES),
+        )
         self._borrow = Lock()
         """Held during a snapshot's multi-get. `close` would fail then, and a node does not wait for its queries."""
         self.misses = MissDetector(self._needs_disk, self.get, perf_counter_ns)
@@ -554,12 +601,11 @@ class RocksEngine:
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         if start >= stop:
             return iter(())
-        options = ReadOptions()
-        options.set_iterate_upper_bound(stop)
         if reverse:
-            items = self._db.items(backwards=True, read_opt=options)
+            options = _build_read_options(stop=stop, is_confined=_is_within_prefix(start, stop, reverse=True))
+            items = self._db.items(backwards=True, from_key=stop, read_opt=options)
         else:
-            options.set_readahead_size(SHORT_READAHEAD_BYTES)
+            options = _build_read_options(stop=stop, readahead=SHORT_READAHEAD_BYTES)
             items = self._db.items(from_key=start, read_opt=options)
         # Safety: create the witness after `items`, so that a delete_range in between cannot leave it with keys that
         # `items` lacks. It is bounded, or at the end of an empty range it would skip over all the tombstones that
@@ -569,11 +615,11 @@ class RocksEngine:
         return checked(items, witness, start, stop)
 
     def snapshot(self) -> RocksSnapshot:
-        db = self._db
+        db, (short, long, unconfined) = self._db, self._snapshot_options
         while True:
             sequence_number = db.latest_sequence_number()
-            values, iterators = db.snapshot(), (db.iter(), db.iter(self._readahead_options))
-            # Safety: the three show the same state only if no other thread has written in between.
+            values, iterators = db.snapshot(), (db.iter(short), db.iter(long), db.iter(unconfined))
+            # Safety: all four show the same state only if no other thread has written in between.
             if db.latest_sequence_number() == sequence_number:
                 unchanged = _UnchangedState(db, self._borrow, sequence_number, self._translated)
                 return RocksSnapshot(values, iterators, self._translated, unchanged)
@@ -677,10 +723,10 @@ class RocksEngine:
         """Return up to `count` keys from one end of a range."""
         if start >= stop:
             return []
-        options = ReadOptions()
-        options.set_iterate_upper_bound(stop)
+        options = _build_read_options(stop=stop, is_confined=_is_within_prefix(start, stop, reverse=reverse))
         if reverse:
-            return [key for key in self._iter_keys(count, backwards=True, read_opt=options) if key >= start]
+            keys = self._iter_keys(count, backwards=True, from_key=stop, read_opt=options)
+            return [key for key in keys if key >= start]
         return list(self._iter_keys(count, from_key=start, read_opt=options))
 
     def _iter_keys(self, count: int, **options: Any) -> Iterator[bytes]:
@@ -764,6 +810,7 @@ def _build_options(write_buffer_bytes: int, write_buffers_max: int, open_files_m
     options.set_max_background_jobs(2)
     options.set_write_buffer_size(write_buffer_bytes)
     options.set_max_write_buffer_number(write_buffers_max)
+    options.set_prefix_extractor(SliceTransform.create_max_len_prefix(PREFIX_BYTES))
     # Lookups of idempotency keys nearly always miss, and the memtable's bloom filter answers them quickly.
     options.set_memtable_prefix_bloom_ratio(0.02)
     options.set_memtable_whole_key_filtering(True)
