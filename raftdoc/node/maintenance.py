@@ -19,7 +19,7 @@ from typing import TypeVar
 
 from raftdoc.errors import DiskFailed, DiskFull, Fatal
 from raftdoc.ids import Index
-from raftdoc.limits import FLUSH_APPLIED_BYTES, FLUSH_DELETION_WEIGHT, FLUSH_KEYS, LOG_CACHE_BYTES, MIB, NS_PER_S
+from raftdoc.limits import FLUSH_APPLIED_BYTES, FLUSH_DELETION_WEIGHT, FLUSH_KEYS, KIB, LOG_CACHE_BYTES, MIB, NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.storage.engine import Engine
@@ -57,6 +57,21 @@ DELETIONS_SETTLED_NS = NS_PER_S
 
 Their space is reclaimed only after a flush, and no other writes would trigger one. Compacting earlier would copy data
 that is about to be deleted.
+"""
+
+LINGERING_DELETIONS_MIN = 1000
+LINGERING_FREED_BYTES_MIN = MIB
+"""This many unflushed deletions, or deleted bytes, are flushed after a delay, even if nothing else is written.
+
+Skipping fewer tombstones costs a query less than the rest of its work.
+"""
+
+LINGER_BYTES_PER_S = 64 * KIB
+LINGER_S_MIN, LINGER_S_MAX = 2, 15 * 60
+"""The delay is the time to rewrite the state at this rate, within these bounds.
+
+The compaction after such a flush can rewrite a small state completely. The delay keeps that cost negligible on a node
+with few writes. A busy node flushes earlier for other reasons, and so does no additional work.
 """
 
 OVER_BUDGET_FLUSH_FACTOR = 4
@@ -98,6 +113,7 @@ class StorageMaintenance:
         self._deletion_count = 0
         self._deletions_due_ns: int | None = None
         """On a full disk: when to flush, if the number of unflushed deletions stays at `_deletion_count`."""
+        self._lingering_due_ns: int | None = None
 
     def tick(self) -> None:
         """Start a flush if enough was applied since the last one, or release log segments if any are unused.
@@ -113,13 +129,18 @@ class StorageMaintenance:
         unflushed_keys = self._engine.unflushed_key_count() + (FLUSH_DELETION_WEIGHT - 1) * deletions
         frees_much = self._should_compact_deletions()
         is_wanted = self._have_deletions_settled(deletions) or self._node.flushes_wanted
-        if frees_much or is_wanted or self._is_flush_due(applied_bytes, unflushed_keys):
+        if (
+            frees_much
+            or is_wanted
+            or self._have_deletions_lingered(deletions)
+            or self._is_flush_due(applied_bytes, unflushed_keys)
+        ):
             self._node.flushes_wanted = max(0, self._node.flushes_wanted - 1)
             # If the flush fails, the next one starts after the same amount again.
             self._flushed_bytes, self._flushed_keys = applied_bytes, unflushed_keys
             if frees_much:
                 self._freed_at_ns = self._node.clock.now_ns()
-            self._flushed_freed_bytes = self._engine.freed_bytes
+            self._flushed_freed_bytes, self._lingering_due_ns = self._engine.freed_bytes, None
             self._running = asyncio.ensure_future(self._run_guarded(self._flush_and_truncate))
         elif self._log.has_releasable_segments():
             self._running = asyncio.ensure_future(self._run_guarded(self._release_log_segments))
@@ -142,6 +163,25 @@ class StorageMaintenance:
             return False
         self._deletions_due_ns = None
         return True
+
+    def _have_deletions_lingered(self, count: int) -> bool:
+        """Return whether deletions have waited long enough for a flush, which lets RocksDB compact them away."""
+        # The phase of the first interval makes `_flushed_freed_bytes` negative.
+        freed_bytes = self._engine.freed_bytes - max(0, self._flushed_freed_bytes)
+        if count < LINGERING_DELETIONS_MIN and freed_bytes < LINGERING_FREED_BYTES_MIN:
+            self._lingering_due_ns = None
+            return False
+        now_ns = self._node.clock.now_ns()
+        if self._lingering_due_ns is not None and now_ns < self._lingering_due_ns:
+            return False
+        state_bytes = self._engine.statistics().get("sst_bytes", 0)
+        if self._lingering_due_ns is not None and self._log.free_bytes >= min(
+            2 * state_bytes, COMPACTION_FREE_BYTES_MIN
+        ):
+            return True
+        delay_s = min(max(LINGER_S_MIN, state_bytes // LINGER_BYTES_PER_S), LINGER_S_MAX)
+        self._lingering_due_ns = now_ns + max(delay_s, state_bytes // REWRITE_BYTES_PER_S) * NS_PER_S
+        return False
 
     def _should_compact_deletions(self) -> bool:
         """Return whether many deleted bytes are slowing down scans, and the node can afford to compact them now."""

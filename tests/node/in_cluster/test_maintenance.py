@@ -232,6 +232,43 @@ async def test_flushes_triggered_by_deletions_are_rate_limited_for_a_large_state
         await worker.close(is_flushing=False)
 
 
+@pytest.mark.parametrize(
+    ("engine_type", "deletion_count", "freed_bytes", "has_room", "expected_s"),
+    [
+        (MemoryEngine, 1000, 0, True, 2),
+        (MemoryEngine, 1, MIB, True, 2),
+        (MemoryEngine, 999, MIB - 1, True, None),
+        (LargeEngine, 1000, 0, True, 900),
+        (LargeEngine, 1000, 0, False, None),
+    ],
+)
+async def test_quiet_node_flushes_many_deletions_once_after_a_delay_that_grows_with_the_state(
+    monkeypatch: pytest.MonkeyPatch,
+    engine_type: type[MemoryEngine],
+    deletion_count: int,
+    freed_bytes: int,
+    has_room: bool,
+    expected_s: int | None,
+) -> None:
+    async with InProcessCluster(1) as world:
+        process, member, engine = world.processes[world.ids[0]], world.members[world.ids[0]], engine_type()
+        if not has_room:
+            member.files.capacity_bytes = COMPACTION_FREE_BYTES_MIN
+        worker = StorageMaintenance(process.node, process.log, engine, member.fatal.append, phase=0.5)
+        engine.write(dict.fromkeys(b"key%d" % number for number in range(deletion_count)))
+        engine.freed_bytes = freed_bytes
+        flushes, start_ns, flushed_at_s = process.node.metrics.flushes, process.node.clock.now_ns(), []
+        for at_s in (0, 1, 2, 899, 900, 10_000, 20_000):
+            flushes.value = 0
+            with monkeypatch.context() as patch:
+                patch.setattr(SteadyClock, "now_ns", lambda _, at_s=at_s: start_ns + at_s * NS_PER_S)
+                worker.tick()
+            await world.wait_until("the flush has ended", lambda: worker._running is None)
+            flushed_at_s += [at_s] * int(flushes.value)
+        await worker.close(is_flushing=False)
+        assert flushed_at_s == ([] if expected_s is None else [expected_s])
+
+
 async def test_flush_that_hits_a_full_disk_is_retried_after_another_flush_keys_writes() -> None:
     async with InProcessCluster(1) as world:
         process, engine = world.processes[world.ids[0]], FullEngine()
