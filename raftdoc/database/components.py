@@ -76,6 +76,7 @@ from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.leaders import LeaderTracker
 from raftdoc.routing.placement import PlacementResolver
+from raftdoc.routing.retries import RoutingRetries
 from raftdoc.routing.router import Router
 
 
@@ -118,11 +119,14 @@ class DatabaseComponents:
         self.callers = callers = CallerResolver(directory, node.clock.wall_ms)
         self.router = router = Router(node, random, directory, leaders, callers)
         self.placements = placements = PlacementResolver(directory, router)
+        self.retries = retries = RoutingRetries(directory, router, placements)
         self.authenticator = Authenticator(node, directory, router, random, callers, settings.access_grace_ms)
         self.authenticator.set_secrets(settings.secret, settings.previous_secret)
         self.accounts = Accounts(node, directory, router, random, self.status.wait_for_propagation)
-        self.dispatcher = dispatcher = RpcDispatcher(node, directory, router, placements, leaders, random, callers)
-        self.primary = PrimaryShard(node, router, placements, dispatcher)
+        self.dispatcher = dispatcher = RpcDispatcher(
+            node, directory, router, placements, retries, leaders, random, callers
+        )
+        self.primary = PrimaryShard(node, router, placements, retries, dispatcher)
         self.predecessors = PreSplitKeyLookup(directory, placements, dispatcher, node.time_lower_bound_ms)
         self.transaction_janitor = TransactionJanitor(node, directory, router, dispatcher, self.background_tasks)
 
@@ -178,7 +182,7 @@ class DatabaseComponents:
         breaker = MemoryCircuitBreaker(platform.resident_bytes, platform.object_count, settings.memory_bytes_max)
         self.intents = WriteIntents(node, dispatcher, leaders)
         self.writes = writes = CommandWriter(
-            directory, router, placements, self.primary, self.predecessors, dispatcher, node.time_ms
+            directory, router, placements, self.retries, self.primary, self.predecessors, dispatcher, node.time_ms
         )
         self.reads = reads = DocumentReads(
             node, directory, router, placements, dispatcher, janitor.make_committed_visible, writes.chunk_access
@@ -192,7 +196,7 @@ class DatabaseComponents:
         )
         self.results = QueryResultStore(node, dispatcher, queries, self.random)
         self.shared_puts = PutCoalescer(directory, router, placements, writes, self.predecessors)
-        self.collection_writes = CollectionWrites(placements, dispatcher, writes)
+        self.collection_writes = CollectionWrites(self.retries, dispatcher, writes)
         self.default_collations = DefaultCollations(directory, dispatcher)
         self.index_segmentation = IndexSegmentation(directory, dispatcher)
         collations = IndexCollations(
@@ -213,6 +217,7 @@ class DatabaseComponents:
         node, directory, router, now_ns = self.node, self.directory, self.router, self.node.clock.now_ns
         placements, dispatcher, primary = self.placements, self.dispatcher, self.primary
         reads, queries, writes, janitor = self.reads, self.queries, self.writes, self.transaction_janitor
+        retries = self.retries
         cross_shard = CrossShardTransactions(
             node, directory, router, placements, primary, janitor, queries, self.random, writes.chunk_access
         )
@@ -226,13 +231,24 @@ class DatabaseComponents:
         self.capping = ShardedCappedConverter(
             placements, dispatcher, primary, writes, self.bulks, self.random.randbytes
         )
-        self.cut_bulks = SplitAwareBulks(placements, self.predecessors, primary, self.bulks, group_bulks, joined)
+        self.cut_bulks = SplitAwareBulks(
+            placements, retries, self.predecessors, primary, self.bulks, group_bulks, joined
+        )
         self.cut_changes = SplitAwareUpdates(
-            placements, dispatcher, self.predecessors, primary, writes, self.updates, queries
+            placements, retries, dispatcher, self.predecessors, primary, writes, self.updates, queries
         )
         self.snapshots = snapshots = SnapshotCoordinator(node, router, placements, dispatcher, janitor.start_task)
         self.history = DatabaseHistory(
-            node, directory, router, placements, dispatcher, reads, self.feeds, snapshots, queries.earlier_states
+            node,
+            directory,
+            router,
+            placements,
+            retries,
+            dispatcher,
+            reads,
+            self.feeds,
+            snapshots,
+            queries.earlier_states,
         )
         self.sharded = ShardedOperations(placements, dispatcher, primary, snapshots, reads, now_ns)
         self.sharded_queries = ShardedQueries(

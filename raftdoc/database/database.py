@@ -114,22 +114,22 @@ class Database(DocumentStore):
         self, request: Request, name: str, *, old: bool | None, keep_ms: int | None
     ) -> tuple[Outcome, DatabaseInfo]:
         keep = partial(self.components.change_settings.enable, old=old, keep_ms=keep_ms)
-        return await self._placements.with_bound_database_retry(self._update_settings)(request, name, keep)
+        return await self._retries.run_bound(self._update_settings, request, name, keep)
 
     async def disable_change_log(self, request: Request, name: str) -> tuple[Outcome, DatabaseInfo]:
-        return await self._placements.with_bound_database_retry(self._update_settings)(
-            request, name, self.components.change_settings.disable
+        return await self._retries.run_bound(
+            self._update_settings, request, name, self.components.change_settings.disable
         )
 
     async def set_shard_count(self, request: Request, name: str, parts: object) -> tuple[Outcome, DatabaseInfo]:
         """See `SplitService.set_shard_count`."""
         begin = partial(self.components.splits.set_shard_count, parts=parts)
-        return await self._placements.with_bound_database_retry(self._update_settings)(request, name, begin)
+        return await self._retries.run_bound(self._update_settings, request, name, begin)
 
     async def change_placement(self, request: Request, name: str, change: PolicyChange) -> tuple[Outcome, DatabaseInfo]:
         """See `PlacementPolicies.change`."""
         write = partial(self.components.policies.change, change=change)
-        return await self._placements.with_bound_database_retry(self._update_settings)(request, name, write)
+        return await self._retries.run_bound(self._update_settings, request, name, write)
 
     async def get_default_placement(self, request: Request) -> PlacementPolicy:
         return await self.components.policies.get_default(request)
@@ -144,9 +144,7 @@ class Database(DocumentStore):
 
     async def cancel_split(self, request: Request, name: str) -> tuple[Outcome, DatabaseInfo]:
         """See `SplitService.cancel`."""
-        return await self._placements.with_bound_database_retry(self._update_settings)(
-            request, name, self.components.splits.cancel
-        )
+        return await self._retries.run_bound(self._update_settings, request, name, self.components.splits.cancel)
 
     async def list_layout_ends(self, request: Request, name: str) -> list[LayoutEndState]:
         return await self.components.layouts.list_end_states(request, name)

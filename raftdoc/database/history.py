@@ -31,6 +31,7 @@ from raftdoc.routing.directory import ClusterDirectory, database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
+from raftdoc.routing.retries import RoutingRetries
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.changes.retention import entry_end_position
@@ -57,6 +58,7 @@ class DatabaseHistory:
         directory: ClusterDirectory,
         router: Router,
         placements: PlacementResolver,
+        retries: RoutingRetries,
         dispatcher: RpcDispatcher,
         reads: DocumentReads,
         feeds: FeedService,
@@ -67,6 +69,7 @@ class DatabaseHistory:
         self._directory = directory
         self._router = router
         self._placements = placements
+        self._retries = retries
         self._dispatcher = dispatcher
         self._reads = reads
         self._feeds = feeds
@@ -83,9 +86,7 @@ class DatabaseHistory:
         Raises:
             UpgradeUnfinished: the cluster version is below 3.
         """
-        return await self._placements.retry_on_database_change(
-            request, database, partial(self._take_snapshot, request, database)
-        )
+        return await self._retries.run(self._take_snapshot, request, database)
 
     async def _take_snapshot(self, request: Request, database: str) -> HistorySnapshot:
         groups, step = await self._get_groups(request, database), request.subrequest()
@@ -111,9 +112,7 @@ class DatabaseHistory:
                 changed since that time, because the shards' clocks cannot tell whether a transaction was before or
                 after it.
         """
-        return await self._placements.retry_on_database_change(
-            request, database, partial(self._snapshot_at, request, database, time)
-        )
+        return await self._retries.run(self._snapshot_at, request, database, time)
 
     async def _snapshot_at(self, request: Request, database: str, time: int) -> HistorySnapshot:
         groups = await self._get_groups(request, database)
@@ -139,10 +138,8 @@ class DatabaseHistory:
             Compacted: the change log does not reach back that far.
         """
         skew_ms = self._node.clock_spread_ms()
-        find = partial(self._token_at, request, database, time, skew_ms)
-        return await self._placements.retry_on_database_change(request, database, find), operation_time_to_ms(
-            time
-        ) - skew_ms
+        token = await self._retries.run(self._token_at, request, database, time, skew_ms)
+        return token, operation_time_to_ms(time) - skew_ms
 
     async def _token_at(self, request: Request, database: str, time: int, skew_ms: int) -> bytes:
         """Return a token for the most recent layout whose change logs reach back to a time.

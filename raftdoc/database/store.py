@@ -7,7 +7,7 @@ for code that builds on it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Coroutine, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from functools import partial
@@ -100,6 +100,7 @@ class DocumentStore:
         self.components = components
         self._node, self._directory = components.node, components.directory
         self._dispatcher, self._placements = components.dispatcher, components.placements
+        self._retries = components.retries
         self._reads, self._queries = components.reads, components.queries
         self.views = ViewReader(components.dispatcher, components.results)
         self.access = components.authenticator
@@ -156,8 +157,8 @@ class DocumentStore:
     async def delete_document(
         self, request: Request, database: str, collection: str, id: DocumentId, *, if_match: int | None
     ) -> Outcome:
-        return await self._placements.with_database_retry(self.components.writes.delete)(
-            request, database, collection, id, if_match=if_match
+        return await self._retries.run(
+            self.components.writes.delete, request, database, collection, id, if_match=if_match
         )
 
     async def patch_document(
@@ -176,28 +177,18 @@ class DocumentStore:
 
         `body` has been parsed according to `kind`.
         """
-        patch = partial(
-            self.components.updates.patch,
-            request,
-            database,
-            collection,
-            id,
-            kind=kind,
-            body=body,
-            if_match=if_match,
-            bytes_max=bytes_max,
+        patch = self.components.updates.patch
+        return await self._retries.run(
+            patch, request, database, collection, id, kind=kind, body=body, if_match=if_match, bytes_max=bytes_max
         )
-        return await self._placements.retry_on_database_change(request, database, patch)
 
     async def create_documents(
         self, request: Request, database: str, collection: str, items: InsertItems, *, atomic: bool
     ) -> list[Outcome]:
         """Insert documents, and return one outcome per item, in order. A failed item does not raise."""
         bulk = InsertBulk(database, collection, items, BulkMode.ATOMIC if atomic else BulkMode.UNORDERED)
-        write = self._placements.with_bound_database_retry(
-            lambda attempt, _: self.components.cut_bulks.write(attempt, bulk)
-        )
-        return (await write(request, database)).results
+        write = partial(self.components.cut_bulks.write, request, bulk)
+        return (await self._retries.repeat(request, database, write, binds=True)).results
 
     async def write_bulk(
         self,
@@ -212,13 +203,12 @@ class DocumentStore:
         """Execute the operations, in one or more commands. A failed operation does not raise."""
         request.is_deletion = all(item.step[0] == StepKind.DELETE for item in items)
 
-        def write(attempt: Request, database: str) -> Awaitable[BulkResult[StepResult]]:
-            permitted = restrict_items_to_rights(attempt, database, collection, items)
-            return self.components.cut_bulks.write(
-                attempt, OperationBulk(database, collection, permitted, mode, bytes_max)
-            )
+        def write() -> Awaitable[BulkResult[StepResult]]:
+            permitted = restrict_items_to_rights(request, database, collection, items)
+            bulk = OperationBulk(database, collection, permitted, mode, bytes_max)
+            return self.components.cut_bulks.write(request, bulk)
 
-        return await self._placements.with_bound_database_retry(write)(request, database)
+        return await self._retries.repeat(request, database, write, binds=True)
 
     async def commit_transaction(
         self,
@@ -237,8 +227,10 @@ class DocumentStore:
             TransactionConflict: a check does not hold.
             RaftdocError: a write was rejected, and nothing was applied.
         """
-        commit = self._placements.with_database_retry(self.components.transactions.commit)
-        return await commit(request, database, checks, writes, bytes_max=bytes_max, answer=answer, session=session)
+        commit = self.components.transactions.commit
+        return await self._retries.run(
+            commit, request, database, checks, writes, bytes_max=bytes_max, answer=answer, session=session
+        )
 
     async def get_or_store_value(self, request: Request, database: str, value: str) -> str:
         """Store `value` under the request's key unless one is already stored. Return the stored value."""
@@ -265,9 +257,9 @@ class DocumentStore:
     ) -> DocumentPage:
         return await self._reads.read_page(request, database, collection, after, limit)
 
-    async def change_documents(
+    def change_documents(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
-    ) -> FilterUpdateResult:
+    ) -> Awaitable[FilterUpdateResult]:
         if spec.sort is not None and self.level < Feature.COLLECTION_KINDS:
             spec = replace(spec, sort=replace_natural_sort(spec.sort))
         if spec.stops_at_rejection and self.level < Feature.STOPPING_UPDATES:
@@ -275,13 +267,13 @@ class DocumentStore:
         if spec.collation is not None and self._should_omit_collation(spec.collation, database):
             spec = replace(spec, collation=None)
         if not spec.uses_default_collation:
-            return await self.components.cut_changes.change(request, database, collection, spec)
+            return self.components.cut_changes.change(request, database, collection, spec)
 
         def send_with_collation(collation: JsonValue) -> Awaitable[FilterUpdateResult]:
             own = spec if collation is None else replace(spec, collation=collation, following=())
             return self.components.cut_changes.change(request, database, collection, own)
 
-        return await self.collations.run_with_default(request, database, collection, send_with_collation)
+        return self.collations.run_with_default(request, database, collection, send_with_collation)
 
     async def run_query(
         self, request: Request, database: str, collection: str, work: ReadWork[ResultT], *, max_time_ms: int | None
@@ -444,14 +436,15 @@ class DocumentStore:
         try:
             return await self.components.collection_writes.write(request, database, name, command, new_name=to)
         except Moved:
-            copy = self._placements.with_bound_database_retry(self.components.capping.copy_capped)
-            return await copy(request, database, name, to, bytes_max)
+            return await self._retries.run_bound(
+                self.components.capping.copy_capped, request, database, name, to, bytes_max
+            )
 
     async def set_insertion_order(
         self, request: Request, database: str, name: str, numbers: Sequence[tuple[bytes, int]]
     ) -> None:
         """Set the insertion sequence numbers of documents in a collection that is being restored."""
-        await self._placements.with_bound_database_retry(self._set_insertion_order)(request, database, name, numbers)
+        await self._retries.run_bound(self._set_insertion_order, request, database, name, numbers)
 
     async def _set_insertion_order(
         self, request: Request, database: str, name: str, numbers: Sequence[tuple[bytes, int]]
@@ -464,9 +457,7 @@ class DocumentStore:
 
     async def drop_collection(self, request: Request, database: str, name: str) -> Outcome:
         command = commands.drop_collection(name, idempotency=request.idempotency)
-        return await self._placements.with_database_retry(self.components.writes.write)(
-            request, database, command, collection=name
-        )
+        return await self._retries.run(self.components.writes.write, request, database, command, collection=name)
 
     async def rename_collection(
         self, request: Request, database: str, name: str, to: str, *, drop_target: bool = False
@@ -535,14 +526,14 @@ class DocumentStore:
     async def create_indexes(
         self, request: Request, database: str, collection: str, specifications: Sequence[Mapping[str, Any]]
     ) -> CreatedIndexes:
-        create = self._placements.with_bound_database_retry(self.components.index_changes.create_all)
-        return await create(request, database, collection, specifications)
+        create = self.components.index_changes.create_all
+        return await self._retries.run_bound(create, request, database, collection, specifications)
 
     async def change_index(
         self, request: Request, database: str, collection: str, name: str, changes: dict[str, Any]
     ) -> ChangedIndex:
-        change = self._placements.with_bound_database_retry(self.components.index_changes.change)
-        return await change(request, database, collection, name, changes)
+        change = self.components.index_changes.change
+        return await self._retries.run_bound(change, request, database, collection, name, changes)
 
     async def list_indexes(self, request: Request, database: str, collection: str) -> list[IndexStatus]:
         statuses = await self.list_indexes_with_hidden(request, database, collection)
@@ -558,15 +549,12 @@ class DocumentStore:
     async def drop_index(
         self, request: Request, database: str, collection: str, name: str, fields: IndexFields = ()
     ) -> Outcome:
-        return await self._placements.with_database_retry(self.components.indexes.drop)(
-            request, database, collection, name, fields
-        )
+        return await self._retries.run(self.components.indexes.drop, request, database, collection, name, fields)
 
     async def drop_failed_index(
         self, request: Request, database: str, collection: str, name: str, last_request: str | None
     ) -> None:
-        drop = self._placements.with_database_retry(self.components.indexes.drop_failed)
-        await drop(request, database, collection, name, last_request)
+        await self._retries.run(self.components.indexes.drop_failed, request, database, collection, name, last_request)
 
     # The database of a request --------------------------------------------------------------------
 
@@ -592,14 +580,6 @@ class DocumentStore:
         """
         request.bound_to = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
 
-    async def run_bound_to_database(
-        self, request: Request, database: str, act: Callable[[], Awaitable[ResultT]]
-    ) -> ResultT:
-        async def run_action(_request: Request, _database: str) -> ResultT:
-            return await act()
-
-        return await self._placements.with_bound_database_retry(run_action)(request, database)
-
     def primary_shard_of(self, database: str) -> GroupId | None:
         """Return a database's primary shard according to this node.
 
@@ -624,7 +604,7 @@ class DocumentStore:
             raise Unfinished(database)
 
     async def database_info(self, request: Request, name: str) -> DatabaseInfo:
-        return await self._placements.with_database_retry(self._describe_database)(request, name)
+        return await self._retries.run(self._describe_database, request, name)
 
     async def _describe_database(self, request: Request, name: str) -> DatabaseInfo:
         info = await self.components.catalog.get_info(request, name)

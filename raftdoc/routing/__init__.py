@@ -4,6 +4,7 @@
     directory      this node's view of the catalog: which groups a database has, and where their replicas are
     leaders        finds the leader of a group, and the replicas that are nearer
     placement      decides which shard has a document
+    retries        starts an operation again after a routing error
     router         sends a command to the leader of its group; read barriers
     claims         obtains the permits that a write needs for unique indexes across shards
     dispatcher     runs an operation on a node that has the group: this one, or a peer
@@ -20,8 +21,7 @@ Where to find the logic for:
 
 - whether a retry is safe, and whether an error reports `unknown`: `router.Router.write`
 - whether the error of a later step reports `applied`: `outcomes.mark_errors_applied`, `mark_errors_not_applied`
-- whether a request is repeated in a database that was dropped and recreated: `PlacementResolver.was_database_replaced`,
-  `retry_on_database_change`, `with_bound_database`
+- whether a request is repeated after a split, or in a database that was dropped and recreated: `retries`
 - when a request with many short reads yields to others: `router.Router._admit_read`
 - where a cancelled request stops: each caller of `requests.Request.check_not_cancelled`
 - what happens to a running request when its caller loses a permission: `callers.CallerResolver.check_rights_unchanged`

@@ -2,8 +2,8 @@
 group.
 
 If this node has a replica, it runs the operation itself. Otherwise the operation is sent by RPC to a node that has one,
-preferably the leader, or for a stale read the nearest. The retry loop here repeats only operations that certainly had
-no effect. `router` has the equivalent loop for commands, and these are the only two.
+preferably the leader, or for a stale read the nearest. If a node fails, an operation that certainly had no effect goes
+to the next one. `router` does that for commands, and `retries` handles routing errors.
 
     dispatch(QUERY, request, "shop", ...)                           in its group, or by `RpcHandlers.over_shards`
     dispatch_to_group(group, QUERY, request, "shop", ...)           in one group of a sharded database
@@ -17,7 +17,7 @@ no effect. `router` has the equivalent loop for commands, and these are the only
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from functools import partial
 from random import Random
 from typing import Any, NamedTuple, TypeAlias
@@ -47,6 +47,7 @@ from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.leaders import LeaderTracker
 from raftdoc.routing.placement import Placement, PlacementResolver
 from raftdoc.routing.requests import Request
+from raftdoc.routing.retries import RoutingRetries
 from raftdoc.routing.router import Router
 from raftdoc.routing.rpc.attempts import RpcAttempts, should_try_next_node
 from raftdoc.routing.rpc.client import RpcClient
@@ -84,6 +85,7 @@ class RpcDispatcher:
         directory: ClusterDirectory,
         router: Router,
         placements: PlacementResolver,
+        retries: RoutingRetries,
         leaders: LeaderTracker,
         random: Random,
         callers: CallerResolver,
@@ -91,6 +93,7 @@ class RpcDispatcher:
         self._directory = directory
         self._router = router
         self._placements = placements
+        self._retries = retries
         self._leaders = leaders
         self._is_up = node.is_peer_responsive
         self._callers = callers
@@ -114,16 +117,12 @@ class RpcDispatcher:
         for kind, handlers in table.items():
             assert kind.name not in self._kinds, kind.name
             self._kinds[kind.name] = kind
-            self._here[kind.name] = self._bind_to_database(kind, handlers.here)
-            self._for_peers[kind.name] = self._bind_to_database(kind, handlers.for_peer or handlers.here)
+            self._here[kind.name] = handlers.here
+            self._for_peers[kind.name] = handlers.for_peer or handlers.here
             if handlers.over_shards is not None:
-                self._over_shards[kind.name] = self._bind_to_database(kind, handlers.over_shards)
+                self._over_shards[kind.name] = handlers.over_shards
             if handlers.lack_of is not None:
                 self._lacks[kind.name] = handlers.lack_of
-
-    def _bind_to_database(self, kind: RpcKind[Any], handler: Handler) -> Handler:
-        """Wrap a write's handler so that all its steps stay in one database, including those that read its response."""
-        return self._placements.with_bound_database(handler) if kind.is_write else handler
 
     def internal_request(self, deadline_ns: int) -> Request:
         """Return a request that the node makes on its own behalf, with its own rights."""
@@ -138,7 +137,9 @@ class RpcDispatcher:
             request.deadline_ns, caller=self._callers.node_caller(), bound_to=request.bound_to, span=request.span
         )
 
-    async def dispatch(self, kind: RpcKind[Result], request: Request, database: str, *arguments: Any) -> Result:
+    def dispatch(
+        self, kind: RpcKind[Result], request: Request, database: str, *arguments: Any
+    ) -> Coroutine[Any, Any, Result]:
         """Run an operation on a node that has the data, and return its result.
 
         Raises:
@@ -146,11 +147,11 @@ class RpcDispatcher:
             OutcomeUnknown: a write was sent, but its response was lost. It is not retried.
             RaftdocError: whatever the operation raises, on whichever node it ran.
         """
-        act = partial(self.dispatch_once, kind, request, database, *arguments)
-        return await self._placements.retry_on_database_change(request, database, act)
+        attempt = partial(self.dispatch_once, kind, request, database, *arguments)
+        return self._retries.repeat(request, database, attempt, binds=kind.is_write)
 
     async def dispatch_once(self, kind: RpcKind[Result], request: Request, database: str, *arguments: Any) -> Result:
-        """Like `dispatch`, for a caller that runs `PlacementResolver.retry_on_database_change` itself."""
+        """Like `dispatch`, for a caller that runs the loop of `RoutingRetries` itself."""
         done: Result
         is_whole = request.shard is None and not request.is_forwarded
         replica = self._directory.database_replica(database) if is_whole else None
@@ -164,11 +165,10 @@ class RpcDispatcher:
                 return done
         elif (
             replica is not None
-            and not kind.is_write
             and kind.name not in self._lacks
             and not self._directory.is_lagging_read_replica(replica)
         ):
-            # Fast path: nearly every read ends here, so skip the setup for finding another node.
+            # Fast path: nearly every operation ends here, so skip the setup for finding another node.
             try:
                 done = await self._here[kind.name](request, database, *arguments)
             except RaftdocError as error:
@@ -203,7 +203,7 @@ class RpcDispatcher:
                 return await self.dispatch_to_group(record.group, kind, request, database, *arguments)
             return await self._dispatch_with_retries(kind, request, database, arguments)
 
-        return await self._placements.retry_on_database_change(request, database, attempt)
+        return await self._retries.repeat(request, database, attempt, binds=kind.is_write)
 
     async def dispatch_to_leader(
         self, group: GroupId, kind: RpcKind[Result], request: Request, database: str, *arguments: Any
@@ -436,6 +436,7 @@ class RpcDispatcher:
         if owner is None or not is_served or self._directory.group_replica(group) is None:
             raise self._not_hosted_error(group)
         call.request.shard = group
+        call.request.bound_to = owner if call.kind.is_write else None
         call.request.is_undivided = not call.is_divided and (not owner.parts or owner.was_unsharded)
         self._resolve_caller(call)
         if tenant is not None:

@@ -9,19 +9,17 @@ document that it does not own (`Moved`). Until then, it assumes the default dist
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
+from typing import Final, NamedTuple
 
 from raftdoc.document import DocumentId, id_key
 from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import (
-    KeyExpired,
     Moved,
     NotFound,
     OnePartOnly,
-    RaftdocError,
     Resharded,
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
@@ -38,9 +36,6 @@ CACHED_DISTRIBUTIONS_MAX: Final = 10_000
 POLLS_PER_BACKOFF_STEP: Final = 8
 SAMPLE_DOCUMENTS: Final = 100
 """A sample of this many documents is enough for the mean size, so the remaining shards are skipped."""
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class Placement(NamedTuple):
@@ -195,42 +190,6 @@ class PlacementResolver:
             raise NotFound("database", database)
         return record
 
-    async def retry_on_database_change(self, request: Request, database: str, act: Callable[[], Awaitable[T]]) -> T:
-        """Run an operation, and retry it if its database was split, or was replaced by another with the same name.
-
-        This node may have been disconnected while the database was dropped and recreated.
-        """
-        is_whole, is_anew = request.shard is None and not request.is_forwarded, False
-        while True:
-            known = self._directory.database_record(database) if is_whole else None
-            try:
-                return await act()
-            except (NotFound, Resharded, Moved, OnePartOnly, KeyExpired) as error:
-                if not is_whole:
-                    raise
-                if known is not None and isinstance(error, NotFound) and not is_anew:
-                    is_anew = await self.was_database_replaced(request, database, known.group, error)
-                    if is_anew:
-                        continue
-                if not await self.can_retry_after_split(request, database, known, error):
-                    raise
-
-    async def can_retry_after_split(
-        self, request: Request, database: str, known: DatabaseRecord | None, error: RaftdocError
-    ) -> bool:
-        """Return whether an operation failed without effect because of a split, and may be retried.
-
-        If so, wait until this node knows the new shards. `known` is the record with which the operation started.
-        """
-        is_pinned = request.layout is not None and request.idempotency is not None
-        if error.outcome != "not_applied" or is_pinned or (isinstance(error, NotFound) and error.what != "database"):
-            return False
-        if isinstance(error, Resharded) or (isinstance(error, Moved) and known is not None and not known.parts):
-            await self.wait_for_split_record(database, known, request.deadline_ns)
-            return True
-        now = self._directory.database_record(database)
-        return known is not None and now is not None and now.group == known.group and now.layout > known.layout
-
     async def wait_for_split_record(
         self, database: str, known: DatabaseRecord | None, deadline_ns: int
     ) -> DatabaseRecord:
@@ -250,55 +209,6 @@ class PlacementResolver:
                 break
             attempt += 1
         return record
-
-    def with_database_retry(
-        self, operation: Callable[Concatenate[Request, str, P], Awaitable[T]]
-    ) -> Callable[Concatenate[Request, str, P], Coroutine[Any, Any, T]]:
-        """Wrap an operation so that it is retried as in `retry_on_database_change`."""
-
-        def wrapper(request: Request, database: str, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
-            return self.retry_on_database_change(
-                request, database, lambda: operation(request, database, *args, **kwargs)
-            )
-
-        return wrapper
-
-    def with_bound_database(
-        self, operation: Callable[Concatenate[Request, str, P], Awaitable[T]]
-    ) -> Callable[Concatenate[Request, str, P], Coroutine[Any, Any, T]]:
-        """Wrap an operation so that all its commands go to the database that has the name when the operation starts.
-
-        Safety: a later database with this name does not know the idempotency keys of the earlier commands.
-        """
-
-        async def wrapper(request: Request, database: str, /, *args: P.args, **kwargs: P.kwargs) -> T:
-            before = request.bound_to
-            request.bound_to = before or await self.fetch_record(database, deadline_ns=request.deadline_ns)
-            try:
-                return await operation(request, database, *args, **kwargs)
-            finally:
-                request.bound_to = before
-
-        return wrapper
-
-    def with_bound_database_retry(
-        self, operation: Callable[Concatenate[Request, str, P], Awaitable[T]]
-    ) -> Callable[Concatenate[Request, str, P], Coroutine[Any, Any, T]]:
-        """Wrap an operation so that it is retried as in `retry_on_database_change`, with each attempt
-        `with_bound_database` to its own database.
-        """
-        return self.with_database_retry(self.with_bound_database(operation))
-
-    async def was_database_replaced(self, request: Request, database: str, group: GroupId, error: NotFound) -> bool:
-        """Return whether a request failed without effect because its database was replaced by one with the same name.
-
-        Raises:
-            NotFound: no database has the name now.
-        """
-        if error.what != "database" or error.outcome != "not_applied":
-            return False
-        newer = await self.fetch_record(database, deadline_ns=request.deadline_ns, is_doubted=True)
-        return group not in newer.groups
 
     async def has_shards(self, database: str, deadline_ns: int) -> bool:
         """Return whether a database has several groups. Raises NotFound as `find` does."""

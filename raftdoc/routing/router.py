@@ -1,9 +1,9 @@
 """Finds the leader of a group and sends it a command, with one deadline for all attempts.
 
-This is the retry loop for commands. `dispatcher` has the one for RPCs, and these are the only two. It retries a command
-that certainly had no effect (no leader, not the leader, draining, locked). It retries after an unknown outcome only if
-an idempotency key makes that safe. A command that lacks permits for a unique index across shards obtains them here
-(`claims_view`).
+This is the retry loop for commands; `dispatcher` has the one for RPCs, and `retries` those for routing errors. It
+retries a command that certainly had no effect (no leader, not the leader, draining, locked). It retries after an
+unknown outcome only if an idempotency key makes that safe. A command that lacks permits for a unique index across
+shards obtains them here (`claims_view`).
 
 A command with an idempotency key that targets a retired shard can only get a stored outcome or a rejection. If the
 primary shard has archived that shard's records, it gives the same result, so the command is sent there.
@@ -78,8 +78,8 @@ PRECLAIM_BYTES_MAX = 128 * KIB
 TICKET_TTL_MS = 2 * TRANSACTION_MS
 """How long permits stay valid: as long as the largest transaction may take."""
 
-GroupGoneHandler: TypeAlias = Callable[[GroupId, RaftdocError], Awaitable[Outcome]]
-"""Completes a write to a group whose database has been dropped or split."""
+Reroute: TypeAlias = Callable[[RaftdocError], Awaitable[Outcome]]
+"""Completes a write whose group has rejected it with an error for which `may_be_misrouted` is true."""
 SlowPathReason: TypeAlias = RaftdocError | Outcome | list[WantedUniqueKey]
 """Why a write leaves the fast path: an error, a rejection for lack of permits, or keys to claim in advance."""
 
@@ -110,9 +110,11 @@ async def _claim_unique_keys(claimer: UniqueKeyClaimer, group: GroupId, lack: Ou
         raise Locked("another write is about to take the key of a unique index, or the index is changing") from None
 
 
-def is_stale_routing_error(error: RaftdocError) -> bool:
-    """Return whether an error may mean that the request was routed with an outdated record of its database."""
-    return isinstance(error, Resharded | Moved) or (isinstance(error, NotFound) and error.what == "database")
+def may_be_misrouted(error: RaftdocError) -> bool:
+    """Return whether an error may mean that a write was sent to the wrong group."""
+    return isinstance(error, Resharded | Moved) or (
+        isinstance(error, NotFound) and error.what in ("database", "collection")
+    )
 
 
 class FirstAttemptWaiter:
@@ -123,11 +125,10 @@ class FirstAttemptWaiter:
         "_command",
         "_database",
         "_deadline_ns",
-        "_gone",
         "_group",
         "_has_key",
-        "_moved",
         "_request",
+        "_reroute",
         "_router",
         "future",
     )
@@ -140,8 +141,7 @@ class FirstAttemptWaiter:
         deadline_ns: int,
         has_key: bool,
         accept: Callable[[Outcome], Outcome],
-        moved: Callable[[Moved | NotFound], Awaitable[Outcome]] | None,
-        gone: GroupGoneHandler | None,
+        reroute: Reroute | None,
         request: Request | None,
         database: str | None,
         future: asyncio.Future[Outcome],
@@ -152,8 +152,7 @@ class FirstAttemptWaiter:
         self._deadline_ns = deadline_ns
         self._has_key = has_key
         self._accept = accept
-        self._moved = moved
-        self._gone = gone
+        self._reroute = reroute
         self._request = request
         self._database = database
         self.future = future
@@ -175,11 +174,7 @@ class FirstAttemptWaiter:
         try:
             self.future.set_result(self._accept(result))
         except RaftdocError as error:
-            if self._moved is not None and (
-                isinstance(error, Moved) or (isinstance(error, NotFound) and error.what == "collection")
-            ):
-                self._hand_over_to_task(asyncio.ensure_future(self._moved(error)), self._set_final_outcome)
-            elif isinstance(error, Locked):
+            if isinstance(error, Locked):
                 self.set_exception(error)
             else:
                 self._fail(error)
@@ -203,9 +198,9 @@ class FirstAttemptWaiter:
         self._hand_over_to_task(retry, self._deliver)
 
     def _fail(self, error: BaseException) -> None:
-        gone, self._gone = self._gone, None
-        if gone is not None and isinstance(error, RaftdocError) and is_stale_routing_error(error):
-            self._hand_over_to_task(asyncio.ensure_future(gone(self._group, error)), self._set_final_outcome)
+        reroute, self._reroute = self._reroute, None
+        if reroute is not None and isinstance(error, RaftdocError) and may_be_misrouted(error):
+            self._hand_over_to_task(asyncio.ensure_future(reroute(error)), self.future.set_result)
         else:
             self.future.set_exception(error)
 
@@ -214,9 +209,6 @@ class FirstAttemptWaiter:
         retry.add_done_callback(partial(self._on_retry_done, take))
         # If the caller cancels the future, cancel the retries too.
         self.future.add_done_callback(lambda _: retry.cancel())
-
-    def _set_final_outcome(self, outcome: Outcome) -> None:
-        self.future.set_result(outcome)
 
     def _on_retry_done(self, take: Callable[[Outcome], None], retry: asyncio.Future[Outcome]) -> None:
         if self.future.done():
@@ -267,21 +259,17 @@ class Router:
         *,
         has_key: bool,
         accept: Callable[[Outcome], Outcome],
-        moved: Callable[[Moved | NotFound], Awaitable[Outcome]] | None = None,
-        gone: GroupGoneHandler | None = None,
+        reroute: Reroute | None = None,
         request: Request | None = None,
         database: str | None = None,
     ) -> asyncio.Future[Outcome]:
         """Start a write like `write`, and return a future for `accept(outcome)`.
 
-        If `accept` raises Moved or reports a missing collection, the write may belong to another shard, and `moved`
-        completes it. If the database is gone, `gone` completes it.
-
         This is the fast path of `write`: the first attempt, which is nearly always the last, needs no task.
         """
         future = self._loop.create_future()
         first = FirstAttemptWaiter(
-            self, group, command, deadline_ns, has_key, accept, moved, gone, request, database, future
+            self, group, command, deadline_ns, has_key, accept, reroute, request, database, future
         )
         try:
             if database is not None:

@@ -226,9 +226,7 @@ class FileVersions:
         once = partial(self._attempt_change, request, database, name, file, condition, own)
         # Safety: stay in one database. Another database that takes over the name can have an identical turn document
         # but different versions of the file.
-        return await self._store.run_bound_to_database(
-            request, database, partial(self._retry_change, request, database, name, key, once)
-        )
+        return await self._store.components.retries.run_bound(self._retry_change, request, database, name, key, once)
 
     async def _retry_change(
         self,

@@ -42,6 +42,7 @@ class OutputLease:
     def __init__(self, store: DocumentStore, request: Request, database: str, collection: str) -> None:
         self._router = store.components.router
         self._placements = store.components.placements
+        self._retries = store.components.retries
         self._level = store.level
         self._now_ns = store.now_ns
         self._random = random = store.components.random
@@ -65,7 +66,7 @@ class OutputLease:
             DeadlineExceeded, Cancelled: the request ended while waiting.
         """
         with mark_errors_not_applied():
-            await self._placements.retry_on_database_change(self._request, self._database, self._acquire)
+            await self._retries.repeat(self._request, self._database, self._acquire)
 
     def fence_request(self, step: Request) -> Request:
         """Return a request that can write only under this lease.

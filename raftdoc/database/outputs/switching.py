@@ -99,7 +99,7 @@ class CollectionSwitch:
             return await act(await placements.fetch_record(self._database, deadline_ns=request.deadline_ns), request)
 
         placements = self._components.placements
-        return await placements.retry_on_database_change(request, self._database, run)
+        return await self._components.retries.repeat(request, self._database, run)
 
     async def _fill(self, name: str, made: OutputDocuments) -> tuple[int, bool]:
         """Create and fill the staging collection. Return its id, and whether it is stored in the primary shard."""

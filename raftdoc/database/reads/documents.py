@@ -503,7 +503,7 @@ class DocumentReads:
         """Return the database that has a name as of a stale read's session token. `group` must belong to it.
 
         Raises:
-            NotFound: the group does not belong to it. `PlacementResolver.retry_on_database_change` then looks up the
+            NotFound: the group does not belong to it. `RoutingRetries` then looks up the
                 name again.
         """
         directory = self._directory

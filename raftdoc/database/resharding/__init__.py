@@ -35,7 +35,7 @@ Retired shards remain until their change logs have expired, because feeds read t
 
 Where to find the logic for:
 
-- whether a request restarts in the new shards: `routing.placement.PlacementResolver.can_retry_after_split`
+- whether a request restarts in the new shards: `routing.retries`
 - whether the switch may happen: `coordinator.SplitCoordinator._verify`
 - when a database is split automatically, and whether there is enough disk space: `placement.splitting`
 """

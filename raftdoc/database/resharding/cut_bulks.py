@@ -28,6 +28,7 @@ from raftdoc.routing.outcomes import earliest_time_ms
 from raftdoc.routing.pacing import iter_cooperatively
 from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
+from raftdoc.routing.retries import RoutingRetries
 from raftdoc.statemachine.documents.update_steps import BulkMode, StepResult
 from raftdoc.statemachine.transactions.decide import is_commit_decision
 
@@ -46,6 +47,7 @@ class SplitAwareBulks:
     def __init__(
         self,
         placements: PlacementResolver,
+        retries: RoutingRetries,
         predecessors: PreSplitKeyLookup,
         primary: PrimaryShard,
         sharded: ShardedBulks,
@@ -53,6 +55,7 @@ class SplitAwareBulks:
         joined: CrossShardBulks,
     ) -> None:
         self._placements = placements
+        self._retries = retries
         self._predecessors = predecessors
         self._primary = primary
         self._sharded = sharded
@@ -105,9 +108,7 @@ class SplitAwareBulks:
         Only the idempotency records of the retired shards show which items were applied before the split.
         """
         violations = request.violations
-        done = await self._placements.retry_on_database_change(
-            request, bulk.database, partial(self._write_items, bulk, request, lines)
-        )
+        done = await self._retries.repeat(request, bulk.database, partial(self._write_items, bulk, request, lines))
         request.violations = request.violations or violations
         return done._replace(replayed=done.replayed and first.replayed)
 
@@ -125,9 +126,7 @@ class SplitAwareBulks:
             )
         step = replace(request, idempotency=key, indexes=(), violations=None)
         try:
-            return await self._placements.retry_on_database_change(
-                step, bulk.database, partial(self._write_items, bulk, step, lines)
-            )
+            return await self._retries.repeat(step, bulk.database, partial(self._write_items, bulk, step, lines))
         finally:
             request.merge_metadata(step)
 

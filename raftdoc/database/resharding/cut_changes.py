@@ -8,7 +8,7 @@ rest then runs under a derived key.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -46,6 +46,7 @@ from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.outcomes import COLLECTION_NOT_FOUND, earliest_time_ms, error_from_code, outcome_to_error
 from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
+from raftdoc.routing.retries import RoutingRetries
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents.update_steps import STALE_MATCH_CODES, StepFlag, decode_results
 from raftdoc.statemachine.idempotency.records import is_chunk
@@ -61,6 +62,7 @@ class SplitAwareUpdates:
     def __init__(
         self,
         placements: PlacementResolver,
+        retries: RoutingRetries,
         dispatcher: RpcDispatcher,
         predecessors: PreSplitKeyLookup,
         primary: PrimaryShard,
@@ -69,6 +71,7 @@ class SplitAwareUpdates:
         queries: QueryRunner,
     ) -> None:
         self._placements = placements
+        self._retries = retries
         self._dispatcher = dispatcher
         self._predecessors = predecessors
         self._primary = primary
@@ -76,17 +79,29 @@ class SplitAwareUpdates:
         self._updates = updates
         self._queries = queries
 
-    async def change(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> FilterUpdateResult:
+    def change(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec
+    ) -> Awaitable[FilterUpdateResult]:
         """Run an update or a deletion: see `UpdateService.change`."""
         request.is_deletion = spec.is_delete
-        if request.idempotency is None and not spec.multi:
-            return await self._dispatcher.dispatch(CHANGE_BY_FILTER, request, database, collection, spec)
-        attempt = partial(self._attempt_change, request, database, collection, spec)
+        send = partial(self._send_or_replay, request, database, collection, spec)
+        attempt = partial(self._predecessors.run_write, request, database, send)
+        if spec.multi:
+            return self._change_many(request, database, collection, spec, attempt)
+        return self._retries.repeat(request, database, attempt, binds=True)
+
+    async def _change_many(
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        spec: UpdateSpec,
+        attempt: Callable[[], Awaitable[FilterUpdateResult]],
+    ) -> FilterUpdateResult:
+        """Run a multi-document change, and continue it in the new shards if a split interrupts it."""
         known = self._placements.cached_record(database)
         try:
-            return await self._placements.retry_on_database_change(
-                request, database, partial(self._predecessors.run_write, request, database, attempt)
-            )
+            return await self._retries.repeat(request, database, attempt, binds=True)
         except Resharded as cut:
             if not cut.progress:
                 raise
@@ -103,20 +118,22 @@ class SplitAwareUpdates:
             request, database, collection, spec, shares, FilterUpdateResult(replayed=False), 0
         )
 
-    async def _attempt_change(
+    def _send_or_replay(
         self, request: Request, database: str, collection: str, spec: UpdateSpec, earlier: PreSplitAttempt | None
-    ) -> FilterUpdateResult:
-        if earlier is not None and not spec.multi:
-            return await self._replay_earlier_result(request, database, collection, spec, earlier)
-        if earlier is not None and earlier.is_on_primary and _has_only_inserted(spec, earlier):
-            earlier = None
-        if earlier is not None and earlier.is_on_primary:
-            await self._primary.refresh_collection(request, database, collection, creates=False)
-            if self._placements.distribution(database, collection).is_whole:
-                # Safety: the primary shard still has the documents, and another attempt may still be running there.
-                earlier = None
+    ) -> Awaitable[FilterUpdateResult]:
         if earlier is None:
-            return await self._dispatcher.dispatch_once(CHANGE_BY_FILTER, request, database, collection, spec)
+            return self._dispatcher.dispatch_once(CHANGE_BY_FILTER, request, database, collection, spec)
+        follow_up = self._continue_earlier_attempt if spec.multi else self._replay_earlier_result
+        return follow_up(request, database, collection, spec, earlier)
+
+    async def _continue_earlier_attempt(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec, earlier: PreSplitAttempt
+    ) -> FilterUpdateResult:
+        """Finish a multi-document change of which an attempt from before a split has left records."""
+        if earlier.is_on_primary and (
+            _has_only_inserted(spec, earlier) or await self._is_still_on_primary(request, database, collection)
+        ):
+            return await self._send_or_replay(request, database, collection, spec, None)
         assert request.idempotency is not None
         changed, shares = FilterUpdateResult(), []
         for group in earlier.groups if spec.single_target_id is None else [earlier.group]:
@@ -129,6 +146,11 @@ class SplitAwareUpdates:
             record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
             changed.operation = operation_id(record.group, request.idempotency.key)
         return await self._resume_in_new_shards(request, database, collection, spec, shares, changed, earlier.layout)
+
+    async def _is_still_on_primary(self, request: Request, database: str, collection: str) -> bool:
+        """Return whether the primary shard still has the documents. Another attempt may then still be running there."""
+        await self._primary.refresh_collection(request, database, collection, creates=False)
+        return self._placements.distribution(database, collection).is_whole
 
     async def _replay_earlier_result(
         self, request: Request, database: str, collection: str, spec: UpdateSpec, earlier: PreSplitAttempt

@@ -8,14 +8,14 @@ from raftdoc.database.rpcs import COLLECTION
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.outcomes import mark_errors_applied
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
+from raftdoc.routing.retries import RoutingRetries
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome
 
 
 class CollectionWrites:
-    def __init__(self, placements: PlacementResolver, dispatcher: RpcDispatcher, writes: CommandWriter) -> None:
-        self._placements = placements
+    def __init__(self, retries: RoutingRetries, dispatcher: RpcDispatcher, writes: CommandWriter) -> None:
+        self._retries = retries
         self._dispatcher = dispatcher
         self._writes = writes
 
@@ -27,9 +27,7 @@ class CollectionWrites:
         In a sharded database, if the command `is_schema_change`, `CommandWriter` sends it to the primary shard and
         propagates it to the other shards. Any other command is rejected there.
         """
-        return await self._placements.with_bound_database_retry(self._write)(
-            request, database, name, command, new_name or name
-        )
+        return await self._retries.run_bound(self._write, request, database, name, command, new_name or name)
 
     async def _write(
         self, request: Request, database: str, name: str, command: bytes, new_name: str

@@ -80,8 +80,7 @@ class PreSplitKeyLookup:
         """Run a write. `act` receives the records of an earlier attempt, or None if there was none.
 
         Raises:
-            Resharded: a split happened between the lookup and the write. `PlacementResolver.retry_on_database_change`
-                then starts over.
+            Resharded: a split happened between the lookup and the write. `RoutingRetries` then starts over.
             KeyReused, KeyExpired: the old groups reject the key.
         """
         key = request.idempotency

@@ -44,6 +44,7 @@ from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import COLLECTION_NOT_FOUND, KEY_REUSED_MESSAGE, check_outcome, mark_errors_not_applied
 from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
+from raftdoc.routing.retries import RoutingRetries
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
@@ -72,15 +73,23 @@ CONCURRENT_CREATES_MAX: Final = 16
 
 
 class PrimaryShard:
-    def __init__(self, node: Node, router: Router, placements: PlacementResolver, dispatcher: RpcDispatcher) -> None:
+    def __init__(
+        self,
+        node: Node,
+        router: Router,
+        placements: PlacementResolver,
+        retries: RoutingRetries,
+        dispatcher: RpcDispatcher,
+    ) -> None:
         self._node = node
         self._now_ns = node.clock.now_ns
         self._router = router
         self._placements = placements
+        self._retries = retries
         self._dispatcher = dispatcher
         self._turns: WeakValueDictionary[GroupId, asyncio.Lock] = WeakValueDictionary()
 
-    async def run_following_redirects(
+    def run_following_redirects(
         self,
         request: Request,
         database: str,
@@ -89,33 +98,18 @@ class PrimaryShard:
         moved: Moved | None = None,
         *,
         ids: Sequence[DocumentId] = (),
-    ) -> T:
-        """Run `act` on a collection's documents, and retry it whenever a group reports that they are elsewhere.
-
-        If a first write needs the collection, it is created. `moved` is the rejection of an attempt made before this
-        call. `ids` are the ids of the documents that `act` writes.
+    ) -> Awaitable[T]:
+        """Run `act` with `RoutingRetries.follow_redirects`. `ids` are the ids of the documents that `act` writes.
 
         Raises:
             KeyExpired: see `_is_done_on_primary`.
-            DeadlineExceeded: the groups did not agree on the collection before the deadline.
         """
-        attempt = 0
-        while True:
-            if moved is not None:
-                if attempt > 1:
-                    await self._router.back_off(attempt, request.deadline_ns, moved)
-                if not moved.is_missing:
-                    self._placements.update_distribution(database, collection, moved)
-                elif not await self._is_done_on_primary(request, database, collection, ids):
-                    await self._create_collection(request, database, collection)
-            try:
-                return await act()
-            except Moved as refusal:
-                if refusal.outcome == "unknown":
-                    # Do not retry, because other groups have applied their share.
-                    raise
-                moved = refusal
-                attempt += 1
+
+        async def create_unless_done() -> None:
+            if not await self._is_done_on_primary(request, database, collection, ids):
+                await self._create_collection(request, database, collection)
+
+        return self._retries.follow_redirects(request, database, collection, act, create_unless_done, moved)
 
     async def write(
         self,

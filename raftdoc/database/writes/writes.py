@@ -23,8 +23,10 @@ from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.outcomes import check_items_outcome, check_outcome, mark_errors_applied, reject_claim_only_replay
 from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import GroupGoneHandler, Router
+from raftdoc.routing.retries import ROUTING_ERRORS, RoutingRetries
+from raftdoc.routing.router import Reroute, Router
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.commands.inspection import list_writes
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
@@ -42,6 +44,7 @@ class CommandWriter:
         directory: ClusterDirectory,
         router: Router,
         placements: PlacementResolver,
+        retries: RoutingRetries,
         primary: PrimaryShard,
         predecessors: PreSplitKeyLookup,
         dispatcher: RpcDispatcher,
@@ -51,6 +54,7 @@ class CommandWriter:
         self._directory = directory
         self._router = router
         self._placements = placements
+        self._retries = retries
         self._primary = primary
         self._predecessors = predecessors
 
@@ -151,49 +155,47 @@ class CommandWriter:
             if request.is_undivided and commands.is_schema_change(command):
                 command = self._wrap_unsharded_only(request, command)
             return self._send(request, request.shard, command, names)
-        # A whole document does not depend on any earlier read, so it can also be written to a recreated database. Using
-        # `retry_on_database_change` instead would cost each of these writes a task.
-        fits_anew = is_sent_whole and document is not None
-        gone = partial(self._resend_to_new_groups, request, command, names) if fits_anew else None
+        # A whole document does not depend on any earlier read, so this class repeats its write after a routing error.
+        # The first attempt is made outside the loop of `RoutingRetries`, which would cost each of these writes a task.
+        can_restart = is_sent_whole and document is not None
         replica = self._directory.database_replica(database)
         if replica is not None:
             if commands.is_schema_change(command):
                 command = self._wrap_unsharded_only(request, command)
-            return self._send(request, replica.group, command, names, gone=gone)
-        key = request.idempotency
-        if document is not None and (
-            key is None or (request.is_key_fresh and not self._predecessors.may_predate_split(database, key))
+            if not can_restart:
+                return self._send(request, replica.group, command, names)
+        elif document is not None and (
+            (key := request.idempotency) is None
+            or (request.is_key_fresh and not self._predecessors.may_predate_split(database, key))
         ):
             replica = self._placements.local_replica(request, database, collection, document)
-            if replica is not None:
-                again = partial(self._write_in_shards, request, command, names)
-                return self._send(request, replica.group, command, names, moved=again, gone=gone)
-        if fits_anew:
-            return self._placements.retry_on_database_change(
-                request, database, partial(self._write_to_remote_group, request, command, names)
-            )
-        return self._write_to_remote_group(request, command, names)
+        if replica is not None:
+            known = self._directory.database_record(database)
+            reroute = partial(self._reroute, request, command, names, known, can_restart)
+            return self._send(request, replica.group, command, names, reroute)
+        attempt = partial(self._write_to_remote_group, request, command, names)
+        return self._retries.repeat(request, database, attempt) if can_restart else attempt()
 
-    async def _resend_to_new_groups(
-        self, request: Request, command: bytes, names: WriteErrorContext, group: GroupId, error: RaftdocError
+    async def _reroute(
+        self,
+        request: Request,
+        command: bytes,
+        names: WriteErrorContext,
+        known: DatabaseRecord | None,
+        can_restart: bool,
+        error: RaftdocError,
     ) -> Outcome:
-        """Resend a command to its database's new shards, or to the database that has replaced the dropped one.
-
-        See `PlacementResolver.retry_on_database_change`.
-        """
-        database, placements = names[0], self._placements
-        if isinstance(error, NotFound):
-            if not await placements.was_database_replaced(request, database, group, error):
-                raise error
-        elif error.outcome != "not_applied":
+        """Complete a write after a local replica, which was chosen by the record `known`, has rejected it."""
+        is_sharded = known is not None and bool(known.parts)
+        if is_sharded and (isinstance(error, Moved) or (isinstance(error, NotFound) and error.what == "collection")):
+            try:
+                return await self._write_in_shards(request, command, names, error)
+            except ROUTING_ERRORS as later:
+                error = later
+        if not can_restart or not await self._retries.recover(request, names[0], known, error):
             raise error
-        elif (known := self._directory.database_record(database)) is not None and group in (
-            known.parts or (known.group,)
-        ):
-            await placements.wait_for_split_record(database, known, request.deadline_ns)
-        return await placements.retry_on_database_change(
-            request, database, partial(self._write_to_remote_group, request, command, names)
-        )
+        attempt = partial(self._write_to_remote_group, request, command, names)
+        return await self._retries.repeat(request, names[0], attempt)
 
     async def _write_to_remote_group(self, request: Request, command: bytes, names: WriteErrorContext) -> Outcome:
         """Send a command to a group that has no replica on this node."""
@@ -261,9 +263,7 @@ class CommandWriter:
         group: GroupId,
         command: bytes,
         names: WriteErrorContext,
-        *,
-        moved: Callable[[Moved | NotFound], Awaitable[Outcome]] | None = None,
-        gone: GroupGoneHandler | None = None,
+        reroute: Reroute | None = None,
     ) -> asyncio.Future[Outcome]:
         return self._router.start_write(
             group,
@@ -274,8 +274,7 @@ class CommandWriter:
             # request arrived, so its share is completed there.
             database=None if request.shard == group and group in dict(request.indexes) else names[0],
             accept=partial(self._accept_outcome, request, group, names),
-            moved=moved,
-            gone=gone,
+            reroute=reroute,
             request=request,
         )
 
@@ -289,7 +288,7 @@ class CommandWriter:
         request.leader, applied_index = self._router.leader_and_applied_index(group)
         index = max(outcome.entry_index or outcome.revision >> REVISION_ORDINAL_BITS, applied_index)
         # Keep the maximum, so that the index covers all writes of the request, in whichever order they complete.
-        before = max((index for known, index in request.indexes if known == group), default=0)
+        before = dict(request.indexes).get(group, 0)
         request.indexes = ((group, Index(max(before, index))),)
         database, collection, document, items, refusal, is_sent_whole = names
         if refusal is not None and not outcome.is_ok:

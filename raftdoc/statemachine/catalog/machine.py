@@ -86,9 +86,10 @@ class CatalogMachine:
         self._requests = IdempotencyRecords(engine, keys, request_bounds)
         self._cluster = load_cluster(engine, keys)
         self._nodes = load_nodes(engine, keys)
-        self._databases = load_databases(engine, keys)
+        self.databases: Mapping[str, DatabaseRecord] = load_databases(engine, keys)
+        """The databases by name, including those that are not open."""
         self._shards = load_shards(engine, keys)
-        self._groups = _merge_group_records(self._databases, self._shards)
+        self._groups = _merge_group_records(self.databases, self._shards)
         self._next_group = GroupId(load_number(engine, keys, NEXT_GROUP_META_NAME, FIRST_GROUP))
         self._rebalancing = load_rebalancing(engine, keys)
         self._access = load_access(engine, keys)
@@ -137,11 +138,6 @@ class CatalogMachine:
     def nodes(self) -> Mapping[NodeId, NodeRecord]:
         """The nodes by id, including removed nodes, which are never deleted."""
         return MappingProxyType(self._nodes)
-
-    @property
-    def databases(self) -> Mapping[str, DatabaseRecord]:
-        """The databases by name, including those that are not open."""
-        return MappingProxyType(self._databases)
 
     @property
     def groups(self) -> Mapping[GroupId, GroupRecord]:
@@ -258,7 +254,7 @@ class CatalogMachine:
             StagedWrites(self._engine, self._keys, self._progress),
             self._cluster,
             self._nodes,
-            self._databases,
+            self.databases,
             self._shards,
             self._next_group,
             self._rebalancing,
@@ -282,10 +278,10 @@ class CatalogMachine:
         self._requests.commit(target.staged)
         self._cluster = target.cluster
         self._nodes = target.nodes
-        self._databases = target.databases
+        self.databases = target.databases
         self._shards = target.shards
         if target.changed_groups:
-            self._groups = _merge_group_records(self._databases, self._shards)
+            self._groups = _merge_group_records(self.databases, self._shards)
             self._changed_groups |= target.changed_groups
         self._next_group = target.next_group
         self._rebalancing = target.rebalancing

@@ -54,8 +54,8 @@ class ScriptedShards:
         """What the next writes leave in their requests."""
         self.learned_count = 0
         self.at_switch: Callable[[], object] = lambda: None
-        self.changes = SplitAwareUpdates(*[self] * 7)
-        self.bulks = SplitAwareBulks(*[self] * 5, SimpleNamespace(write=self._write_joined))
+        self.changes = SplitAwareUpdates(*[self] * 8)
+        self.bulks = SplitAwareBulks(*[self] * 6, SimpleNamespace(write=self._write_joined))
 
     async def fetch_record(self, database: str, *, deadline_ns: int) -> Any:
         return self.cached_record(database)
@@ -71,7 +71,7 @@ class ScriptedShards:
         self.learned_count += 1
         return None if self.near is None else SimpleNamespace(options={"near": self.near})
 
-    async def retry_on_database_change(self, request: Request, database: str, act: Any) -> Any:
+    async def repeat(self, request: Request, database: str, act: Any, *, binds: bool = False) -> Any:
         return await act()
 
     async def wait_for_split_record(self, *_: object) -> None:
