@@ -1,10 +1,9 @@
-"""The context of a request: its deadline, consistency, caller and idempotency key, and the state that served it."""
+"""The context of a request: its deadline, consistency, caller and idempotency key, and where it may run."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, fields
 from operator import attrgetter
 from typing import Any, Final, Literal, NamedTuple
 
@@ -15,6 +14,7 @@ from raftdoc.limits import MIB, NS_PER_MS, REQUEST_TIMEOUT_MS_PER_MIB
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.joined_reads import JoinedReads
 from raftdoc.routing.cancellation import Cancellation
+from raftdoc.routing.metadata import ResponseMetadata
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
 from raftdoc.statemachine.operation_time import operation_time
 from raftdoc.statemachine.outcome import Idempotency, Outcome
@@ -76,10 +76,10 @@ class LatestWriteTime:
 
 
 @dataclass(slots=True)
-class Request:
+class Request(ResponseMetadata):
     """One caller's request, with a single deadline across all its hops.
 
-    The fields from `group` onward are filled in by the database as it works, for the response's headers.
+    It inherits its metadata instead of referring to it, so that a copy shares none, and a request is one allocation.
     """
 
     deadline_ns: int
@@ -143,23 +143,10 @@ class Request:
     span: Span | None = None
     """The parent for the spans of the request's steps. None if the request is not traced."""
 
-    group: GroupId | None = None
-    """The group that served the request. None if no group has yet, or if more than one did."""
-    indexes: tuple[tuple[GroupId, Index], ...] = ()
-    """For each group that served the request, the applied index that the response reflects."""
-    oldest: tuple[tuple[GroupId, Index], ...] = ()
-    """Like `indexes`, but the lowest index that was read, if a group was read more than once.
-
-    Data read at that index may have changed since. If empty, it is the same as `indexes`.
-    """
-    leader: NodeId | None = None
-    staleness_ms: int | None = None
     work: QueryBudget | None = None
     """The budget of the request's latest query on this node. Diagnostics read its costs."""
     last_read: tuple[str, list[Any] | None] | None = None
     """The collection and pipeline of the latest query, with views expanded. Diagnostics check rights on them."""
-    violations: tuple[int, str] | None = None
-    """How many documents were written despite violating the schema, and a description of the first violation."""
     catalog_outcome: Outcome | None = None
     """The outcome of a change of access, backup schedules or members: see `Router.change_catalog`."""
 
@@ -224,12 +211,10 @@ class Request:
         )
 
     def for_shard(self, group: GroupId) -> Request:
-        """Return a copy of the request for one group of a sharded database."""
+        """Return a copy of the request for one group of a sharded database, with empty metadata."""
         # Not `replace`, which visits each field in Python. A sharded write makes over a dozen copies.
-        copy = Request(*_get_field_values(self))
+        copy = Request(*_get_own_fields(self))
         copy.shard = group
-        copy.group = copy.leader = copy.staleness_ms = copy.violations = None
-        copy.indexes = copy.oldest = ()
         return copy
 
     def trace_shard(self) -> AbstractContextManager[object]:
@@ -239,55 +224,5 @@ class Request:
             return self.span or NO_SPAN
         return NO_SPAN
 
-    def merge_metadata(self, other: Request) -> None:
-        """Merge the response metadata of a per-group subrequest into this request."""
-        is_first = not self.indexes
-        self.group, self.leader = (other.group, other.leader) if is_first else (None, None)
-        reached, oldest = dict(self.indexes), dict(self.oldest)
-        for group, index in other.indexes:
-            reached[group] = max(index, reached.get(group, index))
-        for group, index in other.oldest or other.indexes:
-            oldest[group] = min(index, oldest.get(group, index))
-        self.indexes, self.oldest = tuple(sorted(reached.items())), tuple(sorted(oldest.items()))
-        self.merge_staleness(other)
-        if other.violations is not None:
-            self._add_violations(*other.violations)
 
-    def merge_outcome_index(self, group: GroupId, outcome: Outcome) -> None:
-        """Make the response's token include the log entry that produced an outcome in a group."""
-        self.merge_log_index(group, Index(outcome.entry_index or outcome.revision >> REVISION_ORDINAL_BITS))
-
-    def merge_log_index(self, group: GroupId, index: Index) -> None:
-        """Make the response's token include an entry of a group."""
-        seen = self.for_shard(group)
-        seen.group, seen.indexes = group, ((group, index),)
-        self.merge_metadata(seen)
-
-    def merge_staleness(self, other: Request) -> None:
-        """Merge only the staleness."""
-        if other.staleness_ms is not None:
-            self.staleness_ms = max(other.staleness_ms, self.staleness_ms or 0)
-
-    def merge_all_metadata(self, others: Sequence[Request]) -> None:
-        """Like `merge_metadata`, but for the subrequests of several groups that have been read."""
-        if len(others) > 1:
-            indexes = tuple([index for other in others for index in other.indexes])
-            staleness = [other.staleness_ms for other in others if other.staleness_ms is not None]
-            state = replace(
-                others[0], indexes=indexes, group=None, leader=None, staleness_ms=max(staleness, default=None)
-            )
-            self.merge_metadata(state)
-        elif others:
-            self.merge_metadata(others[0])
-
-    def record_violations(self, outcome: Outcome) -> None:
-        """Add the schema violations of one of the request's commands."""
-        if outcome.violations is not None:
-            self._add_violations(*outcome.violations)
-
-    def _add_violations(self, more: int, text: str) -> None:
-        count, first = self.violations or (0, text)
-        self.violations = count + more, first
-
-
-_get_field_values: Final = attrgetter(*[field.name for field in fields(Request)])
+_get_own_fields: Final = attrgetter(*[field.name for field in fields(Request) if not field.kw_only])

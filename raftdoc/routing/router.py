@@ -424,7 +424,7 @@ class Router:
     def record_violations(self, request: Request, outcome: Outcome) -> None:
         """Record the schema violations of a command's outcome in the request and in the metrics."""
         if outcome.violations is not None:
-            request.record_violations(outcome)
+            request.add_violations(*outcome.violations)
             self._node.metrics.violations.value += outcome.violations[0]
 
     def new_idempotency_key(self, group: GroupId) -> Idempotency:
