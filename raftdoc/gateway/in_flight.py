@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Awaitable, Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -15,7 +15,7 @@ from raftdoc.gateway.monitoring.profiler import Profiler
 from raftdoc.gateway.monitoring.spans import end_command_span, find_traceparent
 from raftdoc.gateway.monitoring.usage import NAMESPACE_CHARS_MAX, CommandUsageStats
 from raftdoc.gateway.protocol.framing import Body
-from raftdoc.gateway.request.command import CommandResult, ConnectionSession, MongoCommand
+from raftdoc.gateway.request.command import ConnectionSession, MongoCommand
 from raftdoc.gateway.request.hints import effective_sort
 from raftdoc.node.tenants import DELAYED_NS_MIN
 from raftdoc.routing.cancellation import report_cancellation
@@ -46,17 +46,9 @@ class InFlightCommands:
         self._connections = connections
         self._slow = slow
 
-    async def await_response(self, session: ConnectionSession, answer: CommandResult) -> Body:
-        """Await the response to a connection's command.
-
-        Raises:
-            Cancelled: the command was cancelled.
-        """
-        if isinstance(answer, dict):
-            return answer
-        return await report_cancellation(
-            answer, lambda: session.command is not None and session.command.request.is_cancelled
-        )
+    def await_response(self, session: ConnectionSession, answer: Awaitable[Body]) -> Awaitable[Body]:
+        """Await the response to a connection's command. If the command is cancelled, that raises Cancelled."""
+        return report_cancellation(answer, lambda: session.command is not None and session.command.request.is_cancelled)
 
     def list_requests(self) -> Iterator[tuple[InFlightRequest, bool]]:
         for connection in self._connections:

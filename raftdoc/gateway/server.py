@@ -304,7 +304,9 @@ class GatewayServer:
     ) -> bytes | None:
         """Wait for a response, and encode it."""
         try:
-            body = await self._in_flight.await_response(connection.session, answer)
+            body = (
+                answer if isinstance(answer, dict) else await self._in_flight.await_response(connection.session, answer)
+            )
             self._dispatcher.check_anonymous_allowed(message, connection.session)
         except Fatal:
             raise

@@ -6,7 +6,7 @@ because a driver reports the error of its retry to the application, although its
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -83,8 +83,7 @@ class WriteCommands:
         results = await self._inserts.run(
             command, command.collection_name(), command.get_writes("documents"), is_ordered=command.is_ordered
         )
-        errors = await _collect_write_errors(command, results)
-        return _build_write_response({"n": len(results) - len(errors)}, errors)
+        return await _build_write_response(command, {"n": results.count(None)}, results)
 
     # update and delete ----------------------------------------------------------------------------
 
@@ -94,29 +93,27 @@ class WriteCommands:
             parse_update_statement, command, self._bytes_max, command.evaluate_variables(now_ms), now_ms=now_ms
         )
         results = await self._run_statements(command, "updates", want)
-        done = {position: result for position, result in enumerate(results) if isinstance(result, FilterUpdateResult)}
-        upserted = [
-            {"index": position, "_id": json_to_bson(id_to_json_value(changed.upserted_id))}
-            for position, changed in done.items()
-            if changed.upserted_id is not None
-        ]
-        totals: Body = {
-            "n": sum(changed.matched for changed in done.values()) + len(upserted),
-            "nModified": sum(changed.modified for changed in done.values()),
-        }
-        return _build_write_response(
-            {**totals, "upserted": upserted} if upserted else totals, await _collect_write_errors(command, results)
-        )
+        totals: Body = {"n": 0, "nModified": 0}
+        for position, result in enumerate(results):
+            if isinstance(result, FilterUpdateResult):
+                totals["n"] += result.matched + (result.upserted_id is not None)
+                totals["nModified"] += result.modified
+                if result.upserted_id is not None:
+                    id = json_to_bson(id_to_json_value(result.upserted_id))
+                    totals.setdefault("upserted", []).append({"index": position, "_id": id})
+        return await _build_write_response(command, totals, results)
 
     async def delete(self, command: MongoCommand) -> Body:
         now_ms = self._database.wall_ms()
         want = partial(parse_delete_statement, command.evaluate_variables(now_ms), now_ms=now_ms)
         results = await self._run_statements(command, "deletes", want)
         count = sum(result.modified for result in results if isinstance(result, FilterUpdateResult))
-        return _build_write_response({"n": count}, await _collect_write_errors(command, results))
+        return await _build_write_response(command, {"n": count}, results)
 
-    async def _run_statements(self, command: MongoCommand, name: str, want: StatementParser) -> list[StatementResult]:
-        return await self._statements.run(
+    def _run_statements(
+        self, command: MongoCommand, name: str, want: StatementParser
+    ) -> Awaitable[list[StatementResult]]:
+        return self._statements.run(
             command, command.collection_name(), command.get_writes(name), want, is_ordered=command.is_ordered
         )
 
@@ -257,18 +254,15 @@ def check_statement_fields(parent: str, asked: Body, known: Collection[str], nee
             raise CommandRefused(f"BSON field '{parent}.{name}' is missing but a required field", MISSING_FIELD)
 
 
-async def _collect_write_errors(command: MongoCommand, results: Sequence[StatementResult | None]) -> list[Body]:
-    namespace = command.namespace(command.body[command.name])
-    found = [
+async def _build_write_response(command: MongoCommand, totals: Body, results: Sequence[StatementResult | None]) -> Body:
+    """Return the response to a write command: its totals, and an error for each statement that has failed."""
+    failed = [
         (position, each)
         for position, each in enumerate(results)
         if each is not None and get_statement_error(each) is not None
     ]
-    if not found:
-        return []
-    errors = [build_write_error_entry(each, position, namespace) async for position, each in iter_cooperatively(found)]
-    return [each for each in errors if each is not None]
-
-
-def _build_write_response(totals: Body, errors: list[Body]) -> Body:
-    return {**totals, "writeErrors": errors, "ok": 1.0} if errors else {**totals, "ok": 1.0}
+    if not failed:
+        return {**totals, "ok": 1.0}
+    namespace = command.namespace(command.body[command.name])
+    errors = [build_write_error_entry(each, position, namespace) async for position, each in iter_cooperatively(failed)]
+    return {**totals, "writeErrors": errors, "ok": 1.0}

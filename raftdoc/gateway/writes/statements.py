@@ -136,6 +136,8 @@ class StatementRunner:
         at_once = QUERY_PARSED_AT_ONCE_BYTES_MAX
         found = await self._parser.run(read, command.size, command.request.deadline_ns, at_once_bytes=at_once)
         command.makes_database |= _has_upsert(found)
+        if len(found) == 1:
+            return (await self._run_one(command, collection, found[0], (), is_ordered=is_ordered))[:1]
         results: list[StatementResult] = []
         for is_together, group in groupby(found, _has_bulk_item):
             some = [*group]
