@@ -19,6 +19,7 @@ from raftdoc.database.components import DatabaseComponents
 from raftdoc.database.database import Database
 from raftdoc.database.dependencies import NodeSettings, Platform
 from raftdoc.database.files.garbage_collector import ChunkGarbageCollector
+from raftdoc.database.files.layout import UPKEEP
 from raftdoc.database.indexes.claims import ClaimMaintainer
 from raftdoc.database.indexes.driver import IndexDriver
 from raftdoc.database.indexes.readiness import IndexReadiness
@@ -227,10 +228,14 @@ class NodeAssembly:
             self._poll_splits()
             self._size_quotas.on_catalog_changed()
             self._traffic.on_catalog_changed()
-        else:
-            self._index_driver.on_applied(replica)
-            self._derived.on_applied(replica)
-            self._chunk_collector.on_applied(replica)
+        elif isinstance(machine := replica.machine, DatabaseMachine):
+            has_index_news, machine.summary.has_index_news = machine.summary.has_index_news, False
+            if has_index_news and machine.summary.building and replica.is_leader:
+                self._index_driver.wake()
+            if has_index_news or machine.summary.deriving:
+                self._derived.on_applied(replica, machine)
+            if machine.has_collection(UPKEEP):
+                self._chunk_collector.on_applied(replica)
 
     def _on_replica_removed(self, group: GroupId) -> None:
         self._derived.on_replica_removed(group)

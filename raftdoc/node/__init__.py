@@ -37,7 +37,7 @@ Where to find the logic for:
 - when a write is rejected because too much work is queued: `admission.check_admission`
 - which database has to wait for the others: `FairScheduler._classify`
 - how old the state of a `stale` read is, and when a peer counts as hung: `staleness`
-- the timestamp of a new entry when a clock is wrong: `Node.entry_time_ms`
+- the timestamp of a new entry when a clock is wrong: `StalenessTracker.entry_time_ms`
 - whether a peer counts as alive: `Node.is_peer_responsive`, `Node.is_peer_lost`
 - when a group becomes quiescent, and how fast groups wake: `quiescent_groups`
 - whether a node is fit to lead: `Node.can_lead`; for one group, `PeerApplyTracker.find_lagging_voters`

@@ -34,12 +34,11 @@ class DigestChecker:
         self._samples: dict[GroupId, OrderedDict[Index, dict[NodeId, Digest]]] = {}
 
     def broadcast_new_digest(self, replica: Replica, put: Callable[[NodeId, GroupId, Any], None]) -> None:
-        """Record a replica's new digest, if it has one. A voter sends it to the other voters and to the read replicas.
+        """Record a replica's new digest. A voter sends it to the other voters and to the read replicas.
 
         Raises like `record_own_digest`.
         """
-        if replica.digest_taken is None:
-            return
+        assert replica.digest_taken is not None
         index, digest = replica.digest_taken
         replica.digest_taken = None
         voters = replica.core.configuration.voters

@@ -52,7 +52,7 @@ class CommandForwarder:
 
     def __init__(self, first_request_id: int) -> None:
         self._next_id = first_request_id
-        self._queued: dict[tuple[NodeId, GroupId], list[Proposal]] = {}
+        self.queued: dict[tuple[NodeId, GroupId], list[Proposal]] = {}
         self._sent: dict[int, PendingForward] = {}
         self.waiting = SharedBudget()
         """The number of commands of each group that are queued or awaiting a response.
@@ -69,7 +69,7 @@ class CommandForwarder:
         if not self.waiting.admits(group, 1, PROPOSALS_WAITING_MAX):
             raise OverBudget("too many writes wait for leaders on other nodes")
         self.waiting.take(group, 1)
-        self._queued.setdefault((peer, group), []).append(proposal)
+        self.queued.setdefault((peer, group), []).append(proposal)
 
     def take_messages(
         self, now_ns: int, level: int = CLUSTER_VERSION_MIN
@@ -78,9 +78,7 @@ class CommandForwarder:
 
         There is one per leader and group, or more if the commands or their responses are large.
         """
-        if not self._queued:
-            return []
-        queued, self._queued = self._queued, {}
+        queued, self.queued = self.queued, {}
         return [
             (peer, group, self._build_message(peer, group, proposals, now_ns, level))
             for (peer, group), waiting in queued.items()
@@ -133,12 +131,12 @@ class CommandForwarder:
                 self._fail_request(request_id, error)
 
     def close(self, error: RaftdocError) -> None:
-        for proposals in self._queued.values():
+        for proposals in self.queued.values():
             self._fail_proposals(proposals, error)
         unknown = OutcomeUnknown("this node stopped before the leader answered")
         for sent in self._sent.values():
             self._fail_proposals(sent.proposals, unknown)
-        self._queued, self._sent, self.waiting = {}, {}, SharedBudget()
+        self.queued, self._sent, self.waiting = {}, {}, SharedBudget()
 
     def _fail_request(self, request_id: int, error: RaftdocError) -> None:
         sent = self._sent.pop(request_id)

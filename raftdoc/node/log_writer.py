@@ -185,12 +185,14 @@ class LogWriter:
 
     def _mark_durable(self, tickets: list[LogWriteTicket]) -> None:
         """Mark tickets as durable, and update the statistics of write latency."""
-        took_ns, self._fsync_ns = self._log.fsync_ns_total - self._fsync_ns, self._log.fsync_ns_total
-        if sum([ticket.byte_count for ticket in tickets]) <= LOG_LOOP_WRITE_BYTES_MAX:
+        byte_count = 0
+        for ticket in tickets:
+            assert self._unfinished[0] is ticket, "completions must come in the order of submission"
+            byte_count += self._unfinished.popleft().byte_count
+        took_ns = self._log.fsync_ns_total - self._fsync_ns
+        self._fsync_ns += took_ns
+        if byte_count <= LOG_LOOP_WRITE_BYTES_MAX:
             self._mean_ns += (took_ns - self._mean_ns) // MOVING_AVERAGE_WRITES
         if took_ns > LOG_LOOP_WRITE_US_MAX * NS_PER_US:
             pause_until_ns = tickets[-1].submitted_ns + took_ns * LOG_LOOP_WRITE_PAUSE
             self._quick_from_ns = max(self._quick_from_ns, pause_until_ns)
-        for ticket in tickets:
-            assert self._unfinished[0] is ticket, "completions must come in the order of submission"
-            self._unfinished.popleft()

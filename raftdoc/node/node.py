@@ -275,7 +275,7 @@ class Node:
             raise NotLeader(replica.group, None)
         check_admission(replica, is_draining=self.is_draining)
         if is_patient:
-            replica.proposals.add_non_urgent(proposal)
+            replica.proposals.add(proposal, is_urgent=False)
             self.patient[replica.group] = replica
             replica.due_ns = 0
             if replica.is_parked:
@@ -454,12 +454,8 @@ class Node:
         return wall_ms - skew_ms if abs(skew_ms) > WALL_CLOCK_SKEW_MS_MAX else wall_ms
 
     def entry_time_ms(self) -> int:
-        """Return the timestamp for new entries, which is never later than the wall clock.
-
-        Safety: the peers' clocks are tracked relative to a local clock. If the local clock jumps, they appear to be
-        ahead until their next Pong.
-        """
-        return self.staleness.correct_for_suspend(self.clock.raw_ns(), min(self.time_ms(), self.clock.wall_ms()))
+        """Return the timestamp that a new entry would get now."""
+        return self.staleness.entry_time_ms(self._now_ns(), self.clock.raw_ns(), self.clock.wall_ms())
 
     def time_lower_bound_ms(self) -> int:
         """Return a time that is certainly not in the future, even if only two clocks are known and one is wrong."""

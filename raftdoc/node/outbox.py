@@ -7,7 +7,7 @@ from typing import Any
 
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.node.heartbeats import coalesce_heartbeat_responses, coalesce_heartbeats
-from raftdoc.raft.messages import AppendEntries, HeartbeatResponse, Message
+from raftdoc.raft.messages import AppendEntries, HeartbeatResponse
 from raftdoc.transport.transport import Lane, Transport
 from raftdoc.wire.messages import (
     DatabaseCall,
@@ -63,10 +63,6 @@ class Outbox:
             lane[peer] = [(group, message)]
         else:
             items.append((group, message))
-
-    def put_all(self, group: GroupId, messages: list[tuple[NodeId, Message]]) -> None:
-        for peer, message in messages:
-            self.put(peer, group, message)
 
     def send(self) -> None:
         """Pass every frame to the transport."""

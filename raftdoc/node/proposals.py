@@ -23,8 +23,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate, chain, compress
-from operator import not_
-from typing import NamedTuple
+from operator import attrgetter, not_
+from typing import Final, NamedTuple
 
 from raftdoc.errors import DeadlineExceeded, NotLeader, OutcomeUnknown, OverBudget, RaftdocError
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index, NodeId, Term
@@ -45,6 +45,8 @@ from raftdoc.statemachine.commands import Op, assemble, op_of, unordered_bulk_ke
 from raftdoc.statemachine.commands.ops import CLAIMING_OPS, OP_OFFSET, TRANSACTION_ENDING_OPS
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.transactions.locks import BUSY
+
+_DEADLINE_OF: Final = attrgetter("deadline_ns")
 
 
 class QueuedCommandInfo(NamedTuple):
@@ -113,12 +115,9 @@ class ProposalQueue:
     traced: list[tuple[Index, TracedWaiter]] = field(default_factory=list)
     """The traced proposals whose entries are not committed yet, with the index of each entry."""
 
-    def add(self, proposal: Proposal) -> None:
-        self.add_non_urgent(proposal)
-        self.is_due = True
-
-    def add_non_urgent(self, proposal: Proposal) -> None:
-        """Queue a non-urgent command without making a turn due."""
+    def add(self, proposal: Proposal, *, is_urgent: bool = True) -> None:
+        """Queue a command. One that is not urgent waits until another command or a tick makes the queue due."""
+        self.is_due |= is_urgent
         self.queued.append(proposal)
         self.waiting_count += 1
         self.added_count += 1
@@ -303,7 +302,7 @@ class ProposalQueue:
     def _throttle_long_commands(self, queued: list[Proposal], estimate: Callable[[bytes], int]) -> list[Proposal]:
         """Return the proposals that may enter the log now.
 
-        The others stay queued in order until an entry is applied.
+        The others stay queued in order until an entry is applied. Every slow command gets its estimate in `deferral`.
         """
         taken = []
         under_way = self.in_flight_effort
@@ -324,7 +323,8 @@ class ProposalQueue:
                 )
                 waiting_bulks.add(bulk)
             else:
-                taken.append(proposal)
+                info = QueuedCommandInfo(effort, bulk) if effort else None
+                taken.append(proposal if info == deferral else Proposal(command, waiter, deadline_ns, info))
                 under_way += effort
         return taken
 
@@ -332,7 +332,7 @@ class ProposalQueue:
         self, term: Term, index: Index, proposals: list[Proposal], byte_count: int, effort: int = 0
     ) -> None:
         """Store the proposals of one entry that the core has accepted."""
-        deadline_ns = min(proposal.deadline_ns for proposal in proposals)
+        deadline_ns = min(map(_DEADLINE_OF, proposals))
         self.in_flight.append(ProposalBatch(term, index, proposals, deadline_ns, byte_count, effort))
         self.in_flight_bytes += byte_count
         self.in_flight_effort += effort

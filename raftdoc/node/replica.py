@@ -231,8 +231,8 @@ class Replica:
                 self.proposals.reject(proposals, self._rejection_to_error(taken))
             else:
                 # A command that takes long to apply always has its own entry.
-                effort = self.machine.estimate_apply_us(proposals[0].command) if len(proposals) == 1 else 0
-                self.proposals.record_in_flight(*taken, proposals, len(payload), effort)
+                info = proposals[0].deferral if len(proposals) == 1 else None
+                self.proposals.record_in_flight(*taken, proposals, len(payload), 0 if info is None else info.effort)
 
     def _propose_pieces(self, wall_ms: int, now_ns: int, level: int) -> None:
         """Pass the next pieces of a large command to the core, each as an entry."""
@@ -309,7 +309,7 @@ class Replica:
 
     def speculate_next_entry(self) -> None:
         """On a leader, compute the next entry while a quorum is still storing it, to reduce its clients' latency."""
-        if self.to_apply or self.is_working_out or self.prefetching or not self.proposals.in_flight:
+        if self.to_apply or self.is_working_out or self.prefetching:
             return
         entry = self.core.first_uncommitted_entry()
         if entry is None or entry.index != self.machine.applied_index + 1 or len(entry.payload) > SPECULATION_BYTES_MAX:
@@ -336,7 +336,7 @@ class Replica:
             return bool(self.to_apply)
         # Apply immediately if anyone is waiting: clients of this leader or former leader, local readers, or users of
         # the catalog.
-        is_waited_for = self.is_leader or self.proposals.in_flight or self.reads.waiting_count
+        is_waited_for = self.proposals.in_flight or self.reads.waiting_count or self.is_leader
         return bool(is_waited_for) or self.group == CATALOG_GROUP
 
     def _has_prefetched_entry(self) -> bool:
@@ -364,16 +364,16 @@ class Replica:
         except EffortExceeded:
             self.is_working_out = True
             return False
-        entries = entries[: len(results)]
+        while len(entries) > len(results):
+            byte_count -= len(entries.pop().payload)
         if entries[-1].index % DIGEST_INTERVAL_ENTRIES == 0:
             self.digest_taken = (entries[-1].index, self.machine.digest())
-        applied_bytes = sum(len(entry.payload) for entry in entries)
-        self.applied_bytes += applied_bytes
+        self.applied_bytes += byte_count
         self.applied_entries += len(entries)
-        self.applied_us += sum(map(len, results)) * APPLY_COST_US + applied_bytes * COST_NS_PER_BYTE // NS_PER_US
+        self.applied_us += sum(map(len, results)) * APPLY_COST_US + byte_count * COST_NS_PER_BYTE // NS_PER_US
         self._resolve_waiters(entries, results, now_ns)
         has_more = bool(self.to_apply)
-        if not (has_more or self.core.has_ready()):
+        if not has_more:
             self.rests_until_ns = now_ns + APPLY_REST_MS * NS_PER_MS
         return self._has_prefetched_entry() if self.prefetching else has_more
 

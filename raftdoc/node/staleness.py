@@ -275,6 +275,17 @@ class StalenessTracker:
         now_ms = now_ns // NS_PER_MS
         return median_low([wall_ms, *(now_ms + ahead_ms for ahead_ms in self._compared_ahead_ms.values())])
 
+    def entry_time_ms(self, now_ns: int, raw_ns: int, wall_ms: int) -> int:
+        """Return the timestamp for new entries: the wall clock, or the peers' time if the wall clock is far ahead.
+
+        Safety: the result is never later than the wall clock. The peers' clocks are tracked relative to a local clock.
+        If the local clock jumps, they appear to be ahead until their next Pong.
+        """
+        if len(self._compared_ahead_ms) < 2:
+            return wall_ms
+        skew_ms = self.wall_skew_ms(now_ns, wall_ms)
+        return self.correct_for_suspend(raw_ns, wall_ms - skew_ms if skew_ms > WALL_CLOCK_SKEW_MS_MAX else wall_ms)
+
     def correct_for_suspend(self, raw_ns: int, time_ms: int) -> int:
         """Return `time_ms`, corrected for a long suspend of this machine that the peers' clocks have not confirmed.
 

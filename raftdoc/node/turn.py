@@ -84,12 +84,11 @@ class TurnRunner:
             node.is_tick_due = False
             process_tick(node, self._persister.oldest_submitted_ns(), now_ns)
             self._snapshots.tick(now_ns)
-        for peer, group, forward in node.forwarding.take_messages(now_ns, node.level):
-            node.outbox.put(peer, group, forward)
+        if node.forwarding.queued:
+            self._forward_queued(now_ns)
         if node.patient and any(replica.proposals.is_due for replica in node.touched.values()):
             self._piggyback_non_urgent()
-        touched = [replica for replica in node.touched.values() if node.is_hosting(replica)]
-        node.touched = {}
+        touched, node.touched = list(node.touched.values()), {}
         has_heavy = bool(node.fairness.backlogs)
         for replica in touched:
             if replica.proposals.is_due and not (has_heavy and self._heavy.is_heavy(replica)):
@@ -123,7 +122,12 @@ class TurnRunner:
             replica: Replica = note.replica
             if self._node.is_hosting(replica):
                 replica.core.on_persisted(note.mark, now_ns)
-                self._node.outbox.put_all(replica.group, note.messages)
+                for peer, message in note.messages:
+                    self._node.outbox.put(peer, replica.group, message)
+
+    def _forward_queued(self, now_ns: int) -> None:
+        for peer, group, forward in self._node.forwarding.take_messages(now_ns, self._node.level):
+            self._node.outbox.put(peer, group, forward)
 
     def _piggyback_non_urgent(self) -> None:
         """Add the non-urgent proposals to this turn, which writes a log frame and sends messages anyway."""
@@ -135,16 +139,17 @@ class TurnRunner:
 
     def _propose_queued(self, replica: Replica, now_ns: int, bytes_max: int | None = None) -> None:
         node = self._node
-        time_ms = node.entry_time_ms()
-        is_early = node.clock.wall_ms() - time_ms > WALL_CLOCK_SKEW_MS_MAX
-        if is_early and node.staleness.is_suspend_unconfirmed(now_ns, node.clock.raw_ns()):
+        wall_ms, raw_ns = node.clock.wall_ms(), node.clock.raw_ns()
+        time_ms = node.staleness.entry_time_ms(node.clock.now_ns(), raw_ns, wall_ms)
+        if wall_ms - time_ms > WALL_CLOCK_SKEW_MS_MAX and node.staleness.is_suspend_unconfirmed(now_ns, raw_ns):
             # The clock has jumped. If the machine really was suspended, the earlier timestamp would make new
             # idempotency keys fail (`key_ahead`). Wait for the peers' clocks, and retry on the next tick.
             replica.proposals.is_due = False
         else:
             if node.health.is_disk_full or node.loads.full:
                 node.reserve.reject_if_out_of_space(replica, node.level)
-            replica.proposals.round_trip_ns = node.round_trips.to_quorum_ns(replica.core.configuration.voters)
+            if node.round_trips.remote or replica.proposals.round_trip_ns:
+                replica.proposals.round_trip_ns = node.round_trips.to_quorum_ns(replica.core.configuration.voters)
             served_us = replica.served_us
             replica.propose(time_ms, now_ns, node.level, bytes_max)
             if (tenant := node.tenants.by_group.get(replica.group)) is not None:
@@ -177,7 +182,8 @@ class TurnRunner:
             if not (replica.core.has_ready() and node.is_hosting(replica)):
                 continue
             ready = replica.core.take_ready()
-            node.outbox.put_all(replica.group, ready.messages)
+            for peer, message in ready.messages:
+                node.outbox.put(peer, replica.group, message)
             if ready.snapshots:
                 self._snapshots.queue_snapshots(replica, ready.snapshots)
             if ready.installed is not None:
@@ -238,9 +244,8 @@ class TurnRunner:
         if self._node.touched:
             self._move_to_back(served)
         for replica in touched:
-            if read_ns() >= until_ns:
-                return
-            replica.speculate_next_entry()
+            if replica.proposals.in_flight and read_ns() < until_ns:
+                replica.speculate_next_entry()
 
     def _apply_slices(self, replica: Replica, until_ns: int, now_ns: int, effort_max: int) -> bool:
         """Apply at least one slice of a replica; return whether it has more to do now."""
@@ -254,7 +259,8 @@ class TurnRunner:
         if replica.applied_entries != before:
             node.metrics.applied_entries.value += replica.applied_entries - before
             node.metrics.applied_bytes.value += replica.applied_bytes - before_bytes
-            node.digests.broadcast_new_digest(replica, node.outbox.put)
+            if replica.digest_taken is not None:
+                node.digests.broadcast_new_digest(replica, node.outbox.put)
             self._on_applied(replica)
             node.health.state_refuses_since_ns = None
         elif replica.is_busy and node.health.state_refuses_since_ns is None:
@@ -289,7 +295,10 @@ class TurnRunner:
 
     def _reschedule(self, replica: Replica, now_ns: int, *, has_more: bool) -> None:
         """Decide when a replica gets its next turn and its next tick."""
-        if has_more or replica.core.has_ready() or replica.reads.asking:
+        if has_backlog := replica.core.has_ready():
+            # The core hands out committed entries in batches. A replica that is catching up must not rest between them.
+            replica.rests_until_ns = 0
+        if has_more or has_backlog or replica.reads.asking:
             self._node.schedule_replica(replica)
         replica.reschedule_tick()
         if replica.is_parked or replica.core.can_skip_ticks:
@@ -315,7 +324,7 @@ class TurnRunner:
     def _defer_heavy(self, replicas: list[Replica], now_ns: int) -> list[Replica]:
         """Set aside the replicas that must wait for the turn of a heavy tenant, and return the others."""
         others = []
-        for replica in replicas:
+        for replica in filter(self._node.is_hosting, replicas):
             if self._heavy.try_defer(replica, now_ns):
                 self._reschedule(replica, now_ns, has_more=False)
             else:

@@ -89,7 +89,8 @@ class Applier:
         target.staged.check_effort_budget(len(entry.payload) // READ_BYTES_PER_US)
         if should_evict_records(target.participation, target.staged.progress):
             self._state.requests.evict(target.staged)
-        evict_ended_transactions(target.staged)
+        if target.staged.progress.ended_count:
+            evict_ended_transactions(target.staged)
         if target.log is not None:
             target.prepare_change_log()
         if target.dropped:

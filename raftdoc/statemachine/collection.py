@@ -103,7 +103,7 @@ class Collection:
             self.document_bytes,
             self.digest,
             self.next_index_id,
-            [index.copy() for index in self.indexes],
+            [*map(CollectionIndex.copy, self.indexes)],
             self.rules,
             self.order and self.order.copy(),
             self.is_view,

@@ -8,6 +8,7 @@ commits.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from operator import itemgetter
@@ -22,7 +23,7 @@ from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
 from raftdoc.limits import APPLY_FETCH_KEYS, KIB, MIB
 from raftdoc.raft.messages import Entry
 from raftdoc.statemachine.effort import UNLIMITED_EFFORT, EffortExceeded
-from raftdoc.statemachine.idempotency.queues import QueueSlice
+from raftdoc.statemachine.idempotency.queues import EvictionQueue, QueueSlice
 from raftdoc.statemachine.operation_time import operation_time, slot_of
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.storage.engine import Engine, EngineReads, KeyChanges
@@ -219,7 +220,6 @@ class StagedWrites:
     __slots__ = (
         "_effort_stop",
         "_work_bytes_before",
-        "answers",
         "changed_keys",
         "changes",
         "command",
@@ -234,16 +234,14 @@ class StagedWrites:
         "index_bytes",
         "is_alone",
         "is_sealed",
-        "kept",
         "keys",
         "ordinal",
         "prepared",
         "progress",
-        "recent",
+        "queues",
         "revisions_above",
         "revisions_begin",
         "session",
-        "sessions",
         "time_before_ms",
         "time_ms",
         "transaction",
@@ -287,8 +285,8 @@ class StagedWrites:
         """An offset added to the log index to form revisions. See the command BEGIN_RESTORE."""
         self.revisions_begin = 0
         """Another offset added to the log index, derived from the time of the group's first command."""
-        self.recent, self.kept, self.sessions, self.answers = QueueSlice(), QueueSlice(), QueueSlice(), QueueSlice()
-        """This slice's changes to the eviction queues of idempotency records."""
+        self.queues: dict[EvictionQueue, QueueSlice] = defaultdict(QueueSlice)
+        """This slice's changes to those eviction queues of idempotency records that it has used."""
         self.work_bytes = self._work_bytes_before = 0
         """The size of the documents examined, not counting those in the commands themselves."""
         self.freed_bytes = 0
@@ -367,7 +365,7 @@ class StagedWrites:
         """Return a key's value, including this slice's pending writes."""
         if key in self.changes:
             return self.changes[key]
-        if key not in self.fetched and self.foreseen:
+        if key not in self.fetched and len(self.foreseen) > 1:
             self._prefetch(key)
         if key in self.fetched:
             return self.fetched.pop(key)

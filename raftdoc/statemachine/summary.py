@@ -31,7 +31,11 @@ class CollectionSummary:
         """The size of the documents of all collections."""
         self._largest_weight: int | None = 0
         """The weight of the largest collection. None after that collection has shrunk."""
-        self._has_new_build = False
+        self.has_index_news = True
+        """Whether a build has started, or a search index may be gone. The reader of the flag clears it.
+
+        It starts as true, because this state may come from a snapshot that replaces one with other indexes.
+        """
         self._changed_derived: set[str] = set()
 
     def on_collection_changed(self, name: str, before: Collection | None, after: Collection | None) -> None:
@@ -51,6 +55,7 @@ class CollectionSummary:
     def clear(self) -> None:
         """Record that all collections are gone."""
         self._changed_derived |= self.deriving
+        self.has_index_news = True
         for names in (self.building, self.deriving, self.claiming, self.failed_claiming):
             names.clear()
         self.expiry = ExpirySchedule(self._engine)
@@ -60,11 +65,6 @@ class CollectionSummary:
         if self._largest_weight is None:
             self._largest_weight = max(map(_weigh, collections.values()), default=0)
         return self._largest_weight
-
-    def take_new_build_flag(self) -> bool:
-        """Return whether an index that needs a build was created since the last call."""
-        has_new_build, self._has_new_build = self._has_new_build, False
-        return has_new_build
 
     def take_changed_search_indexed(self) -> set[str]:
         """Return the collections that have changed since the last call, and have or had a search index."""
@@ -76,6 +76,7 @@ class CollectionSummary:
         is_deriving = after is not None and after.derived is not None
         if is_deriving or name in self.deriving:
             self._changed_derived.add(name)
+            self.has_index_news |= not is_deriving
         _set_membership(self.deriving, name, is_deriving)
         _set_membership(self.building, name, any(index.built_to is not None for index in indexes))
         claim_states = [index.definition.state for index in indexes if index.claims is not None]
@@ -88,7 +89,7 @@ class CollectionSummary:
             and after.next_index_id != before.next_index_id
             and list_running_builds([after])
         ):
-            self._has_new_build = True
+            self.has_index_news = True
 
 
 def _set_membership(names: set[str], name: str, is_included: bool) -> None:

@@ -164,10 +164,14 @@ class _ErrorTranslator:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if kind is Exception or isinstance(error, OSError):
-            raise self.translate_and_report(error) from error
         if error is not None:
-            self._report_if_fatal(error)
+            self.raise_if_from_rocksdb(error)
+
+    def raise_if_from_rocksdb(self, error: BaseException) -> None:
+        """Raise the translation of a caught error, if it has one. Unlike `with`, a `try` is free if nothing fails."""
+        if type(error) is Exception or isinstance(error, OSError):
+            raise self.translate_and_report(error) from error
+        self._report_if_fatal(error)
 
     def translate_and_report(self, error: BaseException | None) -> Exception:
         translated = self.translate(str(error))
@@ -576,9 +580,12 @@ class RocksEngine:
         self._translated.on_fatal = on_fatal
 
     def get(self, key: bytes) -> bytes | None:
-        with self._translated:
+        try:
             value: bytes | None = self._db.get(key)
-            return value
+        except Exception as error:
+            self._translated.raise_if_from_rocksdb(error)
+            raise
+        return value
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         with self._translated:

@@ -73,8 +73,8 @@ class RecordingTransport:
 def test_heartbeats_and_responses_of_one_turn_share_a_frame_on_the_heartbeat_lane() -> None:
     frames = RecordingTransport()
     outbox = Outbox(frames)  # type: ignore[arg-type]
-    outbox.put_all(GroupId(1), [(N2, beat(1)[1]), (N2, response(1)[1])])
-    outbox.put_all(GroupId(2), [(N2, beat(2)[1]), (N2, response(2)[1])])
+    for group, message in beat(1), response(1), beat(2), response(2):
+        outbox.put(N2, group, message)
     outbox.send()
     ((lane, items),) = frames.sent
     assert lane is Lane.HEARTBEAT

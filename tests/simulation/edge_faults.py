@@ -376,7 +376,8 @@ SERVING = (
         "a reply sent before persist",
         "raftdoc.node.turn",
         "                notes.append(PostPersistWork(replica, task.mark, task.messages_after))\n",
-        "                node.outbox.put_all(replica.group, task.messages_after)\n"
+        "                for peer, message in task.messages_after:\n"
+        "                    node.outbox.put(peer, replica.group, message)\n"
         "                notes.append(PostPersistWork(replica, task.mark, []))\n",
         "nodes",
         test="database/test_database.py::test_p1_a_write_persisted_on_only_one_disk_is_not_acknowledged",

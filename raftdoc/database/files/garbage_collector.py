@@ -73,7 +73,7 @@ class ChunkGarbageCollector:
 
         On a new leader, the first entry of its term triggers this.
         """
-        if replica.is_leader and _has_upkeep_collection(replica):
+        if replica.is_leader:
             self._due_ms[replica.group] = 0
 
     async def run(self) -> None:

@@ -59,11 +59,9 @@ class IndexDriver:
         self._has_news = asyncio.Event()
         self._patrol = node.quiescent.create_sweep(TIME_DRIVEN_VISITS_PER_ROUND)
 
-    def on_applied(self, replica: Replica) -> None:
-        """Wake the driver if a group that this node leads has a new build, which a client is waiting for."""
-        machine = replica.machine
-        if isinstance(machine, DatabaseMachine) and machine.summary.take_new_build_flag() and replica.is_leader:
-            self._has_news.set()
+    def wake(self) -> None:
+        """Start the next round now, because a client is waiting for a new build."""
+        self._has_news.set()
 
     async def run(self) -> None:
         """Poll the groups that this node leads for work five times a second, until cancelled."""

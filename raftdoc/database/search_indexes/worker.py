@@ -119,14 +119,11 @@ class SearchIndexWorker:
         """The builds with the next analysis of the indexes that still serve their old one."""
         return self._inventory.successors
 
-    def on_applied(self, replica: Replica) -> None:
+    def on_applied(self, replica: Replica, machine: DatabaseMachine) -> None:
         """Record what has changed.
 
         Wake the worker if an index is new, or if clients are reading one with a large delta.
         """
-        machine = replica.machine
-        if not isinstance(machine, DatabaseMachine):
-            return
         self._has_writes |= machine.index_work.has_search_indexes
         names = machine.summary.take_changed_search_indexed()
         if names or self._inventory.is_outdated(replica):

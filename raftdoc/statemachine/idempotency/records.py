@@ -68,7 +68,7 @@ from raftdoc.limits import (
 )
 from raftdoc.primitives.shared_budget import is_within_share
 from raftdoc.statemachine.documents.results import compact_data, expand_data
-from raftdoc.statemachine.idempotency.queues import EvictionQueue, QueuePosition, QueueSlice
+from raftdoc.statemachine.idempotency.queues import EvictionQueue, QueuePosition
 from raftdoc.statemachine.outcome import OK, IdempotencyRecord, MultiCommandRequest, Outcome
 from raftdoc.statemachine.refusal import CommandRejected
 from raftdoc.statemachine.staging import DIGEST_MASK, MachineProgress, StagedWrites, digest_of
@@ -221,10 +221,8 @@ class IdempotencyRecords:
         if progress.request_count > progress.kept_count:
             self._evict_recent(staged)
         if progress.kept_count:
-            self._evict_retained(staged, self._kept, staged.kept, progress.kept_count - progress.session_count)
-            progress.session_count -= self._evict_retained(
-                staged, self._sessions, staged.sessions, progress.session_count
-            )
+            self._evict_retained(staged, self._kept, progress.kept_count - progress.session_count)
+            progress.session_count -= self._evict_retained(staged, self._sessions, progress.session_count)
         if progress.answer_count:
             self._evict_responses(staged)
 
@@ -243,17 +241,15 @@ class IdempotencyRecords:
 
     def commit(self, staged: StagedWrites) -> None:
         """Apply a slice's changes to the in-memory queues, after the engine has written the slice."""
-        self._recent.commit(staged.recent)
-        self._kept.commit(staged.kept)
-        self._sessions.commit(staged.sessions)
-        self._answers.commit(staged.answers)
+        for queue, slice_ in staged.queues.items():
+            queue.commit(slice_)
 
     def _evict_recent(self, staged: StagedWrites) -> None:
         progress = staged.progress
         for _ in range(EVICTIONS_PER_ENTRY_MAX):
             if progress.request_count == progress.kept_count:
                 return
-            oldest = self._recent.oldest(staged.recent)
+            oldest = self._recent.oldest(staged.queues[self._recent])
             is_expired = oldest.expires_ms <= staged.time_ms
             if not is_expired and not self._is_over_limits(staged):
                 return
@@ -269,20 +265,20 @@ class IdempotencyRecords:
                 return
             self._evict_record(staged, oldest)
             progress.request_bytes -= oldest.byte_count or 0
-            _dequeue(staged, staged.recent, oldest)
+            _dequeue(staged, self._recent, oldest)
             progress.request_horizon_ms = max(progress.request_horizon_ms, key_time_ms or 0)
 
-    def _evict_retained(self, staged: StagedWrites, queue: EvictionQueue, slice_: QueueSlice, length: int) -> int:
+    def _evict_retained(self, staged: StagedWrites, queue: EvictionQueue, length: int) -> int:
         """Evict only expired custom keys from a queue. Return how many positions were dequeued."""
         progress, count_max = staged.progress, min(length, EVICTIONS_PER_ENTRY_MAX)
         for count in range(count_max):
-            oldest = queue.oldest(slice_)
+            oldest = queue.oldest(staged.queues[queue])
             if oldest.expires_ms > staged.time_ms:
                 return count
             self._evict_record(staged, oldest)
             _count_retained(staged, oldest.owner, -(oldest.byte_count or 0))
             progress.kept_count -= 1
-            _dequeue(staged, slice_, oldest)
+            _dequeue(staged, queue, oldest)
         return count_max
 
     def _evict_responses(self, staged: StagedWrites) -> None:
@@ -290,13 +286,13 @@ class IdempotencyRecords:
         for _ in range(RESPONSE_EVICTIONS_MAX):
             if progress.answer_count == 0:
                 return
-            oldest = self._answers.oldest(staged.answers)
+            oldest = self._answers.oldest(staged.queues[self._answers])
             if oldest.expires_ms > staged.time_ms and progress.answer_bytes <= self._bounds.answer_bytes:
                 return
             _remove(staged, self._keys.ticketed_key(KeyKind.ANSWER, *parse_ticketed_key(oldest.key)))
             progress.answer_bytes -= oldest.byte_count or 0
             progress.answer_count -= 1
-            _dequeue(staged, staged.answers, oldest)
+            _dequeue(staged, self._answers, oldest)
 
     def _is_over_limits(self, staged: StagedWrites) -> bool:
         """Return whether the records exceed the bounds, not counting retained custom keys."""
@@ -356,7 +352,7 @@ class IdempotencyRecords:
     ) -> None:
         _put(staged, self._keys.ticketed_key(KeyKind.ANSWER, ticket, record.key), document)
         _enqueue(
-            staged, staged.answers, self._answers.build_position(ticket, record.key, record.expires_ms, len(document))
+            staged, self._answers, self._answers.build_position(ticket, record.key, record.expires_ms, len(document))
         )
         staged.progress.answer_bytes += len(document)
         staged.progress.answer_count += 1
@@ -369,11 +365,11 @@ class IdempotencyRecords:
             record_key = self._keys.idempotency_key(key)
             byte_count = len(record_key) + len(_get_existing(staged, record_key))
         progress.request_bytes -= oldest.byte_count or 0
-        _dequeue(staged, staged.recent, oldest)
+        _dequeue(staged, self._recent, oldest)
         ticket, _ = parse_ticketed_key(oldest.key)
         is_of_session = key.startswith(SESSION_PREFIX)
-        queue, slice_ = (self._sessions, staged.sessions) if is_of_session else (self._kept, staged.kept)
-        _enqueue(staged, slice_, queue.build_position(ticket, key, oldest.expires_ms, byte_count, oldest.owner))
+        queue = self._sessions if is_of_session else self._kept
+        _enqueue(staged, queue, queue.build_position(ticket, key, oldest.expires_ms, byte_count, oldest.owner))
         progress.session_count += is_of_session
         _count_retained(staged, oldest.owner, byte_count)
         progress.kept_count += 1
@@ -396,7 +392,7 @@ class IdempotencyRecords:
         self, staged: StagedWrites, ticket: int, key: str, expires_ms: int, byte_count: int | None, owner: str
     ) -> None:
         """Append a record to the main eviction queue."""
-        _enqueue(staged, staged.recent, self._recent.build_position(ticket, key, expires_ms, byte_count, owner))
+        _enqueue(staged, self._recent, self._recent.build_position(ticket, key, expires_ms, byte_count, owner))
         staged.progress.request_bytes += byte_count or 0
 
 
@@ -516,15 +512,15 @@ def _allocate_ticket(staged: StagedWrites) -> int:
     return ticket
 
 
-def _enqueue(staged: StagedWrites, queue: QueueSlice, position: QueuePosition) -> None:
+def _enqueue(staged: StagedWrites, queue: EvictionQueue, position: QueuePosition) -> None:
     _put(staged, position.key, position.value)
-    queue.added.append(position)
+    staged.queues[queue].added.append(position)
 
 
-def _dequeue(staged: StagedWrites, queue: QueueSlice, oldest: QueuePosition) -> None:
+def _dequeue(staged: StagedWrites, queue: EvictionQueue, oldest: QueuePosition) -> None:
     _add_to_digest(staged, -digest_of(oldest.key, oldest.value))
     staged.changes[oldest.key] = None
-    queue.taken += 1
+    staged.queues[queue].taken += 1
 
 
 def _put(staged: StagedWrites, key: bytes, value: bytes) -> None:

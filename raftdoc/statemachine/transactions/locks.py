@@ -366,7 +366,7 @@ def evict_ended_transactions(staged: StagedWrites) -> None:
 
     After the deadline, a transaction's late messages have no effect anyway.
     """
-    if not staged.progress.ended_count or staged.index % EVICTION_INTERVAL_ENTRIES:
+    if staged.index % EVICTION_INTERVAL_ENTRIES:
         return
     start = staged.keys.prefix(KeyKind.ENDED)
     stop = start + staged.time_ms.to_bytes(DEADLINE_BYTES, "big")

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from raftdoc.ids import NO_INDEX, NO_TERM, GroupId, Incarnation, Index, Term
 from raftdoc.raft import Configuration
-from raftdoc.raft.messages import EntryKind, HardState
+from raftdoc.raft.messages import Entry, EntryKind, HardState
 from raftdoc.storage.log.records import LogRecord
 
 NO_INCARNATION = Incarnation(0)
@@ -154,7 +154,7 @@ class GroupLog:
             self.incarnation = record.incarnation
         return record.truncate_from is not None or record.compacted is not None or record.relocated
 
-    def _append(self, entries: Sequence[tuple[object, ...]], segment: int, offset: int) -> None:
+    def _append(self, entries: Sequence[Entry], segment: int, offset: int) -> None:
         first = Index(self.last_index + 1)
         assert entries[0][0] == first, (self.group, entries[0][0], first)
         assert entries[-1][0] == first + len(entries) - 1, (self.group, entries[-1][0], first, len(entries))
@@ -162,20 +162,18 @@ class GroupLog:
         # During recovery, the last span may end before the last entry: see the invariant of `spans`.
         if not spans or spans[-1].segment != segment or spans[-1].stop != first:
             spans.append(EntrySpan(segment, first, array("I"), 0))
-        spans[-1].offsets.extend([offset] * len(entries))
-        spans[-1].payload_bytes += _payload_bytes(entries)
-        self._extend_term_runs(entries)
-        self.configuration_indexes += [entry[0] for entry in entries if entry[2] == EntryKind.CONFIGURATION]  # type: ignore[misc]
+        span, runs = spans[-1], self.term_runs
+        span.offsets.extend([offset] * len(entries))
+        run_term = runs[-1][1] if runs else None
+        for index, term, kind, _, payload in entries:
+            span.payload_bytes += len(payload)
+            if term != run_term:
+                assert run_term is None or term > run_term, (self.group, index, term, run_term)
+                run_term = term
+                runs.append((index, term))
+            if kind == EntryKind.CONFIGURATION:
+                self.configuration_indexes.append(index)
         self.last_index = Index(self.last_index + len(entries))
-
-    def _extend_term_runs(self, entries: Iterable[tuple[object, ...]]) -> None:
-        runs = self.term_runs
-        term = runs[-1][1] if runs else None
-        for entry in entries:
-            if entry[1] != term:
-                assert term is None or entry[1] > term, (self.group, entry[:2], term)  # type: ignore[operator]
-                term = entry[1]  # type: ignore[assignment]
-                runs.append((entry[0], term))  # type: ignore[arg-type]
 
     def _truncate(self, index: Index) -> None:
         assert self.compacted_index < index <= self.last_index + 1, (self.group, index, self.last_index)
