@@ -38,11 +38,11 @@ class BorrowedConnection:
     __slots__ = (
         "_accepts_packed",
         "_call",
-        "_connection",
         "_deadline_s",
         "_loop",
         "_pool",
         "_timer",
+        "connection",
         "has_head",
         "is_packed",
         "sent_s",
@@ -50,7 +50,7 @@ class BorrowedConnection:
 
     def __init__(self, pool: ConnectionPool, connection: Connection, call: Call) -> None:
         self._pool = pool
-        self._connection = connection
+        self.connection = connection
         self._call = call
         self._loop = asyncio.get_running_loop()
         self.sent_s = self._loop.time()
@@ -70,7 +70,7 @@ class BorrowedConnection:
 
     def send_progress(self) -> int:
         """Return a counter that increases as long as the node keeps accepting request bytes."""
-        return self._connection.send_progress()
+        return self.connection.send_progress()
 
     async def send_request(
         self,
@@ -103,7 +103,7 @@ class BorrowedConnection:
                 is_packed=self.is_packed,
                 accepts_packed=self._accepts_packed,
             )
-            response = self._connection.send(request, has_body=call.method != "HEAD")
+            response = self.connection.send(request, has_body=call.method != "HEAD")
             if call.source is not None:
                 await self._send_body(call.source, response)
             head = await response
@@ -136,7 +136,7 @@ class BorrowedConnection:
                 # Propagate an exception from the source to the caller.
                 sending.result()
             else:
-                self._connection.abandon_request_body()
+                self.connection.abandon_request_body()
         except BaseException:
             # An incomplete request will never get a response.
             response.cancel()
@@ -151,10 +151,10 @@ class BorrowedConnection:
         async for piece in source.open():
             if piece:
                 self._set_chunk_timeout(silence_s)
-                await self._connection.write(b"%x\r\n%b\r\n" % (len(piece), piece) if is_chunked else piece)
+                await self.connection.write(b"%x\r\n%b\r\n" % (len(piece), piece) if is_chunked else piece)
             self._set_chunk_timeout(math.inf)
         if is_chunked:
-            await self._connection.write(b"0\r\n\r\n")
+            await self.connection.write(b"0\r\n\r\n")
         self._set_chunk_timeout(silence_s)
 
     async def read(self, head: ResponseHead) -> bytes:
@@ -220,16 +220,16 @@ class BorrowedConnection:
 
     def reserve_for_stream(self) -> None:
         """Reserve the connection for an endless streaming response; see `ConnectionPool.exempt_from_limit`."""
-        self._pool.exempt_from_limit(self._connection)
+        self._pool.exempt_from_limit(self.connection)
 
     def _return_to_pool(self) -> None:
         self._end_attempt()
-        self._pool.release(self._connection)
+        self._pool.release(self.connection)
 
     def drop(self) -> None:
         """Close the connection, even if a request is in progress."""
         self._end_attempt()
-        self._pool.drop(self._connection)
+        self._pool.drop(self.connection)
 
     def _end_attempt(self) -> None:
         self._pool.node.in_flight -= 1
@@ -240,7 +240,7 @@ class BorrowedConnection:
     def abort_for_hedge(self) -> None:
         """Abort this attempt if its response has not begun, because another node has already responded."""
         if not self.has_head:
-            self._connection.abort(HedgeWon(f"{self._pool.node.url} did not answer, and another node did"))
+            self.connection.abort(HedgeWon(f"{self._pool.node.url} did not answer, and another node did"))
 
     def _on_slow_response(self, on_wait: Callable[[BorrowedConnection], None]) -> None:
         self._timer = self._loop.call_at(self._deadline_s + GRACE_S, self._on_timeout)
@@ -248,4 +248,4 @@ class BorrowedConnection:
 
     def _on_timeout(self) -> None:
         seconds = self._loop.time() - self.sent_s
-        self._connection.abort(TimedOut(f"{self._pool.node.url} did not answer within {seconds:.1f} s"))
+        self.connection.abort(TimedOut(f"{self._pool.node.url} did not answer within {seconds:.1f} s"))

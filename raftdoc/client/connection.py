@@ -17,7 +17,7 @@ from raftdoc.client.nodes import is_same_machine
 from raftdoc.http.bodies import NO_BODY, BodyBuffer
 from raftdoc.http.fields import HeaderFields
 from raftdoc.http.responses import ResponseParser
-from raftdoc.tls.progress import limit_read_ahead, peer_read_progress, reset_on_close
+from raftdoc.tls.progress import is_peer_silent, limit_read_ahead, peer_read_progress, reset_on_close
 
 BUFFERED_BODY_BYTES_MAX: Final = 512 * 1024
 """How many response bytes are buffered while the caller is not reading. Beyond that, backpressure stalls the node."""
@@ -70,6 +70,8 @@ class Connection(asyncio.Protocol):
         """Completes when the transport's write buffer has space again. None while writing is not paused."""
         self.is_near = False
         """Whether the node is on this machine, where compression costs more than it saves."""
+        self.address = ""
+        """The IP address that was dialled. Empty for a local socket."""
         self.idle_since_s = 0.0
         self.doubt = ""
         """A hint that is appended to the error if the node closes the connection before its first response."""
@@ -85,6 +87,11 @@ class Connection(asyncio.Protocol):
             and self._waiter is None
             and self._payload.is_whole
         )
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether the request stays unacknowledged: the machine is gone, or a firewall has dropped the connection."""
+        return self._transport is not None and is_peer_silent(self._transport)
 
     def send(self, request: bytes, *, has_body: bool) -> asyncio.Future[ResponseHead]:
         """Send a request, and return a future for the response head. `has_body` is False for a HEAD request."""

@@ -24,12 +24,17 @@ from raftdoc.client.nodes import is_same_machine, parse_node, parse_nodes
 from raftdoc.client.options import ClientOptions
 from raftdoc.client.responses import CALLER_ERROR_STATUSES, NODE_HEADER, PROBLEM_JSON
 from raftdoc.client.trust import TlsContextCache, build_handshake_error, warn_of_clear_text
+from raftdoc.platform.current import system
 from raftdoc.tls.failures import CONNECTION_CLOSED_ERRORS
 
 CONTROL_TIMEOUT_S = 12.0
 """Must exceed a node's default deadline. A node that is waiting for a leader responds only at that deadline, and would
 otherwise appear dead.
 """
+CONNECT_TIMEOUT_S = 2.0
+"""For each address of a name. A machine accepts a connection even while its node is busy."""
+SILENCE_MS_MAX = 4000
+"""A request fails if the node's machine acknowledges nothing for this long."""
 AUTHORIZATION = "Authorization"
 READ_METHODS = ("GET", "HEAD")
 
@@ -46,13 +51,32 @@ class _SafeRedirectHandler(urllib.request.HTTPRedirectHandler):
         return super().redirect_request(req, fp, code, msg, headers, newurl)
 
 
+class _HttpConnection(http.client.HTTPConnection):
+    """A connection that detects a silent machine in seconds, however long the response may take."""
+
+    def connect(self) -> None:
+        response_timeout_s, self.timeout = self.timeout, CONNECT_TIMEOUT_S
+        super().connect()
+        self.sock.settimeout(response_timeout_s)
+        system.limit_peer_silence(self.sock, SILENCE_MS_MAX)
+
+
+class _HttpsConnection(http.client.HTTPSConnection, _HttpConnection):
+    """Starts TLS on the socket of `_HttpConnection`."""
+
+
+class _ConnectionHandler(urllib.request.HTTPHandler, urllib.request.HTTPSHandler):
+    def do_open(self, http_class: Any, req: urllib.request.Request, **arguments: Any) -> http.client.HTTPResponse:
+        return super().do_open(_HttpsConnection if req.type == "https" else _HttpConnection, req, **arguments)
+
+
 def _build_opener(tls: ssl.SSLContext | None) -> urllib.request.OpenerDirector:
     """Return an opener that connects directly to the node, ignoring `http_proxy`.
 
     A proxy's response says nothing about the node, so a live node could be reported as dead.
     """
     return urllib.request.build_opener(
-        urllib.request.ProxyHandler({}), _SafeRedirectHandler(), urllib.request.HTTPSHandler(context=tls)
+        urllib.request.ProxyHandler({}), _SafeRedirectHandler(), _ConnectionHandler(context=tls)
     )
 
 

@@ -36,7 +36,10 @@ class ClientOptions:
     connections_max: int = 64
     """The maximum number of connections per node, excluding watches. A call waits for a free one until its deadline."""
     connect_timeout_s: float = 2.0
-    """The timeout for connecting to one node. After it, the client tries the next node."""
+    """The timeout for connecting to one node. After it, the client tries the next node.
+
+    An open connection ends if the node's machine is silent for two seconds more than this.
+    """
     discover: bool = True
     """Whether to discover the other nodes of the cluster. If False, only the given URLs are used."""
     topology_interval_s: float = 30.0

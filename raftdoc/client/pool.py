@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import ssl
 from abc import abstractmethod
@@ -13,7 +14,7 @@ from typing import Final
 
 from raftdoc.client.connection import Connection
 from raftdoc.client.errors import InvalidUse, RaftdocError, Unreachable
-from raftdoc.client.nodes import NodeState
+from raftdoc.client.nodes import COOLDOWN_S_MAX, NodeState
 from raftdoc.client.options import ClientOptions
 from raftdoc.client.timeouts import timeout_at
 from raftdoc.client.trust import TlsContextCache, build_handshake_error
@@ -23,6 +24,8 @@ from raftdoc.tls.failures import CONNECTION_CLOSED_ERRORS
 
 IDLE_S_MAX: Final = 30.0
 """A connection that was idle for longer is not reused: the node, or a middlebox, may have dropped it."""
+KEEPALIVE_PROBES_MAX: Final = 127
+"""The most that Linux accepts."""
 
 
 class ConnectionPool:
@@ -33,7 +36,7 @@ class ConnectionPool:
         self._options = options
         self._loop = loop
         path = options.unix_socket
-        self._dialler = Dialler(loop, node.host, node.port) if path is None else UnixDialler(loop, path)
+        self._dialler = Dialler(loop, node, options) if path is None else UnixDialler(loop, path)
         self._trust = TlsContextCache(options) if node.is_tls else None
         self._resting: deque[Connection] = deque()
         self._open_count = 0
@@ -102,6 +105,17 @@ class ConnectionPool:
         self._trust = TlsContextCache(self._options)
         while self._resting:
             self.drop(self._resting.pop())
+
+    def is_stranded(self, connection: Connection) -> bool:
+        """Return whether a connection is dead or leads to a failed address, so that a probe says nothing about it."""
+        return connection.is_silent or self._dialler.has_left(connection.address)
+
+    def avoid(self, connection: Connection) -> bool:
+        """Record that a connection gets no response. Return whether a new one may, so that the idle ones are closed."""
+        is_worth_a_dial = self._dialler.record_failure(connection.address) or self.is_stranded(connection)
+        while is_worth_a_dial and self._resting:
+            self.drop(self._resting.pop())
+        return is_worth_a_dial
 
     def redirect_waiters(self) -> None:
         """Fail the calls that are waiting for a connection to this hung node, so that they try another node."""
@@ -212,16 +226,29 @@ class Dialler:
     sequence without a per-address timeout, so one dead address would use up all the time.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, host: str, port: int) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, node: NodeState, options: ClientOptions) -> None:
         self._loop = loop
-        self._host = host
-        self._port = port
+        self._host = node.host
+        self._port = node.port
+        self._probe_count = math.ceil(min(options.connect_timeout_s + 1, KEEPALIVE_PROBES_MAX))
+        self._failed_s: dict[str, float] = {}
+        """When each address last failed, unless it has accepted a connection since. These are tried last."""
         self._answered = ""
         """The address that most recently accepted a connection. It is tried first."""
-        self._resolver = Resolver(host)
+        self._resolver = Resolver(node.host)
 
     def close(self) -> None:
         self._resolver.close()
+
+    def record_failure(self, address: str) -> bool:
+        """Record that an address does not respond. Return whether the host has another one that may."""
+        now_s, known = self._loop.time(), self._resolver.known
+        self._failed_s = {each: at_s for each, at_s in self._failed_s.items() if each in known} | {address: now_s}
+        return any(self._failed_s.get(each, -math.inf) < now_s - COOLDOWN_S_MAX for each in known)
+
+    def has_left(self, address: str) -> bool:
+        """Return whether an address has failed, and new connections lead to another one."""
+        return address in self._failed_s and address != self._answered
 
     async def dial(self, timeout_s: float, tls: ssl.SSLContext | None) -> Connection:
         """Open a connection. Each address gets an equal share of the remaining time.
@@ -233,13 +260,13 @@ class Dialler:
         until_s = self._loop.time() + timeout_s
         async with timeout_at(until_s):
             addresses = await self._resolver.resolve_addresses(timeout_s / 2)
-        addresses.sort(key=lambda address: address != self._answered)
+        addresses.sort(key=lambda address: (self._failed_s.get(address, -math.inf), address != self._answered))
         while True:
             address = addresses.pop(0)
             now_s = self._loop.time()
             try:
                 async with timeout_at(now_s + (until_s - now_s) / (len(addresses) + 1)):
-                    _, connection = await self._loop.create_connection(
+                    transport, connection = await self._loop.create_connection(
                         lambda: Connection(self._loop),
                         address,
                         self._port,
@@ -250,11 +277,23 @@ class Dialler:
                 # The host did respond, so don't try its other addresses.
                 raise
             except OSError:
+                self.record_failure(address)
                 if not addresses:
                     raise
             else:
-                self._answered = address
+                self._answered = connection.address = address
+                self._failed_s.pop(address, None)
+                self._enable_keepalive(transport)
                 return connection
+
+    def _enable_keepalive(self, transport: asyncio.BaseTransport) -> None:
+        """Make the kernel end the connection if the node's machine is silent while a call or a watch waits.
+
+        TCP_USER_TIMEOUT would also cover a request that is being sent, but it ends an upload that a live node holds up.
+        """
+        sock = transport.get_extra_info("socket")
+        if sock is not None and sock.fileno() != -1:
+            system.enable_keepalive(sock, idle_s=1, interval_s=1, probe_count=self._probe_count)
 
 
 class RestartableSocket(os.PathLike[str]):
@@ -278,6 +317,12 @@ class UnixDialler:
 
     def close(self) -> None:
         """Do nothing: there is no DNS resolver to close."""
+
+    def record_failure(self, address: str) -> bool:
+        return False
+
+    def has_left(self, address: str) -> bool:
+        return False
 
     async def dial(self, timeout_s: float, tls: ssl.SSLContext | None) -> Connection:
         if tls is not None:

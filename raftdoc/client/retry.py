@@ -27,7 +27,7 @@ from raftdoc.client.bulk_attempts import BulkAttempts
 from raftdoc.client.call import Call, Response
 from raftdoc.client.checkout import IN_UPLOAD, BorrowedConnection, HedgeWon
 from raftdoc.client.connection import ResponseHead
-from raftdoc.client.errors import DeadlineExceeded, InvalidAnswer, RaftdocError, TimedOut, Unreachable, Untrusted
+from raftdoc.client.errors import DeadlineExceeded, InvalidAnswer, Lost, RaftdocError, TimedOut, Unreachable, Untrusted
 from raftdoc.client.hedging import HedgedRequest, hedge_delay_s
 from raftdoc.client.nodes import Balancer, NodeState
 from raftdoc.client.pool import ConnectionPool
@@ -146,8 +146,14 @@ class Retrier:
             lease.reserve_for_stream()
         if on_head is not None:
             on_head(head)
-        async for piece in lease.iter_body(head, silence_s=silence_s):
-            yield piece
+        try:
+            async for piece in lease.iter_body(head, silence_s=silence_s):
+                yield piece
+        except Lost:
+            # A caller that resumes the stream should not wait for the same node again.
+            self.record_hang(lease.node)
+            self.cluster.pool(lease.node).avoid(lease.connection)
+            raise
 
     def start(self, call: Call, deadline_s: float) -> InFlightCall[OpenResponse]:
         """Prepare a call whose response body the caller will read itself."""
@@ -382,8 +388,10 @@ class InFlightCall(Generic[T]):
             connection = pool.take_idle() if node.is_checked else None
             if not node.is_checked:
                 await cluster.verify_membership(node, deadline_s)
+            # A hedge at the same URL cannot wait for a free connection: all may be waiting on the silent address.
+            is_bounded = not (IN_UPLOAD.get() or (self._was_doubled and self._tried.count(node) > 1))
             connection = connection or await pool.acquire(
-                max(0.001, deadline_s - retrier.loop.time()), is_bounded=not IN_UPLOAD.get()
+                max(0.001, deadline_s - retrier.loop.time()), is_bounded=is_bounded
             )
         except Unreachable:
             retrier.record_failure(node)
@@ -457,20 +465,24 @@ class InFlightCall(Generic[T]):
     # For hedged requests ----------------------------------------------------------------------------
 
     async def wait_until_unresponsive(self, lease: BorrowedConnection) -> None:
-        """Return once the attempt's node seems dead and another node may be tried."""
+        """Return once the attempt's node seems dead, and another node or a new connection may be tried."""
         call, retrier = self._call, self._retrier
         cluster, node = retrier.cluster, lease.node
-        pause_s = hedge_delay_s(call.options.timeout_s)
+        pool, pause_s = cluster.pool(node), hedge_delay_s(call.options.timeout_s)
         progress = lease.send_progress()
         while True:
-            is_well = lease.has_head or await retrier.is_healthy(node, call, pause_s)
+            is_stranded = pool.is_stranded(lease.connection)
+            is_well = lease.has_head or (not is_stranded and await retrier.is_healthy(node, call, pause_s))
             before, progress = progress, lease.send_progress()
             # A large request can saturate a slow network and delay the probe. Don't hedge while it is making progress:
             # a second request would share that network.
             if not is_well and progress <= before:
                 retrier.record_hang(node)
                 others = [other for other in cluster.nodes() if other not in self._tried]
-                if call.is_safe and await retrier.can_hedge(call, node, others, pause_s):
+                if pool.avoid(lease.connection):
+                    others = others or [node]
+                # Leaving a dead connection adds no load, so it does not use the retry budget.
+                if call.is_safe and (is_stranded or await retrier.can_hedge(call, node, others, pause_s)):
                     return
             await asyncio.sleep(pause_s)
 

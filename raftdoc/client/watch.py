@@ -30,8 +30,11 @@ log = logging.getLogger("raftdoc.client")
 
 OUTAGE_WARNING_S: Final = 30.0
 """A watch that has failed for this long logs a warning. A failover takes far less."""
-HEARTBEAT_TIMEOUT_S: Final = 15.0
-"""A node sends the feed's position every 5 s as a heartbeat. After this long without a line, the client reconnects."""
+HEARTBEAT_TIMEOUT_S: Final = 8.0
+"""A node sends the feed's position every 5 s as a heartbeat. After this long without a line, the client reconnects.
+
+This detects a hung process, also behind a proxy. TCP keepalive detects a silent machine sooner.
+"""
 TARGET_BYTES_MAX: Final = 8000
 """If a URL with a resume token would be longer, the token goes in a header, because a node or
 proxy may reject the URL.

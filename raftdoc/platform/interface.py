@@ -323,6 +323,10 @@ class OperatingSystem(ABC):
         """Return whether the peer has stopped sending, on systems that report that before its last bytes are read."""
         return False
 
+    def retransmission_count(self, sock: socket.socket) -> int:
+        """Return how often TCP has resent data since the last acknowledgement, or 0 if the system does not say."""
+        return 0
+
     def acknowledged_bytes(self, sock: socket.socket) -> int:
         """Return how many bytes the peer's machine has acknowledged, or 0 if the system does not report it."""
         return 0

@@ -217,6 +217,10 @@ class Linux(Posix):
             return bool(poll.poll(0))
         return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != TCP_ESTABLISHED
 
+    def retransmission_count(self, sock: socket.socket) -> int:
+        # `tcpi_retransmits` is the third byte.
+        return 0 if sock.family == socket.AF_UNIX else sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 3)[2]
+
     def acknowledged_bytes(self, sock: socket.socket) -> int:
         if sock.family == socket.AF_UNIX:
             return 0

@@ -6,8 +6,12 @@ import asyncio
 import socket
 import struct
 from contextlib import suppress
+from typing import Final
 
 from raftdoc.platform.current import system
+
+RETRANSMISSIONS_OF_SILENCE: Final = 2
+"""TCP doubles its timeout each time, so this takes under a second on a fast network, and longer on a slow one."""
 
 
 def limit_read_ahead(transport: asyncio.BaseTransport) -> None:
@@ -32,6 +36,12 @@ def has_peer_closed(transport: asyncio.Transport | None) -> bool:
         return True
     sock = transport.get_extra_info("socket")
     return sock is not None and (sock.fileno() == -1 or system.has_peer_closed(sock))
+
+
+def is_peer_silent(transport: asyncio.Transport) -> bool:
+    """Return whether the peer's machine has stopped acknowledging data. A machine whose process is busy still does."""
+    sock = transport.get_extra_info("socket")
+    return sock is not None and sock.fileno() != -1 and system.retransmission_count(sock) >= RETRANSMISSIONS_OF_SILENCE
 
 
 def peer_read_progress(transport: asyncio.Transport) -> int:

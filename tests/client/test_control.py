@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import sys
 
 import pytest
 
-from raftdoc.client import errors
+from raftdoc.client import control, errors
 from raftdoc.client.control import AdminClient, NodeFailed, NodeUnreachable
 from raftdoc.client.credentials import build_credentials
 from raftdoc.client.options import ClientOptions
@@ -107,3 +109,16 @@ async def test_change_has_one_key_for_all_nodes_and_none_for_a_node_that_rejects
         response = await asyncio.to_thread(send_request, control, "POST", "/v1/cluster/drain", {"node": "n2"})
     assert (response.status, keys[0] is not None, keys[1:]) == (202, True, [keys[0], None])
     assert uuid7_time_ms(keys[0]) is None, "the key must not depend on the operator's clock"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems refuse a connection that does not fit the backlog")
+async def test_silent_address_of_a_name_costs_only_the_connect_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(control, "CONNECT_TIMEOUT_S", 0.05)
+    server = ScriptedServer(echo)
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as silent, socket.create_connection(silent.getsockname()):
+        async with run_servers(server):
+            addresses = [silent.getsockname(), ("127.0.0.1", server.port)]
+            found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", address) for address in addresses]
+            monkeypatch.setattr(socket, "getaddrinfo", lambda *_: found)
+            response = await asyncio.to_thread(control.call, "GET", "http://db.test/v1/cluster", timeout_s=3600)
+    assert response.json()["cluster_id"] == "c1"

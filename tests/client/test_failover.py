@@ -12,14 +12,14 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from raftdoc.client import errors
+from raftdoc.client import connection, errors
 from raftdoc.client.checkout import GRACE_S
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.health_probe import PROBE_TIMEOUT_S
 from raftdoc.client.hedging import hedge_delay_s
 from raftdoc.client.options import CallOptions, ClientOptions
 from raftdoc.platform import resolver
-from tests.client.virtual import Health, VirtualCluster, VirtualNode, wait_until
+from tests.client.virtual import Health, VirtualCluster, VirtualNode, VirtualTransport, wait_until
 from tests.long import scale_example_count
 
 TIMEOUTS_S = st.floats(1.0, 60.0)
@@ -369,3 +369,65 @@ def test_broken_connection_then_silence_raises_same_error_as_first_release(
 
     with pytest.raises(expected):
         cluster.run(use)
+
+
+def serve_under_one_name(cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Return a URL whose name has the address of every node."""
+    connect = cluster.loop.create_connection
+
+    async def look_up(host: str) -> list[str]:
+        return [f"10.0.0.{node.port}" for node in cluster.nodes]
+
+    async def dial(make: Callable[[], asyncio.Protocol], host: str, port: int, **_: object) -> object:
+        return await connect(make, host, int(host.rpartition(".")[2]))
+
+    monkeypatch.setattr(resolver, "look_up", look_up)
+    monkeypatch.setattr(cluster.loop, "create_connection", dial)
+    return "http://db.test"
+
+
+@pytest.mark.parametrize("health", ["hangs", "cut off"])
+def test_calls_leave_a_failed_address_for_another_one_of_the_same_name(
+    monkeypatch: pytest.MonkeyPatch, health: Health
+) -> None:
+    cluster = VirtualCluster()
+    url = serve_under_one_name(cluster, monkeypatch)
+
+    async def use(_: AsyncClient) -> float:
+        async with AsyncClient([url], ClientOptions(discover=False, connections_max=4)) as client:
+            docs = client.database("d").collection("c")
+            await asyncio.gather(*[docs.get("a") for _ in range(4)])
+            cluster.nodes[0].health, started_s = health, cluster.loop.time()
+            await asyncio.gather(*[docs.put("a", {}) for _ in range(4)])
+            await docs.put("a", {})
+            took_s = cluster.loop.time() - started_s
+            await asyncio.sleep(PROBE_TIMEOUT_S)
+            await check_connections_released(client)
+            return took_s
+
+    assert cluster.run(use) < 5
+    assert [node.asked.count("PUT") for node in cluster.nodes] == [4, 5, 0]
+    assert len(cluster.done) == 5
+
+
+def test_connections_that_a_firewall_has_dropped_cost_each_call_one_quick_retry(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """There are more calls than the retry budget allows, and the node passes every health probe."""
+    cluster, count = VirtualCluster(1), 50
+    dropped: list[VirtualTransport] = []
+    monkeypatch.setattr(connection, "is_peer_silent", dropped.__contains__)
+
+    async def use(client: AsyncClient) -> float:
+        docs = client.database("d").collection("c")
+        await asyncio.gather(*[docs.get("a") for _ in range(count + 10)])
+        dropped.extend(cluster.nodes[0].wires)
+        for wire in dropped:
+            monkeypatch.setattr(wire, "write", lambda data: None)
+        started_s = cluster.loop.time()
+        await asyncio.gather(*[docs.put("a", {}) for _ in range(count)])
+        await docs.get("a")
+        return cluster.loop.time() - started_s
+
+    assert cluster.run(use) < 1.1
+    assert cluster.nodes[0].asked.count("PUT") == count

@@ -9,6 +9,8 @@ from contextlib import suppress
 
 import pytest
 
+from raftdoc.client.nodes import NodeState
+from raftdoc.client.options import ClientOptions
 from raftdoc.client.pool import Dialler
 from raftdoc.client.timeouts import timeout_at
 
@@ -21,7 +23,7 @@ async def test_silent_node_raises_timeout_even_in_previously_cancelled_task() ->
         with suppress(asyncio.CancelledError):
             await asyncio.sleep(0)
         with pytest.raises(TimeoutError):
-            await Dialler(asyncio.get_running_loop(), "127.0.0.1", port).dial(
+            await Dialler(asyncio.get_running_loop(), NodeState("127.0.0.1", port, True), ClientOptions()).dial(
                 0, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             )
 
