@@ -323,5 +323,7 @@ class Feature:
     """The collections of a database and their indexes can be listed from one state."""
     ATOMIC_OUTPUTS: Final = 5
     """`$out` checks that its target is unchanged, and a large one switches the target to a staging collection."""
+    EXPIRY_LAG_REPORTS: Final = 5
+    """Nodes report to each other how far the deletion of expired documents is behind."""
     NORMALIZED_SEARCH: Final = 5
     """Search indexes find words without their accents and compounds by their parts, and have an Arabic analyzer."""

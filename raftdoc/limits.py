@@ -227,8 +227,9 @@ They give 17,000 documents per second, and use about 20 % of a core on each node
 INDEX_BUSY_MS: Final = 250
 """How long a group counts as busy after the last write of a client."""
 EXPIRE_DOCUMENTS_MAX: Final = 64
+"""The documents that one step of expiry deletes, unless it has to keep up with inserts."""
 EXPIRE_BYTES_MAX: Final = 2 * MIB
-"""One log entry stops expiring documents once it has expired this many bytes."""
+"""One command stops expiring documents once it has expired this many bytes."""
 
 # Queries ----------------------------------------------------------------------------------------
 QUERY_PARTS_MAX: Final = 250_000

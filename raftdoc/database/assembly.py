@@ -120,6 +120,11 @@ class NodeAssembly:
         the.dispatcher.register_handlers(build_rpc_handlers(the))
         self.database = Database(the)
         self.diagnostics = the.diagnostics
+        platform.registry.gauge(
+            "raftdoc_expiry_lag_seconds",
+            "How long the oldest expired document has waited for its deletion, in the groups led by this node.",
+            the.diagnostics.health.expiry_lag_s,
+        )
         self._split_coordinator, self._retired_shards = the.split_coordinator, the.retired_shards
         self._size_quotas, self._traffic = the.size_quotas, the.traffic
         self.background_tasks = tasks = the.background_tasks

@@ -27,8 +27,8 @@ class CollectionSummary:
         self.failed_claiming: set[str] = set()
         """The collections with a failed index that has claims."""
         self.expiry = ExpirySchedule(engine)
-        self.document_bytes = 0
-        """The size of the documents of all collections."""
+        self.document_count = self.document_bytes = 0
+        """The number and the size of the documents of all collections."""
         self._largest_weight: int | None = 0
         """The weight of the largest collection. None after that collection has shrunk."""
         self.has_index_news = True
@@ -41,8 +41,10 @@ class CollectionSummary:
     def on_collection_changed(self, name: str, before: Collection | None, after: Collection | None) -> None:
         """Record a change of a collection. `before` is None if it is new, and `after` is None if it is gone."""
         if after is not None:
+            self.document_count += after.document_count
             self.document_bytes += after.document_bytes
         if before is not None:
+            self.document_count -= before.document_count
             self.document_bytes -= before.document_bytes
         if (largest := self._largest_weight) is not None:
             if (weight := _weigh(after)) >= largest:
@@ -59,7 +61,7 @@ class CollectionSummary:
         for names in (self.building, self.deriving, self.claiming, self.failed_claiming):
             names.clear()
         self.expiry = ExpirySchedule(self._engine)
-        self.document_bytes = self._largest_weight = 0
+        self.document_count = self.document_bytes = self._largest_weight = 0
 
     def largest_collection_weight(self, collections: Mapping[str, Collection]) -> int:
         if self._largest_weight is None:

@@ -126,6 +126,12 @@ def test_healthy_cluster_has_no_findings() -> None:
             "shop had a split that delayed writes without progress, and cancelled itself: it waits.",
         ),
         (
+            with_report(N1, expiry_lags=[(SHOP, 600_000)]),
+            "warning",
+            "expiry_lags",
+            "shop has documents that expired 10 minutes ago.",
+        ),
+        (
             with_report(N1, derived=[(SHOP, 9000, "")]),
             "warning",
             "search_index_lags",

@@ -138,6 +138,12 @@ def test_a_fault_stays_visible_while_its_node_cannot_be_scraped(tmp_path: Path, 
 
 
 @needs_promtool
+def test_only_a_lasting_expiry_lag_raises_the_alert(tmp_path: Path) -> None:
+    series = {f"raftdoc_expiry_lag_seconds{{{N1}}}": "0 86400 0x8 700x20 0"}
+    check_values(tmp_path, series, 'count(ALERTS{alertstate="firing"})', {1: 0, 20: 0, 30: 1, 32: 0})
+
+
+@needs_promtool
 def test_a_hung_disk_stays_critical_while_its_node_cannot_be_scraped(tmp_path: Path) -> None:
     series = {
         f"up{{{N1}}}": "1x20",

@@ -140,6 +140,14 @@ groups:
           summary: "{{ $labels.instance }} has little room for idempotency keys that are not UUIDv7"
           description: At 8 GiB such writes are refused. Use UUIDv7 keys, or shorten `idempotency_retention_ms`.
 
+      - alert: RaftdocExpiryLags
+        expr: raftdoc_expiry_lag_seconds > 600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not keep up with deleting expired documents"
+          description: "`raftdoc diagnostics health` names the database. If the lag keeps rising, the disk will fill."
+
       # Each node judges the whole cluster. The lowest count is used, because a partitioned node has an outdated view.
       - alert: RaftdocRegionLossWouldStop
         expr: min by (job) (raftdoc_cluster_groups_exposed and raftdoc_groups_led > 0) > 0

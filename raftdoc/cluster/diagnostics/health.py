@@ -29,6 +29,7 @@ from raftdoc.cluster.diagnostics.report import (
     NodeReport,
     ProcessVitals,
     build_report,
+    list_expiry_lags,
     list_invalid_vectors,
     list_nearly_full,
     read_report,
@@ -108,7 +109,13 @@ class ClusterHealth:
         if self._directory.cluster_version >= Feature.QUOTAS:
             report["nearly_full"] = list_nearly_full(self._node)
             report["throttled"] = [(*tenant, count) for tenant, count in self.list_throttled()]
+        if self._directory.cluster_version >= Feature.EXPIRY_LAG_REPORTS:
+            report["expiry_lags"] = list_expiry_lags(self._node, self._directory)
         return report
+
+    def expiry_lag_s(self) -> float:
+        """Return how long ago the oldest expired document of the groups that this node leads has expired, or 0."""
+        return max([lag_ms for _, lag_ms in list_expiry_lags(self._node, self._directory)], default=0) / 1000
 
     async def evaluate(self, request: Request) -> HealthInfo:
         """Collect a report from every node, and return the findings."""

@@ -13,6 +13,7 @@ from raftdoc.node.gauges import list_search_index_progress
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.query.search_indexes.view import DELTA_DOCUMENTS_MAX
+from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.statemachine.database_machine import DatabaseMachine
 
 LOG_TIME_AHEAD_MS_MIN: Final = 10 * 60 * 1000
@@ -103,6 +104,8 @@ class NodeReport(ProcessVitals):
     """Groups led by this node whose database is near or over its size quota, with that size and the quota."""
     throttled: Sequence[tuple[str, str, int]] = ()
     """The tenants that this node has recently throttled: `database` or `user`, the name, and the number of requests."""
+    expiry_lags: Sequence[tuple[GroupId, int]] = ()
+    """Groups led by this node that store expired documents, with the milliseconds since the oldest one expired."""
 
 
 def build_report(
@@ -178,6 +181,21 @@ def list_nearly_full(node: Node) -> list[tuple[GroupId, int, int]]:
             quota_bytes, other_bytes, _ = machine.size_limit
             if quota_bytes and (size := machine.counted_bytes + other_bytes) >= quota_bytes * QUOTA_NEARLY_FULL_RATIO:
                 found.append((replica.group, size, quota_bytes))
+    return found
+
+
+def list_expiry_lags(node: Node, directory: ClusterDirectory) -> list[tuple[GroupId, int]]:
+    """Return `NodeReport.expiry_lags`. Unfinished restores and copies are left out, because nothing expires in them."""
+    found, now_ms = [], node.clock.wall_ms()
+    for replica in node.replicas.values():
+        if replica.is_leader and isinstance(replica.machine, DatabaseMachine):
+            due_ms = replica.machine.index_work.find_earliest_expiry_ms()
+            if (
+                due_ms is not None
+                and due_ms < now_ms
+                and directory.is_complete(directory.database_name_of(replica.group))
+            ):
+                found.append((replica.group, now_ms - due_ms))
     return found
 
 

@@ -7,6 +7,7 @@
     driver       a leader's background work: proposes build steps, and deletes expired documents (TTL)
     claims       background work for unique indexes across shards: builds, failures, and removal of old claims
     build_pace   limits the rate of a build while clients are writing; no I/O
+    expiry_pace  sizes the steps of expiry, so that it outpaces inserts; no I/O
     readiness    checks whether an index is ready in all shards
 
 Where to find the logic for:

@@ -14,16 +14,12 @@ from typing import Final
 
 from raftdoc.database.indexes.build_pace import IndexBuildPacer, compute_step_factor
 from raftdoc.database.indexes.claims import ClaimMaintainer
+from raftdoc.database.indexes.expiry_pace import ExpiryPacer
 from raftdoc.database.indexes.readiness import IndexReadiness
 from raftdoc.errors import UpgradeUnfinished
 from raftdoc.ids import GroupId
 from raftdoc.levels import Feature
-from raftdoc.limits import (
-    EXPIRE_DOCUMENTS_MAX,
-    INDEX_LONG_STEP_DOCUMENTS_MAX,
-    INDEX_STEP_BYTES_MAX,
-    NS_PER_MS,
-)
+from raftdoc.limits import INDEX_LONG_STEP_DOCUMENTS_MAX, INDEX_STEP_BYTES_MAX, NS_PER_MS
 from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.node import Node
 from raftdoc.node.patrol import TIME_DRIVEN_VISITS_PER_ROUND
@@ -180,11 +176,18 @@ class IndexDriver:
         Documents that expire later wait for the next round. Otherwise this loop might never end, and would starve the
         group's other indexes.
         """
-        first, now_ms = b"", self._expiry_time_ms()
-        while replica.is_leader and (first := machine.index_work.find_next_expired(ref, now_ms, first)):
+        work, first, now_ms = machine.index_work, b"", self._expiry_time_ms()
+        pacer = ExpiryPacer(work.document_count)
+        while replica.is_leader and (first := work.find_next_expired(ref, now_ms, first)):
             bounds = (first, now_ms) if machine.cluster_version >= Feature.EXPIRY_BOUNDS else None
-            if not (await self._propose(replica, commands.expire(*ref, EXPIRE_DOCUMENTS_MAX, bounds))).data:
+            sizes = pacer.plan_step(
+                mean_bytes=work.mean_document_bytes(ref.collection), round_trip_ns=replica.proposals.round_trip_ns
+            )
+            proposed = [self._propose(replica, commands.expire(*ref, size, bounds)) for size in sizes]
+            deleted_count = sum([outcome.data for outcome in await asyncio.gather(*proposed) if outcome.is_ok])
+            if not deleted_count:
                 return
+            pacer.record_step(deleted_count, work.document_count)
             # The clock may have been ahead, and been corrected since.
             now_ms = min(now_ms, self._expiry_time_ms())
 

@@ -58,12 +58,19 @@ class ExpirySchedule:
             if any(self._engine.scan(*expired_range(index, time_ms)))
         ]
 
+    def find_earliest_ms(self, collections: Mapping[str, Collection]) -> int | None:
+        """Return the earliest expiry time of any document, or None if no document has one."""
+        unscheduled = [ms for name in self._active | self._changed for ms in self._read_due_times(collections[name])]
+        return min([*self._due_ms.values(), *unscheduled], default=None)
+
     def _schedule(self, collection: Collection) -> None:
+        if times_ms := self._read_due_times(collection):
+            self._due_ms[collection.name] = min(times_ms)
+            self._earliest_ms = min(self._earliest_ms, *times_ms)
+
+    def _read_due_times(self, collection: Collection) -> list[int]:
         times_ms = [_first_expiry_ms(self._engine, index) for index in _ttl_indexes(collection)]
-        due_ms = min([each for each in times_ms if each is not None], default=None)
-        if due_ms is not None:
-            self._due_ms[collection.name] = due_ms
-            self._earliest_ms = min(self._earliest_ms, due_ms)
+        return [each for each in times_ms if each is not None]
 
 
 def find_next_expired(

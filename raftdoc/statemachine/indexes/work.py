@@ -83,6 +83,19 @@ class IndexWorkReads:
         """
         return find_next_expired(self._state.engine, self._state.collections.get(ref.collection), ref, time_ms, after)
 
+    def find_earliest_expiry_ms(self) -> int | None:
+        """Return when the first of the stored documents expires or has expired, or None if no document will."""
+        state = self._state
+        return None if state.is_closed else state.summary.expiry.find_earliest_ms(state.collections)
+
+    @property
+    def document_count(self) -> int:
+        """The number of documents in all collections."""
+        return self._state.summary.document_count
+
+    def mean_document_bytes(self, collection: str) -> int:
+        return self._state.collections[collection].mean_document_bytes
+
     @property
     def has_search_indexes(self) -> bool:
         """Whether any collection has a search index, and the group still serves reads."""

@@ -10,7 +10,7 @@ the same thresholds.
     members   unreachable, joining and leaving nodes; mixed releases
     machines  clocks, disks, CPU and background work
     search    search indexes and columns
-    tenants   quotas, idempotency keys and starvation
+    tenants   quotas, idempotency keys, expiry and starvation
     security  open clusters, certificates and the cluster's secret
     backups   late and missing backups
 """

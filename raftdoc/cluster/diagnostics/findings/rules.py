@@ -55,6 +55,7 @@ from raftdoc.cluster.diagnostics.findings.security import (
     check_secret_rotation,
 )
 from raftdoc.cluster.diagnostics.findings.tenants import (
+    check_expiry_lag,
     check_idempotency_capacity,
     check_size_quotas,
     check_starving_tenants,
@@ -102,6 +103,7 @@ RULES: Final[tuple[HealthRule, ...]] = (
     check_backup_settings,
     check_failing_tasks,
     check_stalled_splits,
+    check_expiry_lag,
     check_search_index_lag,
     check_unsegmented_text,
     check_invalid_vectors,

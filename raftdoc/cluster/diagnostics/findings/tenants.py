@@ -1,4 +1,4 @@
-"""Health rules about what databases and users consume: quotas, idempotency keys and CPU time."""
+"""Health rules about what databases and users consume: quotas, idempotency keys, expired documents and CPU time."""
 
 from __future__ import annotations
 
@@ -6,7 +6,14 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
-from raftdoc.cluster.diagnostics.findings.facts import GIB, ClusterFacts, Finding, GroupFacts, format_group_names
+from raftdoc.cluster.diagnostics.findings.facts import (
+    GIB,
+    ClusterFacts,
+    Finding,
+    GroupFacts,
+    format_age,
+    format_group_names,
+)
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import IDEMPOTENCY_KEPT_BYTES_MAX
 
@@ -19,6 +26,23 @@ DELAYED_RATE_MIN: Final = 0.3
 """Three delayed requests in the ten seconds of a report. Fewer can come from one election or one slow fsync."""
 CHEAP_REQUEST_S_MAX: Final = 0.01
 """Requests that use more CPU time than this on average, on all nodes together, explain their own duration."""
+EXPIRY_LAG_MS_MIN: Final = 10 * 60 * 1000
+"""Expiry normally takes less than a second, but it waits for index builds, and for a burst in another collection."""
+
+
+def check_expiry_lag(cluster: ClusterFacts) -> Iterator[Finding]:
+    lags_ms = {group: lag_ms for report in cluster.reports.values() for group, lag_ms in report.expiry_lags}
+    for group in cluster.groups:
+        if lags_ms.get(group.id, 0) >= EXPIRY_LAG_MS_MIN:
+            yield Finding(
+                "warning",
+                "expiry_lags",
+                f"{group.name} has documents that expired {format_age(lags_ms[group.id])} ago.",
+                "That is expected during an index build, and for a while after old documents get a TTL index. If the "
+                "age keeps rising, the disk will fill: insert less, or split the database.",
+                group=group.id,
+                database=group.database,
+            )
 
 
 def check_idempotency_capacity(cluster: ClusterFacts) -> Iterator[Finding]:
