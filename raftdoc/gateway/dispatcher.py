@@ -473,7 +473,7 @@ class CommandDispatcher:
             await self._commits.prepare_transaction(command, transaction, collection)
         transaction.check_same_rights(command.request.caller)
         command.request.at = transaction.snapshot
-        if has_write_stage(command.body.get("pipeline")):
+        if "pipeline" in command.body and has_write_stage(command.body["pipeline"]):
             raise CommandRefused(
                 "$out and $merge cannot be in a multi-document transaction.", NOT_SUPPORTED_IN_TRANSACTION
             )
@@ -589,8 +589,9 @@ def _audited_namespaces(command: MongoCommand) -> list[tuple[str, str | None]]:
 
 def _database_of(command: MongoCommand) -> str:
     """Return the database of a command in a transaction, even if the command's names are invalid."""
-    with suppress(CommandRefused):
-        return _namespace_of(command)[0]
+    if "nsInfo" in command.body:
+        with suppress(CommandRefused):
+            return _namespace_of(command)[0]
     return command.database
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -46,7 +47,7 @@ class CallerResolver:
         if identity.credential == "secret":
             if identity.epoch in self.withdrawn_secrets:
                 raise LoginRequired("the cluster secret was changed")
-            return Caller(identity, Rights(identity.user, BUILT_IN_ROLES["root"]), access.number, owns_keys=owns_keys)
+            return Caller(identity, _root_rights(identity.user), access.number, owns_keys=owns_keys)
         user = access.users.get(identity.user)
         if user is None:
             if identity.credential == "certificate":
@@ -124,3 +125,9 @@ class CallerResolver:
         if not now.rights.is_same_as(before.rights):
             raise Unavailable(f"the rights of {now.name} have changed since this came in", retry_after_ms=100)
         request.caller = now
+
+
+@lru_cache(1)
+def _root_rights(user: str) -> Rights:
+    """Return the rights of the cluster secret. They are cached, because every internal request has them."""
+    return Rights(user, BUILT_IN_ROLES["root"])

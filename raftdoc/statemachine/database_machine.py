@@ -229,13 +229,17 @@ class DatabaseMachine:
         found = self._state.collections.get(collection)
         return None if found is None else found.order is not None
 
+    @property
+    def is_plain(self) -> bool:
+        """Whether the database is open, and is not affected by a shard, split or lock."""
+        state = self._state
+        is_whole = state.service is None and state.participation is NOT_IN_SPLIT
+        return is_whole and state.closed is None and not state.has_locks
+
     def allows_query_fast_path(self, collection: str) -> bool:
         """Return whether a collection exists, and is not affected by a view, collation, shard, split or lock."""
-        state = self._state
-        found = state.collections.get(collection)
-        if found is None or found.has_collation or found.is_view or self.has_locks:
-            return False
-        return state.closed is None and state.service is None and state.participation is NOT_IN_SPLIT
+        found = self._state.collections.get(collection)
+        return found is not None and not (found.has_collation or found.is_view) and self.is_plain
 
     def look_up_unique(self, collection: str, filter: Mapping[str, JsonValue]) -> UniqueLookupResult | None:
         """Evaluate a filter with a unique index lookup. Return None if the filter needs a full query."""

@@ -48,11 +48,14 @@ class PrecommitChecks:
     async def is_unsharded_and_local(self, request: Request, database: str) -> bool:
         """Return whether the database that currently has this name is unsharded, and has a usable replica here.
 
-        This takes a read barrier, because the node may not know yet that another database has taken over the name.
+        A follower takes a read barrier, because it may not know yet that another database has taken over the name. A
+        wrong result only costs a retry, because the commit is bound to the database.
         """
         replica = self._directory.database_replica(database)
         if replica is None or self._directory.is_lagging_read_replica(replica):
             return False
+        if replica.is_leader and database_machine(replica).is_plain:
+            return True
         try:
             await self._reads.read_barrier(request, database)
         except (NotFound, NotHosted):
@@ -140,9 +143,7 @@ class PrecommitChecks:
         """
         for group, index in reached.items():
             since = [
-                (read.check, max(own, passed.get(group, 0)))
-                for read in reads
-                if (own := _read_index_in_group(read, group))
+                (read.check, max(own, passed.get(group, 0))) for read in reads if (own := dict(read.since).get(group))
             ]
             try:
                 if since and await self._is_any_outdated_in_group(request, database, group, index, since):
@@ -160,9 +161,10 @@ class PrecommitChecks:
         since: Sequence[tuple[TransactionCheck, int]],
     ) -> bool:
         machine = await self._get_local_machine(request, database, group)
+        present = index if machine is None else machine.applied_index
         rpcs_sent = []
         for check, after in since:
-            if after >= (index if machine is None else machine.applied_index):
+            if after >= present:
                 continue
             if check.check[0] == CheckKind.SINCE:
                 rpcs_sent.append((check.collection, restrict_check_to_rights(request, database, check).check[1], after))
@@ -177,10 +179,13 @@ class PrecommitChecks:
         return await self._dispatcher.dispatch_to_group(group, ARE_READS_OUTDATED, own, database, rpcs_sent)
 
     async def _get_local_machine(self, request: Request, database: str, group: GroupId) -> DatabaseMachine | None:
-        """Return a group's local state machine after a read barrier, or None if this node has no usable replica."""
+        """Return a group's local state machine once it has every acknowledged write, or None if there is none."""
         replica = self._directory.group_replica(group)
         if replica is None or self._directory.is_lagging_read_replica(replica):
             return None
+        # A leader acknowledges only what it has applied. If it has been deposed, the commit finds the conflict.
+        if replica.is_leader and (machine := database_machine(replica)).is_plain:
+            return machine
         if request.barriers is None or request.barriers.get(group) is not replica:
             try:
                 replica = await self._reads.read_barrier(request.for_shard(group), database)
@@ -192,10 +197,6 @@ class PrecommitChecks:
         with closing(await self._reads.pin_view(request, database, DatabaseMachine.open_draft)) as draft:
             has_changed = draft.has_changed_inline(reads)
             return await self._queries.run_in_thread(draft.has_changed, reads) if has_changed is None else has_changed
-
-
-def _read_index_in_group(read: TransactionRead, group: GroupId) -> Index | None:
-    return next((index for each, index in read.since if each == group), None)
 
 
 def _has_other_revision(machine: DatabaseMachine, check: TransactionCheck) -> bool:

@@ -107,8 +107,10 @@ class CommitCommands:
         """
         database, request = transaction.database, command.build_step_request()
         request.barriers = {}
-        has_transactions = self._database.level >= Feature.TRANSACTIONS
-        if has_transactions and await self._database.precommit_checks.is_unsharded_and_local(request, database):
+        level = self._database.level
+        if level >= Feature.TRANSACTIONS and await self._database.precommit_checks.is_unsharded_and_local(
+            request, database
+        ):
             # The command's reads reuse the read barrier that confirmed the database name.
             command.request.barriers = request.barriers
             # Enable the change log only before the first query. It makes every write to the database more expensive,
@@ -121,7 +123,7 @@ class CommitCommands:
         transaction.record = transaction.record or self._database.record_of(transaction.database)
         if transaction.record is None:
             raise write_conflict_error(NotFound("database", transaction.database))
-        transaction.limits = limits_for_version(self._database.level)
+        transaction.limits = limits_for_version(level)
         await self._claim_transaction(command, transaction)
         await self._take_snapshot(command, transaction)
 

@@ -4,7 +4,7 @@ A change stream that starts at this time reports every change that the command d
 
     a write     the time of its last log entry, which is the `clusterTime` of that entry's events
     a read      a time before every write that it may have missed; a stream may repeat writes that it did see
-    others      the current time, by this node's clock
+    others      the current time, by this node's clock. The reads of a transaction count here: its commit sets its time
 
 Drivers require a session's later reads to be at least as new as this time, and such reads are linearizable. So
 `$clusterTime` only repeats the time, for programs that pass it from one session to another. It is never read back, and
@@ -51,6 +51,8 @@ class OperationTimes:
 
     def begin_command(self, command: MongoCommand) -> None:
         """Capture the read time of a command, or start tracking its writes, before the command runs."""
+        if command.is_in_transaction and command.name in READ_COMMANDS:
+            return
         is_stale = command.request.consistency == "stale"
         if is_stale and (applied := self._database.history.local_operation_time(command.database)):
             # The replica may lack writes of any age, so neither the clock nor a cached time is a bound.

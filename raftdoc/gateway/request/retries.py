@@ -108,6 +108,9 @@ async def build_keyed_request_async(
     parser: InputParser, command: MongoCommand, content: JsonValue | bytes, position: int = 0
 ) -> Request:
     """Call `build_keyed_request`, in a thread if a large document would block the event loop."""
+    if command.is_in_transaction:
+        # The statement is only buffered, and the key belongs to the commit.
+        return command.request
     if command.size > SINGLE_DECODE_BYTES_MAX and command.idempotency_key is not None and _is_large(content):
         return await parser.run_without_rejecting(
             partial(build_keyed_request, command, content, position), command.size

@@ -48,7 +48,7 @@ async def check_unchanged(
             raise write_conflict_error(
                 Conflict(f"another client has written the same document in {collection} since the snapshot")
             )
-        transactions.record_revision(transaction, collection, write.item.id, stored.revision, request)
+        transactions.record_revision(transaction, collection, write.item.id, write.key, stored.revision, request)
         if transaction.unchecked is not None:
             transaction.unchecked.reached.update(request.indexes)
 

@@ -57,7 +57,6 @@ from raftdoc.limits import KIB, LIST_LIMIT_MAX, MIB
 from raftdoc.node.parser import InputParser
 from raftdoc.node.tenants import yield_to_others
 from raftdoc.query.context import QueryBudget
-from raftdoc.query.filters.named import is_id_only_filter
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, has_too_many_parts
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.find import FindQuery
@@ -130,20 +129,11 @@ class TransactionWriteBuffer:
             default := await self._pending.default_collation(transaction, command, collection)
         ):
             wanted = replace(wanted, collation=default)
-        permitted = await self._database.chunk_access.for_filter(
-            command.request, command.database, collection, wanted.filter, READ_AND_WRITE
-        )
-        filter_ = restrict_to_writable(
-            permitted, command.database, collection, wanted.filter, reveals=wanted.reveals_document
-        )
-        parse = partial(
-            _build_plan,
-            wanted.restrict_to(filter_),
-            self._database.wall_ms(),
-            self._database.level,
-            seed=self._database.now_ns(),
-        )
-        plan = await self._run_parser(parse, [filter_, wanted.update, wanted.array_filters, wanted.projection])
+        if command.request.caller is not None:
+            wanted = await self._restrict_to_rights(command, collection, wanted)
+        database = self._database
+        parse = partial(_build_plan, wanted, database.wall_ms(), database.level, seed=database.now_ns())
+        plan = await self._run_parser(parse, [wanted.filter, wanted.update, wanted.array_filters, wanted.projection])
         request = command.build_step_request()
         found = await self._find_target_by_id(transaction, request, collection, plan)
         if found is None:
@@ -158,6 +148,15 @@ class TransactionWriteBuffer:
         if (refused := await self._buffer_writes(transaction, command, collection, iter(writes))) is not None:
             raise refused.error
         return changed
+
+    async def _restrict_to_rights(self, command: MongoCommand, collection: str, wanted: UpdateSpec) -> UpdateSpec:
+        permitted = await self._database.chunk_access.for_filter(
+            command.request, command.database, collection, wanted.filter, READ_AND_WRITE
+        )
+        reveals = wanted.reveals_document
+        return wanted.restrict_to(
+            restrict_to_writable(permitted, command.database, collection, wanted.filter, reveals=reveals)
+        )
 
     async def _begin_statement(self, transaction: OpenTransaction, command: MongoCommand) -> None:
         """Start a statement, periodically checking for conflicts. The dispatcher does the final check."""
@@ -176,7 +175,6 @@ class TransactionWriteBuffer:
         self, transaction: OpenTransaction, request: Request, collection: str, plan: UpdatePlan
     ) -> list[bytes] | None:
         """Return the target document if the filter names its id, or None if a query is needed."""
-        filter_ = plan.spec.filter
         id = plan.spec.single_target_id if plan.filter.text is None else None
         got = (
             None
@@ -185,7 +183,7 @@ class TransactionWriteBuffer:
         )
         if id is None or got is None:
             return None
-        is_meant = is_id_only_filter(filter_)
+        is_meant = isinstance(plan.spec.filter, dict) and plan.spec.filter.keys() == {"_id"}
         if got.text is not None and not is_meant:
             is_meant = await self._database.aside_if_large(len(got.text), _matches, plan, got.text)
         if got.revision is not None:
@@ -193,7 +191,7 @@ class TransactionWriteBuffer:
                 # Fall back to a query, whose commit check fails only if a change makes the document match.
                 request.indexes = request.oldest = ()
                 return None
-            self._transactions.record_revision(transaction, collection, id, got.revision, request)
+            self._transactions.record_revision(transaction, collection, id, got.key, got.revision, request)
         return [got.text] if is_meant and got.text is not None else []
 
     async def _find_targets(

@@ -22,7 +22,7 @@ from typing import Any, Final
 from raftdoc.access.caller import Caller, has_same_rights
 from raftdoc.database.reads.queries import rejected_write_position
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead, TransactionWrite
-from raftdoc.document import DocumentId, JsonValue, encode_json, id_key
+from raftdoc.document import DocumentId, JsonValue, encode_json
 from raftdoc.errors import Conflict, OverBudget, RaftdocError, TooLarge
 from raftdoc.gateway.protocol.failures import (
     ILLEGAL_OPERATION,
@@ -195,7 +195,7 @@ class OpenTransaction:
         record = self.record
         if record is None or not read.indexes:
             return False
-        return all(group == record.group or group in record.parts for group, _ in read.indexes)
+        return dict(read.indexes).keys() <= {record.group, *record.parts}
 
     def check_open(self) -> None:
         """Reject a command that arrives after the transaction has ended.
@@ -221,7 +221,7 @@ class OpenTransaction:
 
     def check_same_rights(self, caller: Caller | None) -> None:
         """Raise a write conflict if the grants have changed, because the commit validates reads with the new ones."""
-        if not has_same_rights(caller, self.caller):
+        if caller is not self.caller and not has_same_rights(caller, self.caller):
             raise write_conflict_error(Conflict("your grants have changed since the transaction began"))
 
     def check_database(self, name: str) -> None:
@@ -363,16 +363,15 @@ class TransactionRegistry:
             transaction.unchecked.reads.append(transaction.queries[key])
 
     def record_revision(
-        self, transaction: OpenTransaction, collection: str, id: DocumentId, revision: int, read: Request
+        self, transaction: OpenTransaction, collection: str, id: DocumentId, key: bytes, revision: int, read: Request
     ) -> None:
-        """Add a commit check that a document still has a revision, or is still absent.
+        """Add a commit check that a document, whose id key is `key`, still has a revision, or is still absent.
 
         Raises the same errors as `record_read`.
         """
         transaction.moment_count += 1
         if transaction.is_over:
             return
-        key = id_key(id)
         check = TransactionCheck(collection, id, checks.revision_check(key, revision))
         first = transaction.revisions.get((collection, key))
         # Safety: check every distinct result, not just the first. A document that was absent and then present may be

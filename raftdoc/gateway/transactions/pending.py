@@ -61,6 +61,8 @@ class VisibleDocument(NamedTuple):
     text: bytes | None
     revision: int | None = None
     """The revision of the stored document, 0 if it is absent, or None if the commit need not check it."""
+    key: bytes = b""
+    """The id key, if there is a revision."""
 
 
 @dataclass(slots=True)
@@ -104,8 +106,8 @@ class TransactionReader:
         if request.caller is not None and request.caller.rights.may_hide(transaction.database, collection):
             return None
         grant_filter_of(request, Verb.READ, transaction.database, collection)
-        written = transaction.written.get(collection)
-        held = None if written is None else written.documents.get(id_key(id))
+        key, written = id_key(id), transaction.written.get(collection)
+        held = None if written is None else written.documents.get(key)
         if held is not None:
             return VisibleDocument(held.text)
         if transaction.snapshot:
@@ -123,7 +125,7 @@ class TransactionReader:
             # its own.
             request.indexes = request.oldest = ()
             return None
-        return VisibleDocument(None, 0) if found is None else VisibleDocument(found.body, found.revision)
+        return VisibleDocument(None, 0, key) if found is None else VisibleDocument(found.body, found.revision, key)
 
     async def get_and_record(
         self, transaction: OpenTransaction, command: MongoCommand, collection: str, id: DocumentId
@@ -131,7 +133,7 @@ class TransactionReader:
         """Like `get_by_id`, but also record the read, so that the commit checks the document."""
         got = await self.get_by_id(transaction, command.request, collection, id)
         if got is not None and got.revision is not None:
-            self._transactions.record_revision(transaction, collection, id, got.revision, command.request)
+            self._transactions.record_revision(transaction, collection, id, got.key, got.revision, command.request)
         return got
 
     async def query(

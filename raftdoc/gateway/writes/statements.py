@@ -192,9 +192,7 @@ class StatementRunner:
     ) -> list[StatementResult]:
         results: list[StatementResult] = []
         may_batch = (
-            self._transactions.get_for_running_command(command) is None
-            and len(statements) > 1
-            and self._database.level >= Feature.STATEMENT_BATCHES
+            len(statements) > 1 and not command.is_in_transaction and self._database.level >= Feature.STATEMENT_BATCHES
         )
         offer_max, alone_count, next_offer = STEPS_MAX - 1, 1, 0
         while len(results) < len(statements) and not (
