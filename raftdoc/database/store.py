@@ -300,9 +300,9 @@ class DocumentStore:
             Feature.COLLECTION_KINDS, Feature.COLLATIONS
         ):
             return None
-        machine = self._reads.try_get_leader_machine(request, database, collection)
         # A brief query has no join, so it cannot run into a view or another shard later.
-        if machine is None or not work.can_run_inline:
+        machine = self._reads.try_get_leader_machine(request, database, collection) if work.can_run_inline else None
+        if machine is None:
             return None
         request.last_read = collection, work.value.body.get("pipeline")
         query: Coroutine[Any, None, Any] = self.results.query_here(

@@ -242,10 +242,10 @@ class DatabaseMachine:
         return found is not None and not (found.has_collation or found.is_view) and self.is_plain
 
     def look_up_unique(self, collection: str, filter: Mapping[str, JsonValue]) -> UniqueLookupResult | None:
-        """Evaluate a filter with a unique index lookup. Return None if the filter needs a full query."""
+        """Evaluate a filter in this group with a unique index lookup. Return None if it needs a full query."""
         state = self._state
         found = state.collections.get(collection)
-        if found is None or found.has_collation or state.closed is not None or state.service is not None:
+        if found is None or found.has_collation or state.closed is not None:
             return None
         return look_up_unique(state.engine, found, filter)
 

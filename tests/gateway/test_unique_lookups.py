@@ -14,6 +14,7 @@ from pymongo.errors import DuplicateKeyError
 
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.gateway.server import GatewayServer
+from raftdoc.routing.directory import database_machine
 from tests.database.world import InProcessCluster
 
 from .users import PASSWORD, add_user
@@ -94,3 +95,38 @@ async def test_a_lookup_shows_nothing_that_a_grant_hides(
     await add_user(world, "bob", grants=(Grant("shop", "orders", {Verb.READ: {"open": True}}),))
     async with AsyncMongoClient[Any]("127.0.0.1", gateway.port, username="bob", password=PASSWORD) as bob:
         assert [bool(await bob.shop.orders.find_one({"email": name})) for name in ("ada", "eve")] == [True, False]
+
+
+@pytest.mark.parametrize("parts", [1, 3])
+async def test_transaction_finds_a_unique_value_where_its_own_writes_have_put_it(
+    world: InProcessCluster, client: Any, orders: Any, parts: int
+) -> None:
+    await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
+    await orders.create_index("email", unique=True)
+    await orders.insert_many([{"_id": 1, "email": "ada", "n": 0}, {"_id": 2, "email": "bob", "n": 0}])
+    async with client.start_session() as session, await session.start_transaction():
+        for old, new in (("ada", "eve"), ("bob", "ada"), ("ada", "ada")):
+            await orders.update_one({"email": old}, {"$set": {"email": new}, "$inc": {"n": 1}}, session=session)
+        assert await orders.find_one({"email": "bob"}, session=session) is None
+        assert await orders.find_one({"email": "ada"}, session=session) == {"_id": 2, "email": "ada", "n": 2}
+    assert await orders.find_one({"_id": 1}) == {"_id": 1, "email": "eve", "n": 1}
+
+
+async def test_transaction_by_unique_values_runs_no_query_and_still_conflicts(
+    world: InProcessCluster, client: Any, orders: Any
+) -> None:
+    await orders.create_index("email", unique=True)
+    await orders.insert_many([{"email": "ada", "n": 1}, {"email": "bob", "n": 0}])
+    seen = []
+
+    async def copy(session: Any) -> None:
+        seen.append((await orders.find_one({"email": "ada"}, session=session))["n"])
+        await orders.update_one({"email": "bob"}, {"$set": {"n": seen[-1]}}, session=session)
+        await orders.update_one({"email": "ada"}, {"$set": {"n": 2}})
+
+    async with client.start_session() as session:
+        await session.with_transaction(copy)
+    assert seen == [1, 2]
+    replica = world.database("n1").components.directory.database_replica("shop")
+    assert replica is not None
+    assert database_machine(replica).change_log is None

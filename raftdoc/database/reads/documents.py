@@ -206,7 +206,7 @@ class DocumentReads:
             or (machine := _get_current_leader_machine(request, replica)) is None
         ):
             return None
-        lookup = None if machine.has_locks else machine.look_up_unique(collection, filter)
+        lookup = machine.look_up_unique(collection, filter) if machine.is_plain else None
         if lookup is None or (lookup.id_key and machine.find_uncached_documents(collection, (lookup.id_key,))):
             return None
         document = None if lookup.id_key is None else machine.get(collection, lookup.id_key)

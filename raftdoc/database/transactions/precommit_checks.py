@@ -17,7 +17,8 @@ from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.rpcs import ARE_READS_OUTDATED, UNIQUE_KEY_HOLDERS
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead
 from raftdoc.database.transactions.transactions import restrict_check_to_rights
-from raftdoc.document import DocumentId, encode_json
+from raftdoc.document import DocumentId, JsonValue, check_id, encode_json
+from raftdoc.document.key import decode_key
 from raftdoc.errors import Moved, NotFound, NotHosted, Resharded
 from raftdoc.ids import GroupId, Index
 from raftdoc.levels import Feature
@@ -74,6 +75,21 @@ class PrecommitChecks:
             return None
         request.indexes = ((replica.group, replica.machine.applied_index),)
         return database_machine(replica).constrained_fields(collection)
+
+    def guess_id(self, database: str, collection: str, filter: JsonValue) -> DocumentId | None:
+        """Return the id that a local unique index has for a filter's values, or None. The filter must be valid.
+
+        The replica may be stale, so the caller must read the document, and test it against the filter.
+        """
+        record = self._directory.database_record(database)
+        for group in () if record is None else (record.group, *record.parts):
+            if (replica := self._directory.group_replica(group)) is None or not isinstance(filter, dict):
+                continue
+            lookup = database_machine(replica).look_up_unique(collection, filter)
+            if lookup is not None and lookup.id_key is not None:
+                self._queries.index_uses.record_use((group, lookup.epoch, lookup.index_name))
+                return check_id(decode_key(lookup.id_key)[0])
+        return None
 
     async def dry_run_locally(
         self, request: Request, database: str, collection: str, ids: Sequence[DocumentId], pending: bytes

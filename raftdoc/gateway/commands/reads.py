@@ -173,12 +173,14 @@ class ReadCommands:
         if not isinstance(filter_, dict) or not _has_only_filter(command.body) or command.reads_snapshot:
             return self._start_find(command, collection, filter_, projection, limit)
         id = extract_filter_id(filter_) if len(filter_) == 1 and "_id" in filter_ else None
-        if id is None:
-            answer = None if command.is_in_transaction else self._find_by_unique(command, collection, filter_)
-            return self._start_find(command, collection, filter_, projection, limit) if answer is None else answer
-        if (transaction := self._transactions.get_for_running_command(command)) is None:
+        if command.is_in_transaction and (transaction := self._transactions.get_for_running_command(command)):
+            if id is None:
+                return self._find_by_unique_in_transaction(transaction, command, collection, filter_, limit)
+            return self._find_by_id_in_transaction(transaction, command, collection, id)
+        if id is not None:
             return self._find_by_id(command, collection, id)
-        return self._find_by_id_in_transaction(transaction, command, collection, id)
+        answer = self._find_by_unique(command, collection, filter_)
+        return self._start_find(command, collection, filter_, projection, limit) if answer is None else answer
 
     async def _find_any_chunk(self, command: MongoCommand, collection: str) -> Body:
         """Run the check for an empty bucket that PyMongo sends before every upload, for a caller with hidden files.
@@ -206,6 +208,17 @@ class ReadCommands:
             return await self._find(command, collection, {"_id": id_to_json_value(id)}, None, 1)
         documents = await self.convert_to_batch(command, [] if got.text is None else [got.text])
         return _build_single_batch_response(command.namespace(collection), documents)
+
+    async def _find_by_unique_in_transaction(
+        self, transaction: OpenTransaction, command: MongoCommand, collection: str, filter_: JsonValue, limit: int
+    ) -> Body:
+        # Without a limit, the result would also depend on the index staying unique.
+        if limit == 1 and (
+            text := await self._pending.get_by_unique(transaction, command.request, collection, filter_)
+        ):
+            documents = await self.convert_to_batch(command, [text])
+            return _build_single_batch_response(command.namespace(collection), documents)
+        return await self._find(command, collection, filter_, None, limit)
 
     def _start_find(
         self, command: MongoCommand, collection: str, filter_: JsonValue, projection: JsonValue, limit: int

@@ -202,6 +202,9 @@ class TransactionWriteBuffer:
         Raises:
             TooLarge: the documents exceed the limits of a transaction.
         """
+        is_plain = not (wanted.multi or wanted.sort or wanted.is_collated)
+        if is_plain and (text := await self._pending.get_by_unique(transaction, request, collection, wanted.filter)):
+            return [text]
         body = {**wanted.to_find_body(), "limit": LIST_LIMIT_MAX if wanted.multi else 1}
         if b'"_id"' in encode_json(wanted.grant_conditions) and self._database.level >= Feature.INSERTION_ORDER:
             # Send the grants separately, so that their condition on `_id` does not decide which document is first.

@@ -32,6 +32,7 @@ from raftdoc.levels import Feature
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.portable import extract_portable_conditions
+from raftdoc.query.filters.shapes import try_parse_by_shape
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, can_run_inline
 from raftdoc.query.reads.answers import make_get_many_work
 from raftdoc.query.reads.prepared import PreparedRead
@@ -136,6 +137,25 @@ class TransactionReader:
             self._transactions.record_revision(transaction, collection, id, got.key, got.revision, command.request)
         return got
 
+    async def get_by_unique(
+        self, transaction: OpenTransaction, request: Request, collection: str, filter: JsonValue
+    ) -> bytes | None:
+        """Fast path for the first match of equalities on a unique index. Return None if a query is needed.
+
+        The commit then checks the document's revision. That is far cheaper than the check of a query.
+        """
+        parsed = try_parse_by_shape(filter)
+        checks = self._database.precommit_checks
+        if parsed is None or (id := checks.guess_id(transaction.database, collection, filter)) is None:
+            return None
+        got = await self.get_by_id(transaction, request, collection, id)
+        if got is None or not got.text or len(got.text) > LARGE_DOCUMENT_BYTES or not parsed.matches_json(got.text):
+            request.indexes = request.oldest = ()
+            return None
+        if got.revision is not None:
+            self._transactions.record_revision(transaction, collection, id, got.key, got.revision, request)
+        return got.text
+
     async def query(
         self,
         transaction: OpenTransaction,
@@ -153,7 +173,10 @@ class TransactionReader:
             read_set = QueryReadSet(self._database, request, database, collection, search.read)
         try:
             with translate_pending_write_errors():
-                answer = await self._database.run_as_given(request, database, collection, work, max_time_ms=None)
+                started = self._database.query_fast_path(request, database, collection, work, max_time_ms=None)
+                if started is None:
+                    started = self._database.run_as_given(request, database, collection, work, max_time_ms=None)
+                answer = await maybe_await(started)
                 if read_set is not None:
                     search.reads = await read_set.compute(answer, search.limit)
             return answer

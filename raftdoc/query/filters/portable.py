@@ -41,6 +41,7 @@ from raftdoc.query.filters.ast import (
 )
 from raftdoc.query.filters.equalities import implied_equalities
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.shapes import try_parse_by_shape
 from raftdoc.query.spec_size import PORTABLE_QUERY_LIMITS, SHORT_QUERY_LIMITS, is_within_size_limits
 from raftdoc.query.values.regex import is_pattern
 
@@ -92,7 +93,7 @@ def extract_portable_conditions(filter: JsonValue) -> JsonValue:
 
 
 def _is_portable_spec(filter: JsonValue) -> bool:
-    return is_portable(parse_filter(filter, may_search=True).root)
+    return try_parse_by_shape(filter) is not None or is_portable(parse_filter(filter, may_search=True).root)
 
 
 def _fit_to_size_limit(conditions: list[dict[str, Any]]) -> list[dict[str, JsonValue]]:
