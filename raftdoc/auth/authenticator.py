@@ -107,8 +107,6 @@ class Authenticator:
         self._known: dict[bytes | str, tuple[Caller, int]] = {}
         """Callers verified since the last access change, each with its cache expiry time on the node's clock."""
         self._number = -1
-        self._confirmed_ns: int | None = None
-        """When this node last confirmed its catalog state with a majority."""
         self._tokens: dict[bytes, str] = {}
         """Maps token hashes to token names."""
 
@@ -165,7 +163,8 @@ class Authenticator:
         """
         if caller.number != self._directory.access_number:
             return False
-        if now_ns < caller.trusted_until_ns:
+        # Safety: the upper bound matters after the clock was set back.
+        if 0 < caller.trusted_until_ns - now_ns <= CALLER_RECHECK_INTERVAL_NS:
             return True
         if not self._is_recent(self._catalog_age_ms()) or not self._callers.is_current(caller):
             return False
@@ -188,7 +187,7 @@ class Authenticator:
         """
         if not self.is_access_state_fresh():
             await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
-            self._confirmed_ns = self._now_ns()
+            self._node.staleness.catalog_confirmed_ns = self._now_ns()
 
     async def refresh_for_request(self, request: Request) -> None:
         """Call `refresh_access_state` for a long-running request, which must not outlast this node's grace period.
@@ -287,8 +286,8 @@ class Authenticator:
     def _is_recent(self, age_ms: int | None) -> bool:
         if age_ms is not None:
             return age_ms <= self._grace_ms
-        # Leaders without leases send no confirmations, so use the time of this node's last read barrier.
-        asked_ns = self._confirmed_ns
+        # Leaders without leases send no confirmations, and a suspect clock discards them.
+        asked_ns = self._node.staleness.catalog_confirmed_ns
         return asked_ns is not None and (self._now_ns() - asked_ns) // NS_PER_MS <= self._grace_ms
 
     def _current_access_state(self) -> AccessState:

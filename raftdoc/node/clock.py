@@ -122,6 +122,8 @@ class ClockWatchdog:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._last = self._read_clocks()
+        self.uncounted_ns = 0
+        """How much time `now_ns` may have missed between the last two checks, because it was set back or stood still."""
 
     def detect_divergence(self) -> bool:
         """Return whether the clocks advanced differently since the last call.
@@ -131,6 +133,8 @@ class ClockWatchdog:
         present = self._read_clocks()
         moved = [new - old for new, old in zip(present, self._last, strict=True)]
         self._last = present
+        # A step of the wall clock is no elapsed time, but on some systems it is the only sign of a suspend.
+        self.uncounted_ns = max(moved[:2] if system.lease_clock_counts_suspend else moved) - moved[0]
         allowed_ns = CLOCK_DIVERGENCE_NS_MAX + int(abs(moved[0]) * CLOCK_RATE_ERROR_MAX)
         return max(moved) - min(moved) > allowed_ns
 

@@ -50,7 +50,7 @@ class HealthVerdict(NamedTuple):
 
 class HealthMonitor:
     def __init__(self, clock: Clock, disk: SharedLog, election_timeout_ms: int) -> None:
-        self._watchdog = ClockWatchdog(clock)
+        self.watchdog = ClockWatchdog(clock)
         self._disk = disk
         self._gate = RepeatSuppressor()
         self._stall_after_ns = election_timeout_ms * NS_PER_MS // 2
@@ -96,7 +96,7 @@ class HealthMonitor:
         is_state_hung = self._is_state_engine_hung(now_ns)
         self.is_disk_hung = is_state_hung or (oldest_write_ns is not None and now_ns - oldest_write_ns > DISK_HUNG_NS)
         return HealthVerdict(
-            self._watchdog.detect_divergence(), is_skewed, stall_changed, full_changed, is_state_hung=is_state_hung
+            self.watchdog.detect_divergence(), is_skewed, stall_changed, full_changed, is_state_hung=is_state_hung
         )
 
     def _is_state_engine_hung(self, now_ns: int) -> bool:

@@ -17,7 +17,7 @@ from collections.abc import Container, Iterable
 from statistics import median_low
 
 from raftdoc.errors import Unavailable
-from raftdoc.ids import GroupId, Index, NodeId, node_of_process
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId, node_of_process
 from raftdoc.limits import HEARTBEAT_INTERVAL_MS, NS_PER_MS, PEER_SILENCE_MS_MAX, WALL_CLOCK_SKEW_MS_MAX
 from raftdoc.node.patrol import QUIESCENT_PER_ROUND
 from raftdoc.node.replica import Replica
@@ -69,6 +69,8 @@ class StalenessTracker:
         self._answered_ns: dict[NodeId, int] = {}
         """When each peer last responded, or was first expected to. Pauses of this node move these times forward."""
         self._asked_ns = 0
+        self.catalog_confirmed_ns: int | None = None
+        """When a majority last confirmed the catalog, for the grace period of logins while its staleness is unknown."""
 
     def build_ping(self, replicas: Iterable[Replica], now_ns: int, wall_ms: int) -> Ping:
         """Build the Ping for the peers. It also reports how far this node has applied each group."""
@@ -185,8 +187,15 @@ class StalenessTracker:
         """Record that a replica has passed a read barrier that started at `asked_ns`."""
         self._fresh_ns[replica.group] = max(asked_ns, self._fresh_ns.get(replica.group, 0))
 
-    def on_clock_suspect(self) -> None:
-        """Forget the age of every replica. After a clock was set back, a state could look newer than it is."""
+    def on_clock_suspect(self, catalog: Replica | None, uncounted_ns: int) -> None:
+        """Forget the age of every replica. After a clock was set back, a state could look newer than it is.
+
+        The grace period of logins continues, and is charged with the time that the clock may have missed.
+        """
+        if catalog is not None:
+            self._resolve_pending_commits(catalog)
+        if (confirmed_ns := self._fresh_ns.get(CATALOG_GROUP, self.catalog_confirmed_ns)) is not None:
+            self.catalog_confirmed_ns = confirmed_ns - uncounted_ns
         self._fresh_ns.clear()
         self._pending.clear()
         self._log_ends.clear()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 
-from raftdoc.ids import NodeId
+from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.levels import Feature
 from raftdoc.limits import HEARTBEAT_INTERVAL_MS, NS_PER_MS, NS_PER_S, TICK_INTERVAL_MS
 from raftdoc.node.campaigns import select_postponed_groups
@@ -69,7 +69,7 @@ def process_tick(node: Node, oldest_write_ns: int | None, now_ns: int) -> None:
         verdict = verdict._replace(unfit=frozenset(voter for voter in voters if not node.can_lead(voter)))
     node.forwarding.fail_expired(now_ns)
     if verdict.is_clock_suspect:
-        node.staleness.on_clock_suspect()
+        node.staleness.on_clock_suspect(node.replicas.get(CATALOG_GROUP), node.health.watchdog.uncounted_ns)
     node.quiescent.tick(verdict, node.loads.full, now_ns, is_unfit=hands_over or node.health.is_disk_full)
     concerns_all, may_quiesce = (
         verdict.affects_all_replicas,

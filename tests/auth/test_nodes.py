@@ -11,11 +11,12 @@ from raftdoc.api.server import HttpServer
 from raftdoc.cluster.members import status
 from raftdoc.errors import RaftdocError
 from raftdoc.ids import CATALOG_GROUP, NodeId
+from raftdoc.limits import NS_PER_S
 from raftdoc.node.replica import Replica
 from raftdoc.raft.election import Election
 from raftdoc.routing.router import Router
 from tests.api.wire import Wire, request_bytes
-from tests.database.world import InProcessCluster
+from tests.database.world import InProcessCluster, SteadyClock
 
 from .conftest import PASSWORD, SendHttpRequest
 
@@ -118,6 +119,46 @@ async def test_an_isolated_leader_still_admits_known_users(locked: SendHttpReque
     replica = world.node(leader).replicas[CATALOG_GROUP]
     await world.wait_until("it leads no more", lambda: not replica.is_leader)
     assert (await locked("GET", "/v1/cluster", on=leader, by="ada", Raftdoc_Timeout="300ms")).status == 200
+
+
+class SteppingClock(SteadyClock):
+    """A clock whose readings can be moved. The raw clock is unaffected."""
+
+    lease_step_s = wall_step_s = 0
+
+    def now_ns(self) -> int:
+        return super().now_ns() + self.lease_step_s * NS_PER_S
+
+    def wall_ms(self) -> int:
+        return super().wall_ms() + self.wall_step_s * 1000
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        pytest.param([(0, 3600, True), (0, -7200, True), (290, 290, True), (20, 20, False)], id="wall"),
+        pytest.param([(200, 200, True), (-3600, -3600, True), (200, 200, False), (-3600, -3600, False)], id="lease"),
+    ],
+)
+async def test_steps_of_the_clocks_neither_end_nor_lengthen_the_grace_period(
+    locked: SendHttpRequest, world: InProcessCluster, steps: list[tuple[int, int, bool]]
+) -> None:
+    """Each step is that of the lease clock, that of the wall clock, and whether users are still admitted."""
+    alone, clock = NodeId(find_follower(world)), SteppingClock()
+    await world.stop(alone)
+    node = (await world.start(alone, clock)).node
+    catalog, access = node.replicas[CATALOG_GROUP], world.database(alone).access
+    await world.wait_until("it is confirmed", lambda: node.staleness.staleness_ms(catalog, clock.now_ns()))
+    for other in world.ids:
+        if other != alone:
+            world.hub.cut(alone, other)
+    for lease_step_s, wall_step_s, is_admitted in steps:
+        clock.lease_step_s += lease_step_s
+        clock.wall_step_s += wall_step_s
+        node.tick()
+        await world.wait_until("it has ticked", lambda: not node.is_tick_due)
+        assert node.staleness.staleness_ms(catalog, clock.now_ns()) is None
+        assert access.is_access_state_fresh() == is_admitted
 
 
 async def test_an_isolated_node_does_not_report_a_new_token_as_invalid(

@@ -9,6 +9,7 @@ import pytest
 from raftdoc.errors import InvalidSettings
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.clock import ClockWatchdog, FileClock, SystemClock, read_clock_file
+from raftdoc.platform.current import system
 
 
 class ManualClock:
@@ -87,3 +88,15 @@ def test_malformed_clock_file_is_rejected_with_the_name_of_the_setting(tmp_path:
     path.write_text(text)
     with pytest.raises(InvalidSettings, match="clock_file"):
         read_clock_file(path)
+
+
+@pytest.mark.parametrize(("counts_suspend", "uncounted_ms"), [(True, 0), (False, 5000)])
+def test_wall_clock_step_counts_as_elapsed_time_only_where_it_may_be_a_suspend(
+    monkeypatch: pytest.MonkeyPatch, counts_suspend: bool, uncounted_ms: int
+) -> None:
+    monkeypatch.setattr(system, "lease_clock_counts_suspend", counts_suspend)
+    hands = ManualClock()
+    watchdog = ClockWatchdog(hands)
+    hands.wall += 5000
+    assert watchdog.detect_divergence()
+    assert watchdog.uncounted_ns == uncounted_ms * NS_PER_MS

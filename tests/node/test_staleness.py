@@ -43,7 +43,7 @@ def test_suspect_clock_discards_staleness_measured_before_the_jump() -> None:
 
     receive_pong(HEARD_NS, HEARD_NS)
     assert staleness.staleness_ms(replica, NOW_NS) is not None
-    staleness.on_clock_suspect()
+    staleness.on_clock_suspect(None, 0)
     assert staleness.staleness_ms(replica, SENT_NS) is None
     receive_pong(HEARD_NS, SENT_NS)
     assert staleness.staleness_ms(replica, SENT_NS) is None
