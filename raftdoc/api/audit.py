@@ -46,7 +46,7 @@ class RequestAudit:
         note = self._audit.record_rejection if is_refused else self._audit.record
         note(
             call.request.caller,
-            call.channel.address,
+            call.address,
             call.channel.certificate_name,
             operation=route.id,
             method=call.message.method,

@@ -20,6 +20,7 @@ from raftdoc.api.protocol.exchange import Call
 from raftdoc.api.protocol.heads import ResponseHeadCache
 from raftdoc.api.protocol.known_header import CachedHeader
 from raftdoc.api.protocol.outbox import Outbox
+from raftdoc.api.protocol.proxies import Networks
 from raftdoc.errors import MalformedHttp, RaftdocError
 from raftdoc.http.bodies import NO_BODY, BodyBuffer
 from raftdoc.http.fields import parse_header
@@ -59,6 +60,7 @@ class ConnectionHost(Protocol):
     linger_s: float
     pause_detector: PauseDetector
     tls: ClientTls
+    trusted_proxies: Networks
 
     def on_connection_opened(self, connection: Connection) -> RaftdocError | None:
         """Register a new connection. Return the reason for refusing it, or None to accept it."""
@@ -124,6 +126,10 @@ class Connection(asyncio.Protocol):
         """The client's address without its port, or empty if the client has disconnected."""
         peer = None if self._transport is None else self._transport.get_extra_info("peername")
         return str(peer[0]) if peer else ""
+
+    @property
+    def trusted_proxies(self) -> Networks:
+        return self._host.trusted_proxies
 
     @property
     def is_local(self) -> bool:

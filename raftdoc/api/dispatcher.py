@@ -412,7 +412,7 @@ class Dispatcher:
             self._origin_checks.check(call)
             known.is_origin_checked = True
             return self._accept_request(call)
-        admission = self._authenticator.authenticate(credential, channel.address, call.request.deadline_ns)
+        admission = self._authenticator.authenticate(credential, call.address, call.request.deadline_ns)
         if admission is None or isinstance(admission, Caller):
             return self._authorize_and_continue(call, admission)
         return self._authenticate_later(call, admission)

@@ -46,7 +46,7 @@ def describe_call(call: Call) -> InFlightRequest:
     scope = call.parameters[: call.route.scope_length]
     return InFlightRequest(
         operation=call.route.id,
-        address=call.channel.address,
+        address=call.address,
         database=scope[0] if scope else None,
         collection=scope[1] if len(scope) > 1 else None,
         started_ns=call.started_ns,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import secrets
 import socket
 import time
@@ -30,6 +31,11 @@ from raftdoc.transport.pause_detector import LONG_PAUSE_DETAIL, PauseDetector
 
 __all__ = ["HttpServer", "HttpSettings"]
 
+log = logging.getLogger("raftdoc.api")
+
+READY_POLL_S: Final = 0.25
+"""Well below the election timeout, which a node needs to notice that it is cut off."""
+BIND_RETRY_S: Final = 10.0
 IDLE_CHECKS_MAX: Final = 5
 """The number of consecutive idle checks after which a connection is closed."""
 
@@ -78,6 +84,7 @@ class HttpServer:
         self.heads = ResponseHeadCache(database.node)
         self.outbox = Outbox(asyncio.get_running_loop())
         self.linger_s = settings.linger_s_max
+        self.trusted_proxies = settings.trusted_proxies
         self.is_closing = False
         self.tls = tls or ClientTls()
         self.pause_detector = PauseDetector(database.now_ns, self._drop_connections_after_pause)
@@ -127,6 +134,26 @@ class HttpServer:
             OSError: the address is not available.
         """
         await self._listener.open(host, port, is_shared=True)
+
+    async def listen_while_ready(self, host: str, port: int, is_ready: Callable[[], bool], *, is_shared: bool) -> None:
+        """Also listen on a port, but only while the node is ready. Runs until cancelled.
+
+        A proxy without health checks then skips this node, before it has sent any part of a request.
+        """
+        while True:
+            while not is_ready():  # noqa: ASYNC110  # no one event tells
+                await asyncio.sleep(READY_POLL_S)
+            try:
+                opened = await self._listener.open(host, port, is_shared=is_shared)
+            except OSError as error:
+                log.error("cannot listen on ready_port port=%d reason=%s", port, error)
+                await asyncio.sleep(BIND_RETRY_S)
+                continue
+            try:
+                while is_ready():  # noqa: ASYNC110  # no one event tells
+                    await asyncio.sleep(READY_POLL_S)
+            finally:
+                self._listener.stop_listening(opened)
 
     async def drain(self, drain_s: float) -> None:
         """Stop accepting, let in-flight requests finish for up to `drain_s`, and then close every connection."""

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raftdoc import limits
+from raftdoc.api.protocol.proxies import Networks
 from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
 
@@ -31,6 +32,8 @@ class HttpSettings:
     """The host of the URL that the node advertises."""
     advertised_prefix: str = ""
     """The path prefix of the advertised URL. A request's path may start with it."""
+    trusted_proxies: Networks = frozenset()
+    """The proxies whose `X-Forwarded-For` is believed."""
     cors_origins: frozenset[str] = frozenset()
     """The origins of the web pages that may use the node. `*` allows all origins."""
     audit_file: Path | None = None

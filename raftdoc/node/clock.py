@@ -123,7 +123,7 @@ class ClockWatchdog:
         self._clock = clock
         self._last = self._read_clocks()
         self.uncounted_ns = 0
-        """How much time `now_ns` may have missed between the last two checks, because it was set back or stood still."""
+        """How much time `now_ns` may have missed between the last two checks, if it was set back or stood still."""
 
     def detect_divergence(self) -> bool:
         """Return whether the clocks advanced differently since the last call.

@@ -358,6 +358,18 @@ class Runtime:
         with translate_bind_errors("http", address):
             await self._http.listen_on_shared_port(*await self._choose_listen_address(address))
 
+    async def serve_ready_port(self) -> None:
+        """Serve HTTP on `ready_port`, if it is set, whenever the node is ready. Runs until cancelled."""
+        settings = self._settings
+        if settings.ready_port is not None:
+            host, _ = await self._choose_listen_address(settings.http)
+            await self._http.listen_while_ready(
+                host,
+                settings.ready_port,
+                lambda: not self.database.node_unready_reasons(),
+                is_shared=settings.cores != 1,
+            )
+
     async def _choose_listen_address(self, address: Address) -> Address:
         return address if address.is_unix else Address(await self._names.choose_listen_host(address.host), address.port)
 
@@ -647,5 +659,6 @@ def _http_settings(settings: Settings) -> HttpSettings:
         connections_max=settings.http_connections_max,
         advertised_name=parse_host_name(urlsplit(settings.http_advertise).netloc),
         advertised_prefix=urlsplit(settings.http_advertise).path,
-        is_exposed=_is_exposed(settings.http, settings),
+        # A proxy on this machine exposes even a loopback address.
+        is_exposed=_is_exposed(settings.http, settings) or bool(settings.trusted_proxies and not settings.insecure),
     )

@@ -137,6 +137,7 @@ async def _start_and_run(runtime: Runtime, settings: Settings, oversight: NodeLi
         tasks.create_task(runtime.wait_out_vote_promises())
         tasks.create_task(runtime.rotate_peer_addresses())
         tasks.create_task(runtime.save_known_addresses())
+        tasks.create_task(runtime.serve_ready_port())
         tasks.create_task(MemoryMonitor().run())
         # Safety: an overlay's history diverges from the folder's, so it must not extend the folder's backups.
         if not runtime.node.is_read_only:

@@ -127,6 +127,14 @@ def parse_host_names(raw: Any) -> frozenset[str]:
     raise ValueError("names such as db.example.com, without a port, with commas between several")
 
 
+def parse_networks(raw: Any) -> frozenset[ipaddress.IPv4Network | ipaddress.IPv6Network]:
+    """Parse a comma-separated string, or a list, of IP addresses and networks."""
+    try:
+        return frozenset(map(ipaddress.ip_network, _split_comma_list(raw)))
+    except ValueError:
+        raise ValueError("IP addresses or networks such as 10.0.0.0/24, with commas between several") from None
+
+
 def parse_origins(raw: Any) -> frozenset[str]:
     """Parse a comma-separated string, or a list, of web origins."""
     found = _split_comma_list(raw)

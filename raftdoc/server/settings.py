@@ -14,6 +14,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
 from raftdoc import limits
+from raftdoc.api.protocol.proxies import Networks
 from raftdoc.ids import ClusterId, NodeId
 from raftdoc.server import setting_values as values
 from raftdoc.server.setting_values import Address
@@ -302,6 +303,19 @@ class Settings:
         "host names by which clients reach this node, in addition to its addresses; a cluster without users refuses "
         "other names",
     )
+    trusted_proxies: Networks = declare_setting(
+        values.parse_networks,
+        frozenset(),
+        "ADDRESS,...",
+        "addresses or networks of the proxies whose `X-Forwarded-For` names the client, for logins and the audit log",
+    )
+    ready_port: int | None = declare_setting(
+        values.count_parser(1, 65535),
+        None,
+        "PORT",
+        "second port for clients, on the host of `http`; it is closed while `/readyz` fails, so that a proxy without "
+        "health checks skips this node",
+    )
     cors_origins: frozenset[str] = declare_setting(
         values.parse_origins,
         frozenset(),
@@ -540,7 +554,7 @@ def _setting_to_json(value: object) -> object:
     if isinstance(value, Mapping):
         return dict(value)
     if isinstance(value, frozenset):
-        return sorted(value)
+        return sorted(map(str, value))
     return value if isinstance(value, int) else str(value)
 
 

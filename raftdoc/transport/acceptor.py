@@ -12,7 +12,7 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from errno import EAFNOSUPPORT
 from functools import partial
@@ -64,8 +64,8 @@ class Acceptor:
         host, port = self.sockets[0].getsockname()[:2]
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
-    async def open(self, host: str, port: int, *, backlog: int, is_shared: bool = False) -> None:
-        """Listen on all addresses of `host`, in addition to those of earlier calls.
+    async def open(self, host: str, port: int, *, backlog: int, is_shared: bool = False) -> list[socket.socket]:
+        """Listen on all addresses of `host`, in addition to those of earlier calls. Return the new sockets.
 
         A path with port 0 is a local socket, which serves only this user.
 
@@ -84,20 +84,24 @@ class Acceptor:
         for listening in opened:
             listening.setblocking(False)
             self._watch(listening)
+        return opened
+
+    def stop_listening(self, sockets: Sequence[socket.socket], *, accepts_backlog: bool) -> None:
+        """Close listening sockets. The kernel resets the connections in their backlogs, unless these are accepted."""
+        for listening in [each for each in self.sockets if each in sockets]:
+            # This terminates: no task runs in the meantime, so at the latest `arriving_max` is reached.
+            while accepts_backlog and self._accept_one(listening):
+                pass
+            asyncio.get_running_loop().remove_reader(listening)
+            listening.close()
+            self.sockets.remove(listening)
 
     async def close(self, grace_s: float = 0) -> None:
         """Stop listening, and close the connections that still have no protocol after `grace_s`.
 
-        If `grace_s` is set, the connections in the kernel's backlog are accepted first. Otherwise the kernel resets
-        them.
+        If `grace_s` is set, the connections in the kernel's backlog are accepted first.
         """
-        for listening in self.sockets:
-            # This terminates: no task runs in the meantime, so at the latest `arriving_max` is reached.
-            while grace_s and self._accept_one(listening):
-                pass
-            asyncio.get_running_loop().remove_reader(listening)
-            listening.close()
-        self.sockets.clear()
+        self.stop_listening(self.sockets, accepts_backlog=grace_s > 0)
         if grace_s and self._arriving:
             await asyncio.wait(list(self._arriving), timeout=grace_s)
         arriving = list(self._arriving)

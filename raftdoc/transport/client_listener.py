@@ -99,16 +99,21 @@ class ClientListener(Generic[G]):
         """The port that is listened on, which the system has chosen if port 0 was requested."""
         return int(self.sockets[0].getsockname()[1])
 
-    async def open(self, host: str, port: int, *, is_shared: bool = False) -> None:
+    async def open(self, host: str, port: int, *, is_shared: bool = False) -> list[socket.socket]:
         """Start listening: see `Acceptor.open`.
 
         Raises:
             OSError: the address cannot be bound.
         """
-        await self._acceptor.open(host, port, backlog=BACKLOG, is_shared=is_shared)
-        for listening in self.sockets:
+        opened = await self._acceptor.open(host, port, backlog=BACKLOG, is_shared=is_shared)
+        for listening in opened:
             if is_tcp(listening):
                 _enable_keepalive(listening)
+        return opened
+
+    def stop_listening(self, sockets: list[socket.socket]) -> None:
+        """Close the sockets that `open` has returned. The connections that they have received are still served."""
+        self._acceptor.stop_listening(sockets, accepts_backlog=True)
 
     async def close(self, grace_s: float = 0) -> None:
         """Stop accepting connections. Open ones continue, and those still being set up get `grace_s` to finish."""

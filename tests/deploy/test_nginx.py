@@ -32,8 +32,11 @@ pytestmark = [
 
 @contextmanager
 def run_nginx(nodes: Sequence[str], folder: Path) -> Iterator[int]:
-    """Run nginx with the example config in front of `nodes`, with its files in `folder`. Yield its port."""
-    with reserve_port() as outer, reserve_port() as inner:
+    """Run nginx with the example config in front of `nodes`, with its files in `folder`. Yield its port.
+
+    The nodes have no `ready_port`, so nginx falls back to their usual ports.
+    """
+    with reserve_port() as outer, reserve_port() as inner, reserve_port() as closed:
         port = outer.getsockname()[1]
         kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
         replacements = {
@@ -42,6 +45,7 @@ def run_nginx(nodes: Sequence[str], folder: Path) -> Iterator[int]:
             "127.0.0.1:8100": f"127.0.0.1:{inner.getsockname()[1]}",
             "\nhttp {": "\nhttp { access_log off; " + "".join(f"{kind}_temp_path {folder};" for kind in kinds),
         } | {f"10.0.0.{number}:8101": node for number, node in enumerate(nodes, 1)}
+        replacements |= {f"10.0.0.{number}:8180": f"127.0.0.1:{closed.getsockname()[1]}" for number in (1, 2, 3)}
         config = (DEPLOY / "nginx" / "nginx.conf").read_text()
         for old, new in replacements.items():
             assert old in config

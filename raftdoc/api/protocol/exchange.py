@@ -12,6 +12,7 @@ from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Verb
 from raftdoc.api.operation import Audience, BodyKind
 from raftdoc.api.protocol.known_header import CachedHeader
+from raftdoc.api.protocol.proxies import Networks, find_forwarded_address
 from raftdoc.api.protocol.targets import EMPTY_QUERY, split_target
 from raftdoc.http.bodies import BodyBuffer as Payload
 from raftdoc.http.fields import HeaderFields
@@ -55,7 +56,10 @@ class Channel(Protocol):
 
     @property
     def address(self) -> str:
-        """The client's address, without its port."""
+        """The address of the other end, without its port. It may be a proxy: see `Call.address`."""
+
+    @property
+    def trusted_proxies(self) -> Networks: ...
 
     @property
     def certificate_name(self) -> str:
@@ -199,6 +203,18 @@ class Call:
     def header(self, wanted: bytes) -> str:
         """Return any header, even one that is not in `fields`, or "" if it is missing. `wanted` is lowercase."""
         return self.message.header.fields.get(wanted, b"").decode("latin-1")
+
+    @property
+    def forwarded_address(self) -> str:
+        """The client's address as a trusted proxy reports it, or empty if the request did not come through one."""
+        forwarded_for, channel = self.header(b"x-forwarded-for"), self.channel
+        return forwarded_for and find_forwarded_address(channel.address, forwarded_for, channel.trusted_proxies)
+
+    @property
+    def address(self) -> str:
+        """The client's address, without its port."""
+        is_forwarded = b"x-forwarded-for" in self.message.header.fields
+        return (self.forwarded_address if is_forwarded else "") or self.channel.address
 
     @property
     def path(self) -> str:

@@ -69,7 +69,7 @@ class OriginChecks:
         Raises:
             AccessDenied: the message says how to allow the request.
         """
-        if self._is_exposed and not call.channel.is_local:
+        if self._is_exposed and (not call.channel.is_local or call.forwarded_address):
             raise AccessDenied(NO_USERS_YET)
         name = parse_host_name(call.header(b"host"))
         if not name or name == self._advertised_name or name in self._names or is_ip_or_local_name(name):

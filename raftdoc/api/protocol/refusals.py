@@ -48,7 +48,7 @@ class RejectionLog:
             call.message.method,
             call.route.id,
             ".".join(scope)[:SCOPE_CHARS_MAX],
-            call.channel.address,
+            call.address,
         )
 
     def _start_new_second(self, second: int) -> None:

@@ -65,7 +65,7 @@ def derive_process_settings(
 
 def check_ports(settings: Settings, processes: Sequence[ProcessSlot]) -> None:
     """Raise InvalidSettings if the ports of the processes overlap, or are too high."""
-    addresses = [settings.http]
+    addresses = [Address(settings.http.host, port) for port in (settings.http.port, settings.ready_port) if port]
     for process in processes:
         own = derive_process_settings(process, settings, len(processes))
         addresses += [each for each in (own.http, own.peer, own.mongo) if each is not None]
