@@ -301,6 +301,8 @@ class Feature:
     """Above the cluster's limit of tokens, there is a reserve for the users that have few."""
     DRIVER_ADDRESSES: Final = 5
     """The catalog stores the address at which MongoDB's drivers reach each node."""
+    SESSION_RECORDS: Final = 5
+    """The writes of a driver's session share an idempotency record, which keeps only the latest result."""
     ADMIN_KEYS: Final = 5
     """Every node accepts an idempotency key with a change of users, roles, tokens, backup schedules or members."""
     DRAFT_ORDER: Final = 5

@@ -9,7 +9,8 @@ from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.limits import NS_PER_S
 from raftdoc.placement import NO_POLICY, GroupLoad, PlacementPolicy
 from raftdoc.query.search_indexes.view import SearchIndexProgress
-from raftdoc.routing.outcomes import COLLECTION_NOT_FOUND
+from raftdoc.routing.outcomes import COLLECTION_NOT_FOUND, outcome_to_error
+from raftdoc.statemachine.idempotency.records import is_discarded
 from raftdoc.statemachine.indexes.records import IndexInfo
 from raftdoc.statemachine.outcome import (
     ChangesInfo,
@@ -115,6 +116,11 @@ class RequestStatus(NamedTuple):
     def is_finished(self) -> bool:
         return self.outcome.code != UNFINISHED_OUTCOME_CODE
 
+    def check_not_discarded(self) -> None:
+        """Raise KeyExpired if the status only says that a driver's key was used."""
+        if is_discarded(self.outcome):
+            raise outcome_to_error(self.outcome, {})
+
 
 class RetiredShardStatuses(NamedTuple):
     """The statuses that the retired shards of one layout have for an idempotency key."""
@@ -140,5 +146,7 @@ def has_executed(request_status: RequestStatus | None) -> bool:
 
 
 def has_succeeded(request_status: RequestStatus | None) -> bool:
-    """Return whether a group has executed a write without rejecting it."""
-    return request_status is not None and has_executed(request_status) and request_status.outcome.is_ok
+    """Return whether a group has executed a write without rejecting it. A discarded result may have been a success."""
+    if request_status is None or not has_executed(request_status):
+        return False
+    return request_status.outcome.is_ok or is_discarded(request_status.outcome)

@@ -716,5 +716,6 @@ async def find_request_status(store: DocumentStore, request: Request, database: 
         if error.what != "request":
             raise
         return None
+    request_status.check_not_discarded()
     request.merge_metadata(own)
     return request_status

@@ -18,6 +18,7 @@ from raftdoc.gateway.commands.writes import FIND_AND_MODIFY_FIELDS, extract_modi
 from raftdoc.gateway.protocol.failures import build_error_response
 from raftdoc.gateway.request.command import ConnectionSession, MongoCommand
 from raftdoc.gateway.server import GatewayServer
+from raftdoc.statemachine.idempotency.sessions import RESULTS_MAX
 from tests.database.world import InProcessCluster
 
 from .wire import WireClient
@@ -59,6 +60,48 @@ async def test_retried_increment_is_applied_once(twice: DuplicatingSender, order
     for number, filter_ in enumerate(({"_id": 1}, {"at": "home"}), 1):
         await twice(update="orders", updates=[{"q": filter_, "u": {"$inc": {"qty": 1}}}])
         assert await orders.find_one({}, {"_id": 0, "qty": 1}) == {"qty": number}
+
+
+ADD = {"q": {"at": "home"}, "u": {"$inc": {"qty": 1}}}
+
+
+@pytest.mark.parametrize("parts", [1, 3])
+@pytest.mark.parametrize(
+    "command",
+    [
+        {"findAndModify": "orders", "query": {"_id": 1}, "update": ADD["u"]},
+        {"findAndModify": "orders", "query": ADD["q"], "update": ADD["u"]},
+        {"update": "orders", "updates": [ADD] * 3, "ordered": False},
+        {"update": "orders", "updates": [ADD | {"q": {"_id": 1}}] * 3, "ordered": False},
+        {"insert": "orders", "documents": [{"qty": 0}] * 3, "ordered": False},
+    ],
+)
+async def test_retry_after_the_session_has_moved_on_is_rejected_and_not_applied(
+    twice: DuplicatingSender, wire: WireClient, orders: Any, world: InProcessCluster, parts: int, command: Any
+) -> None:
+    await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
+    await orders.insert_one({"_id": 1, "qty": 0, "at": "home"})
+    for _ in range(RESULTS_MAX + 1):
+        await twice(**command)
+    before = await orders.find({}).to_list()
+    late = await wire.command("shop", **command, lsid=SESSION, txnNumber=bson.Int64(1))
+    assert (late["ok"], late["code"]) == (0, 217)
+    assert "its result was discarded" in late["errmsg"]
+    assert await orders.find({}).to_list() == before
+
+
+async def test_commit_after_the_session_has_moved_on_is_not_reported_as_aborted(
+    twice: DuplicatingSender, wire: WireClient, orders: Any
+) -> None:
+    await orders.insert_one({"_id": 1, "qty": 0, "at": "home"})
+    transaction = {"lsid": SESSION, "txnNumber": bson.Int64(0), "autocommit": False}
+    await wire.command("shop", update="orders", updates=[ADD], startTransaction=True, **transaction)
+    assert (await wire.command("admin", commitTransaction=1, **transaction))["ok"]
+    for _ in range(RESULTS_MAX):
+        await twice(update="orders", updates=[ADD])
+    late = await wire.command("admin", commitTransaction=1, **transaction)
+    assert late["ok"] or (late["code"], "TransientTransactionError" in late.get("errorLabels", ())) == (217, False)
+    assert (await orders.find_one({}))["qty"] == 1 + RESULTS_MAX
 
 
 async def test_every_statement_of_a_retried_command_is_applied_once(twice: DuplicatingSender, orders: Any) -> None:

@@ -95,6 +95,7 @@ class RequestStatusRoutes:
             if begun is None:
                 raise
             request_status = begun
+        request_status.check_not_discarded()
         return json_response(_describe_request_status(request_status._replace(key=key)))
 
 

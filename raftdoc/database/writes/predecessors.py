@@ -123,6 +123,8 @@ class PreSplitKeyLookup:
             # The response to the retry depends on this state.
             if group in known:
                 request.merge_log_index(group, index)
+        for status in known.values():
+            status.check_not_discarded()
         if any(status.fingerprint != key.fingerprint for status in known.values()):
             raise error_from_code(KeyReused.code, {})
         for number in numbers:

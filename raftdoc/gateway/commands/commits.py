@@ -15,6 +15,7 @@ from raftdoc.errors import (
     DeadlineExceeded,
     InvalidQuery,
     InvalidRequest,
+    KeyExpired,
     KeyReused,
     LimitReached,
     NotFound,
@@ -272,7 +273,7 @@ class CommitCommands:
 
         async def block_in_database(name: str) -> None:
             # There is nothing to block if the database is gone, or if the next transaction has already started.
-            with suppress(NotFound, KeyReused):
+            with suppress(NotFound, KeyReused, KeyExpired):
                 await self._record_claim(self._build_short_request(command), name, key, BLOCKING_CLAIM_OWNER)
 
         # The retry will go to whichever database has this name by then, so claim by name, not by group.
@@ -489,6 +490,7 @@ class CommitCommands:
                 request_status = await self._database.get_transaction_status(
                     self._build_short_request(command, record), record.name, key
                 )
+                request_status.check_not_discarded()
                 return request_status.outcome.is_ok
             except NotFound as error:
                 # If the request is not found, the key was used by another user.

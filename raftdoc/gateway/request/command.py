@@ -57,7 +57,7 @@ from raftdoc.query.values.collation import is_simple
 from raftdoc.query.values.type_names import INT32_MAX
 from raftdoc.routing.fast_path import MaybeAwaitable
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine.idempotency.records import SESSION_PREFIX
+from raftdoc.statemachine.idempotency.sessions import SESSION_PREFIX
 from raftdoc.telemetry.tracing import Span
 
 WRITES_MAX: Final = 10_000

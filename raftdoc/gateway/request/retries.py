@@ -23,7 +23,7 @@ from raftdoc.node.parser import InputParser
 from raftdoc.query.plans.inline_cost import has_too_many_parts
 from raftdoc.routing.fingerprints import Fingerprint
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine.idempotency.records import SESSION_PREFIX
+from raftdoc.statemachine.idempotency.sessions import SESSION_PREFIX
 from raftdoc.statemachine.outcome import Idempotency
 
 RETENTION_MS: Final = 30 * 60 * 1000

@@ -38,6 +38,7 @@ from raftdoc.statemachine.idempotency.records import (
     look_up_outcome,
     shared_record_key,
 )
+from raftdoc.statemachine.idempotency.sessions import find_session_slot
 from raftdoc.statemachine.outcome import OK, IdempotencyRecord, Outcome
 from raftdoc.statemachine.shards.service import MOVED, RESHARDED
 from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, KEY_SCOPE_BYTES, StagedWrites, digest_of
@@ -188,12 +189,12 @@ class IdempotencyArchive:
         self.header = _load_header(engine.get, keys, layout)
 
     def find_shards_with_key(self, key: str) -> list[GroupId]:
-        """Return the shards that have a record of an idempotency key, or a shared record that may include the key."""
+        """Return the shards that have a record of an idempotency key, or another record that may include the key."""
         if self.header.is_dropped:
             return []
-        return sorted(
-            {shard for name in (key, shared_record_key(key)) if name is not None for shard in self._scan_shards(name)}
-        )
+        slot = find_session_slot(key)
+        names = key, shared_record_key(key) if slot is None else slot.name
+        return sorted({shard for name in names if name is not None for shard in self._scan_shards(name)})
 
     def shard(self, shard: GroupId) -> ArchivedShard:
         get = partial(_get_archived, self._engine.get, self._keys, self._layout, shard)

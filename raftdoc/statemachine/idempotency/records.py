@@ -40,6 +40,9 @@ digits, and differ only in those two digits. The shared record is stored under a
 key is either its own or an item in the shared record. Every command checks both, so a retried put may be batched with
 any other puts.
 
+The keys of a driver's session share a record too, from cluster version 5 on (see `sessions`). Such a key has its own
+record only if it was used before that version, or after a higher number of its session.
+
 If a command returns a large document, the document is stored separately from the record (ANSWER), and has its own
 eviction queue (ANSWER_EXPIRY). If the document is evicted before its record, a retry is told that the write was applied
 but that the document is no longer available.
@@ -69,6 +72,18 @@ from raftdoc.limits import (
 from raftdoc.primitives.shared_budget import is_within_share
 from raftdoc.statemachine.documents.results import compact_data, expand_data
 from raftdoc.statemachine.idempotency.queues import EvictionQueue, QueuePosition
+from raftdoc.statemachine.idempotency.sessions import (
+    EARLIER_RESULT_BYTES_MAX,
+    QUEUED_BYTES,
+    RESULTS_MAX,
+    SESSION_PREFIX,
+    SESSION_RECORD_SUFFIX,
+    SESSION_RETENTION_MS_MAX,
+    SessionRecord,
+    SessionSlot,
+    decode_session_record,
+    find_session_slot,
+)
 from raftdoc.statemachine.outcome import OK, IdempotencyRecord, MultiCommandRequest, Outcome
 from raftdoc.statemachine.refusal import CommandRejected
 from raftdoc.statemachine.staging import DIGEST_MASK, MachineProgress, StagedWrites, digest_of
@@ -99,12 +114,11 @@ count bound would.
 DERIVED_KEY_SEPARATOR: Final = "\x1f"
 """Separates a caller's key from the suffix of a derived key. A caller's key never contains this character."""
 SHARED_KEY_SUFFIX: Final = f"00{DERIVED_KEY_SEPARATOR}*"
-SESSION_PREFIX: Final = "m:"
-"""The prefix of the keys of driver sessions. They expire much sooner than other keys, so they have their own queue.
-
-Safety: the queue is chosen by the key, not by the retention time, so that all records of one request are in the same
-queue.
-"""
+DISCARDED_RESULT: Final = Outcome(
+    "key_expired",
+    data={"detail": "this txnNumber was already used, and its result was discarded when the session used a higher one"},
+)
+"""The outcome of a driver's write that a session record remembers only as used."""
 EXTENDED_RECORD_TAG: Final = -1
 """A marker in place of the `OutcomeFormat` tag. The record's optional fields follow it, and then the real tag."""
 
@@ -192,12 +206,17 @@ class IdempotencyRecords:
         key, fingerprint, retention_ms, *more = request
         record_key = self._keys.idempotency_key(key)
         stored = staged.get(record_key)
+        slot = session = None
         if stored is not None:
             known = _decode(key, stored)
             if staged.progress.feature_level < Feature.RETAINED_KEYS or not _is_key_reusable(
                 self._keys, staged.get, known, staged.time_ms
             ):
                 return _replay(self._keys, staged.get, known, fingerprint, staged.time_ms)
+        elif key.startswith(SESSION_PREFIX) and (slot := find_session_slot(key)) is not None:
+            session = _load_session_record(self._keys, staged.get, slot)
+            if (used := _find_in_session(key, slot, session)) is not None and used.expires_ms > staged.time_ms:
+                return _replay(self._keys, staged.get, used, fingerprint, staged.time_ms)
         elif (shared := _find_in_shared_record(self._keys, staged.get, key)) is not None:
             return _replay(self._keys, staged.get, shared, fingerprint, staged.time_ms)
         owner = more[1] if len(more) > 1 and staged.progress.feature_level >= Feature.KEY_OWNERS else ""
@@ -212,7 +231,8 @@ class IdempotencyRecords:
         record = IdempotencyRecord(
             key, fingerprint, outcome, expires_ms, MultiCommandRequest(*more[0]) if more and more[0] else None
         )
-        self._store_record(staged, record, record_key, owner, replaces=stored is not None)
+        if slot is None or not self._try_store_in_session(staged, record, slot, session, owner):
+            self._store_record(staged, record, record_key, owner, replaces=stored is not None)
         return outcome
 
     def evict(self, staged: StagedWrites) -> None:
@@ -289,8 +309,7 @@ class IdempotencyRecords:
             oldest = self._answers.oldest(staged.queues[self._answers])
             if oldest.expires_ms > staged.time_ms and progress.answer_bytes <= self._bounds.answer_bytes:
                 return
-            _remove(staged, self._keys.ticketed_key(KeyKind.ANSWER, *parse_ticketed_key(oldest.key)))
-            progress.answer_bytes -= oldest.byte_count or 0
+            _remove_large_document(staged, *parse_ticketed_key(oldest.key))
             progress.answer_count -= 1
             _dequeue(staged, self._answers, oldest)
 
@@ -331,9 +350,7 @@ class IdempotencyRecords:
         is_counted = progress.feature_level >= Feature.RETAINED_KEYS
         document = _large_document(record.outcome) if is_counted else None
         if document is not None:
-            self._store_large_document(staged, ticket, record, document)
-            data = {**record.outcome.data, "document": None}
-            record = record._replace(outcome=record.outcome._replace(data=data), answer_ticket=ticket)
+            record = self._store_large_document(staged, ticket, record, document)
         value = _encode(record)
         if replaces:
             # The new record inherits the old record's queue position. See `_evict_record`.
@@ -347,15 +364,61 @@ class IdempotencyRecords:
         self._enqueue_record(staged, ticket, record.key, record.expires_ms, byte_count, owner)
         progress.request_count += 1
 
+    def _try_store_in_session(
+        self,
+        staged: StagedWrites,
+        record: IdempotencyRecord,
+        slot: SessionSlot,
+        previous: SessionRecord | None,
+        owner: str,
+    ) -> bool:
+        """Make a record the latest of its session record. Return False if it has to be stored under its own key."""
+        used, earlier = 0, []
+        if previous is not None and previous.expires_ms > staged.time_ms:
+            used, earlier = int.from_bytes(previous.used), [*previous.results[: RESULTS_MAX - 1]]
+        # Safety: a delayed write with a lower number must not displace the result that the driver may still ask for.
+        if (
+            used >> slot.bit
+            or slot.is_derived
+            or record.expires_ms - staged.time_ms > SESSION_RETENTION_MS_MAX
+            or staged.progress.feature_level < Feature.SESSION_RECORDS
+        ):
+            return False
+        record_key, expires_ms, excess_bytes = self._keys.idempotency_key(slot.name), record.expires_ms, 0
+        if previous is None:
+            self._enqueue_record(staged, _allocate_ticket(staged), slot.name, expires_ms, QUEUED_BYTES, owner)
+            staged.progress.request_count += 1
+        else:
+            # The record keeps its queue position: see `_evict_record`.
+            _add_to_digest(staged, -digest_of(record_key, msgpack.packb(previous)))
+            expires_ms = max(expires_ms, previous.expires_ms)
+            owner, excess_bytes = previous.owner, previous.excess_bytes
+            if previous.answer is not None:
+                _remove_large_document(staged, *previous.answer)
+        if (document := _large_document(record.outcome)) is not None:
+            record = self._store_large_document(staged, _allocate_ticket(staged), record, document)
+        answer = (record.answer_ticket, record.key) if record.answer_ticket else None
+        bitmap = (used | 1 << slot.bit).to_bytes(slot.bit // 8 + 1)
+        if earlier and len(earlier[0]) > EARLIER_RESULT_BYTES_MAX:
+            earlier[0] = b""
+        session = SessionRecord((_encode(record), *earlier), expires_ms, bitmap, owner, answer)
+        _put(staged, record_key, msgpack.packb(session))
+        if growth_bytes := session.excess_bytes - excess_bytes:
+            _count_retained(staged, owner, growth_bytes)
+        return True
+
     def _store_large_document(
         self, staged: StagedWrites, ticket: int, record: IdempotencyRecord, document: bytes
-    ) -> None:
+    ) -> IdempotencyRecord:
+        """Store a returned document separately, and return the record without it."""
         _put(staged, self._keys.ticketed_key(KeyKind.ANSWER, ticket, record.key), document)
         _enqueue(
             staged, self._answers, self._answers.build_position(ticket, record.key, record.expires_ms, len(document))
         )
         staged.progress.answer_bytes += len(document)
         staged.progress.answer_count += 1
+        data = {**record.outcome.data, "document": None}
+        return record._replace(outcome=record.outcome._replace(data=data), answer_ticket=ticket)
 
     def _move_to_retained(self, staged: StagedWrites, oldest: QueuePosition, key: str) -> None:
         """Move a record that must not be evicted yet to a separate queue, so that it does not block others."""
@@ -380,11 +443,13 @@ class IdempotencyRecords:
         record_key = self._keys.idempotency_key(key)
         if DERIVED_KEY_SEPARATOR in key or uuid7_time_ms(key) is None:
             value = _get_existing(staged, record_key)
-            expires_ms = _decode(key, value).expires_ms
+            expires_ms, is_session_record = expires_ms_of(value), key.endswith(SESSION_RECORD_SUFFIX)
             if expires_ms > position.expires_ms:
-                byte_count = len(record_key) + len(value)
+                byte_count = QUEUED_BYTES if is_session_record else len(record_key) + len(value)
                 self._enqueue_record(staged, _allocate_ticket(staged), key, expires_ms, byte_count, position.owner)
                 return
+            if is_session_record:
+                _count_retained(staged, position.owner, -decode_session_record(value).excess_bytes)
         _remove(staged, record_key)
         staged.progress.request_count -= 1
 
@@ -400,6 +465,8 @@ def find_record(keys: GroupKeys, get: ValueGetter, key: str) -> IdempotencyRecor
     """Return the record for a key, without loading a separately stored document."""
     stored = get(keys.idempotency_key(key))
     if stored is None:
+        if key.startswith(SESSION_PREFIX) and (slot := find_session_slot(key)) is not None:
+            return None if slot.is_derived else _find_in_session(key, slot, _load_session_record(keys, get, slot))
         return _find_in_shared_record(keys, get, key)
     record = _decode(key, stored)
     return None if _is_left_over(keys, get, record) else record
@@ -439,6 +506,33 @@ def _find_in_shared_record(keys: GroupKeys, get: ValueGetter, key: str) -> Idemp
     fingerprint, revision, created, _ = done
     outcome = Outcome(OK, revision, created, time_ms=shared.outcome.time_ms)
     return IdempotencyRecord(key, fingerprint, outcome, shared.expires_ms)
+
+
+def _load_session_record(keys: GroupKeys, get: ValueGetter, slot: SessionSlot) -> SessionRecord | None:
+    stored = get(keys.idempotency_key(slot.name))
+    return None if stored is None else decode_session_record(stored)
+
+
+def _find_in_session(key: str, slot: SessionSlot, session: SessionRecord | None) -> IdempotencyRecord | None:
+    """Return the record of a driver's key, or None if the key is unused. The outcome may be DISCARDED_RESULT.
+
+    Safety: if the result of a request's first command is discarded, the request's derived keys get that outcome too. A
+    retry cannot know how the rest was divided into commands.
+    """
+    from_number = 0 if session is None else int.from_bytes(session.used) >> slot.bit
+    if session is None or not from_number & 1:
+        return None
+    later_count = from_number.bit_count() - 1
+    if later_count < len(session.results) and session.results[later_count]:
+        return None if slot.is_derived else _decode(key, session.results[later_count])
+    latest = _decode(key, session.results[0])
+    outcome = DISCARDED_RESULT._replace(time_ms=latest.outcome.time_ms)
+    return IdempotencyRecord(key, latest.fingerprint, outcome, session.expires_ms)
+
+
+def is_discarded(outcome: Outcome) -> bool:
+    """Return whether a record's outcome only says that its key was used. The write may have been applied."""
+    return outcome.code == DISCARDED_RESULT.code and outcome.data == DISCARDED_RESULT.data
 
 
 def _is_key_reusable(keys: GroupKeys, get: ValueGetter, record: IdempotencyRecord, time_ms: int) -> bool:
@@ -487,13 +581,22 @@ def _is_next_chunk_key(keys: GroupKeys, get: ValueGetter, key: str) -> bool:
 
 
 def _replay(keys: GroupKeys, get: ValueGetter, record: IdempotencyRecord, fingerprint: bytes, time_ms: int) -> Outcome:
-    if record.fingerprint != fingerprint:
+    if record.fingerprint != fingerprint and not is_discarded(record.outcome):
         return Outcome("key_reused", time_ms=time_ms)
     outcome = record.outcome._replace(replayed=True)
     if not record.answer_ticket:
         return outcome
     document = get(keys.ticketed_key(KeyKind.ANSWER, record.answer_ticket, record.key))
     return outcome._replace(data={**outcome.data, "document": document, "is_forgotten": document is None})
+
+
+def _remove_large_document(staged: StagedWrites, ticket: int, key: str) -> None:
+    """Remove a separately stored document, unless its eviction or its session's next write has already done so."""
+    answer_key = staged.keys.ticketed_key(KeyKind.ANSWER, ticket, key)
+    if (document := staged.get(answer_key)) is not None:
+        _add_to_digest(staged, -digest_of(answer_key, document))
+        staged.changes[answer_key] = None
+        staged.progress.answer_bytes -= len(document)
 
 
 def _count_retained(staged: StagedWrites, owner: str, change_bytes: int) -> None:

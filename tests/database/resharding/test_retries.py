@@ -11,13 +11,14 @@ import pytest
 
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.errors import KeyReused, RaftdocError
+from raftdoc.errors import KeyExpired, KeyReused, RaftdocError
 from raftdoc.ids import GroupId, make_time_based_uuid
 from raftdoc.limits import MIB
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents.update_steps import BulkMode, ChangeKind, ReturnDocument
+from raftdoc.statemachine.idempotency.sessions import RESULTS_MAX, SESSION_RETENTION_MS_MAX
 from tests.database.resharding.shop import NAME, ShopFixture, encode_document, increment_item
 from tests.long import long_case
 
@@ -116,6 +117,45 @@ async def test_a_retry_after_splits_gets_the_original_result(shop: ShopFixture, 
         assert (await shop.database.get_request_status(shop.request(), NAME, key)).outcome.is_ok, key
     with pytest.raises(KeyReused):
         await patch_one(shop, shop.world.request(key=cases[4][1], print_of=b"other"), ids)
+
+
+@pytest.mark.parametrize("counts", [(1, 3), (3, 2)])
+async def test_a_session_replays_its_latest_write_and_repeats_no_earlier_one(
+    shop: ShopFixture, counts: tuple[int, int]
+) -> None:
+    ids = await shop.create(counts[0], 12)
+    cases = [*enumerate((write, some) for write in WRITES for some in (ids, ids[:2], ids[4:5]))]
+
+    async def send_all(number: int) -> list[Any]:
+        """Send each case in its own session. The result is None for a write whose result was discarded."""
+        results = []
+        for session, (write, some) in cases:
+            request = shop.request(f"m:{session:032x}:{number}", is_fresh=True)
+            request.idempotency = request.idempotency._replace(retention_ms=SESSION_RETENTION_MS_MAX)
+            try:
+                results.append(await write(shop, request, some))
+            except KeyExpired:
+                results.append(None)
+        return results
+
+    earlier, *_, latest = [await send_all(number) for number in range(RESULTS_MAX + 1)]
+    assert None not in earlier + latest
+    documents = await shop.find(), await shop.find("new")
+
+    async def check_retries() -> None:
+        again = await send_all(0)
+        assert None in again
+        for first, second in zip(earlier, again, strict=True):
+            # An unordered bulk reports the error for each document of a shard that has discarded the result.
+            assert second in (None, first) or "key_expired" in repr(second)
+        assert await send_all(RESULTS_MAX) == latest
+        assert (await shop.find(), await shop.find("new")) == documents
+
+    await check_retries()
+    await shop.split(counts[1])
+    await check_retries()
+    await shop.wait_until_archived()
+    await check_retries()
 
 
 class WriteInterrupter:

@@ -28,10 +28,10 @@ from raftdoc.statemachine.idempotency.records import (
     DERIVED_KEY_SEPARATOR,
     EVICTIONS_PER_ENTRY_MAX,
     INLINE_BYTES_MAX,
-    SESSION_PREFIX,
     IdempotencyLimits,
     uuid7_time_ms,
 )
+from raftdoc.statemachine.idempotency.sessions import SESSION_PREFIX
 from raftdoc.statemachine.outcome import Idempotency, MultiCommandRequest, Outcome
 from raftdoc.storage.keyspace import KeyKind
 from raftdoc.storage.memory import MemoryEngine
