@@ -16,6 +16,7 @@ modules that are listed below it.
     resharding             splits a database into new shards while it stays online
     catalog                creates, renames and drops databases
     shards                 operations that span several shards
+    metadata               describes collections, indexes and the change log, combined over all groups
     operations             reports the progress of long-running operations
     history                snapshots for repeated reads; maps operation times to log positions
     transactions           atomic checks and writes; two-phase commit across shards

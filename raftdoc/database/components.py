@@ -13,7 +13,6 @@ from raftdoc.cluster.members.status import StatusReporter
 from raftdoc.cluster.members.upgrade import ClusterUpgrader
 from raftdoc.cluster.releases import ReleaseTracker
 from raftdoc.cluster.view import PlacementViewBuilder
-from raftdoc.database.backups.inventories import InventoryReader
 from raftdoc.database.backups.restores import RestoreService
 from raftdoc.database.backups.schedules import BackupSchedules
 from raftdoc.database.catalog.databases import DatabaseCatalog
@@ -29,7 +28,8 @@ from raftdoc.database.indexes.changes import IndexChanges
 from raftdoc.database.indexes.collations import IndexCollations
 from raftdoc.database.indexes.indexes import IndexService
 from raftdoc.database.indexes.segmentation import IndexSegmentation
-from raftdoc.database.operations import DatabaseOperations, OperationRegistry
+from raftdoc.database.metadata import MetadataReads
+from raftdoc.database.operations import DatabaseOperations, OperationFinder, OperationRegistry
 from raftdoc.database.quotas.changes import QuotaChanges
 from raftdoc.database.quotas.sizes import SizeQuotas
 from raftdoc.database.quotas.traffic import TrafficLimiter
@@ -202,7 +202,7 @@ class DatabaseComponents:
         collations = IndexCollations(
             directory, dispatcher, self.diagnostics.nodes, self.default_collations, self.index_segmentation
         )
-        self.indexes = IndexService(directory, dispatcher, reads, writes, collations)
+        self.indexes = IndexService(dispatcher, reads, writes, collations)
         self.index_changes = IndexChanges(placements, dispatcher, writes, collations, node.clock.now_ns)
         self.statuses = RequestStatusLookup(directory, reads, router, node.time_lower_bound_ms)
         self.document_holds = DocumentHolds(node)
@@ -250,7 +250,7 @@ class DatabaseComponents:
             snapshots,
             queries.earlier_states,
         )
-        self.sharded = ShardedOperations(placements, dispatcher, primary, snapshots, reads, now_ns)
+        self.sharded = ShardedOperations(placements, dispatcher, primary, reads)
         self.sharded_queries = ShardedQueries(
             directory, router, placements, dispatcher, primary, snapshots, reads, queries, self.results
         )
@@ -269,15 +269,12 @@ class DatabaseComponents:
             self.sharded.change,
             self.sharded.get_request_status,
         )
-        self.inventories = InventoryReader(reads, snapshots)
-        self.restores = RestoreService(self.catalog, placements, dispatcher, snapshots, writes, queries)
+        self.metadata = MetadataReads(placements, dispatcher, primary, snapshots, reads, queries)
+        self.restores = RestoreService(self.catalog, placements, dispatcher, writes)
 
     def _build_operations(self) -> None:
         """Build the progress lookup for long-running operations, which dispatches on the first word of their ids."""
-        in_group = {"index": self.indexes.get_operation, "update": self.statuses.get_operation}
-        self.database_operations = DatabaseOperations(self.directory, self.router, self.dispatcher, in_group)
-        finders = dict.fromkeys(OPERATION_KINDS, self.membership.get_operation)
-        finders |= dict.fromkeys(in_group, self.database_operations.get) | {
-            OPERATION_KIND: self.rebalancing.get_operation
-        }
+        in_database = DatabaseOperations(self.directory, self.router, self.dispatcher).get
+        finders: dict[str, OperationFinder] = dict.fromkeys(OPERATION_KINDS, self.membership.get_operation)
+        finders |= {"index": in_database, "update": in_database, OPERATION_KIND: self.rebalancing.get_operation}
         self.operations = OperationRegistry(finders)

@@ -47,17 +47,10 @@ class OperationRegistry:
 class DatabaseOperations:
     """The operations within one database. The second part of their ids is the group that has the progress."""
 
-    def __init__(
-        self,
-        directory: ClusterDirectory,
-        router: Router,
-        dispatcher: RpcDispatcher,
-        finders: Mapping[str, OperationFinder],
-    ) -> None:
+    def __init__(self, directory: ClusterDirectory, router: Router, dispatcher: RpcDispatcher) -> None:
         self._directory = directory
         self._router = router
         self._dispatcher = dispatcher
-        self._finders = finders
 
     async def get(self, request: Request, id: str) -> OperationInfo:
         """Return the progress of an operation, from the node that has its database.
@@ -85,6 +78,3 @@ class DatabaseOperations:
         # key.
         request.bound_to = record
         return await self._dispatcher.dispatch(OPERATION_PROGRESS, request, record.name, id)
-
-    async def get_here(self, request: Request, database: str, id: str) -> OperationInfo:
-        return await self._finders[id.partition("-")[0]](request, id)

@@ -144,15 +144,14 @@ class RequestStatusLookup:
         request.indexes = ((replica.group, replica.machine.applied_index),)
         return replica
 
-    async def get_operation(self, request: Request, id: str) -> OperationInfo:
+    async def get_operation(self, request: Request, database: str, id: str) -> OperationInfo:
         """Return the progress of a change by filter.
 
         Raises:
             NotFound: no change has this key, or the key has expired.
         """
         match = _OPERATION_ID_PATTERN.fullmatch(id)
-        database = None if match is None else self._directory.database_name_of(GroupId(int(match[1])))
-        if match is None or database is None:
+        if match is None or self._directory.database_name_of(GroupId(int(match[1]))) != database:
             raise NotFound("operation", id)
         machine = database_machine(await self._reads.read_barrier(request, database))
         record = _record_if_visible(request, database, machine.request_outcome(match[2]))

@@ -5,7 +5,6 @@ To add an RPC, declare its `RpcKind` (see `rpcs`), add an entry here, and call `
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -22,7 +21,7 @@ from raftdoc.database.updates.rpcs import (
     RESERVE_DOCUMENTS,
     SEARCH_SHARD,
 )
-from raftdoc.routing.dispatcher import RpcHandlers
+from raftdoc.routing.dispatcher import Handler, RpcHandlers
 from raftdoc.routing.rpc.encoding import RpcKind
 from raftdoc.statemachine import commands
 
@@ -30,9 +29,13 @@ from raftdoc.statemachine import commands
 def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandlers]:
     """Return the handlers of every RPC: the one for a single group, then the one for a sharded database, if any."""
 
-    def collection_write_handlers(kind: RpcKind[Any], make_command: Callable[..., bytes]) -> RpcHandlers:
-        here = partial(the.collection_writes.write_here, make_command)
-        return RpcHandlers(here, partial(the.sharded.write_collection, kind))
+    metadata, write_collection = the.metadata, the.collection_writes.write_for_peer
+
+    def operation_handler(get_update: Handler) -> Handler:
+        """An index build is looked up in the same way with and without shards. An update is not."""
+        return lambda request, database, id: (the.indexes.get_operation if id.startswith("index-") else get_update)(
+            request, database, id
+        )
 
     return {
         # On a database, sharded or not
@@ -40,17 +43,20 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         rpcs.QUERY: RpcHandlers(the.results.query_here, the.sharded_queries.run),
         CHANGE_BY_FILTER: RpcHandlers(the.updates.change, the.found_changes.change),
         FOLLOW: RpcHandlers(the.feeds.follow, the.sharded_feeds.follow, lack_of=the.feeds.staleness_reason),
-        rpcs.CHANGE_LOG_INFO: RpcHandlers(the.change_settings.get_info_here, the.sharded.get_change_log_info),
-        rpcs.COLLECTION: RpcHandlers(the.reads.get_collection, the.sharded.get_collection),
-        rpcs.COLLECTIONS: RpcHandlers(the.sharded.list_collections_here, the.sharded.list_collections),
-        rpcs.CREATE_COLLECTION: collection_write_handlers(rpcs.CREATE_COLLECTION, commands.create_collection),
-        rpcs.SET_COLLECTION: collection_write_handlers(rpcs.SET_COLLECTION, commands.set_collection),
-        rpcs.INDEXES: RpcHandlers(the.indexes.list, the.sharded.list_indexes),
-        rpcs.CREATE_INDEX: RpcHandlers(the.indexes.create, the.sharded.create_index),
+        rpcs.CHANGE_LOG_INFO: RpcHandlers(metadata.get_change_log_info_here, metadata.get_change_log_info),
+        rpcs.COLLECTION: RpcHandlers(metadata.get_collection_here, metadata.get_collection),
+        rpcs.COLLECTIONS: RpcHandlers(metadata.list_collections_here, metadata.list_collections),
+        rpcs.INDEXES: RpcHandlers(the.indexes.list, metadata.list_indexes),
+        rpcs.CURRENT_INVENTORIES: RpcHandlers(metadata.read_inventories_here, metadata.read_inventories),
+        rpcs.CHECKSUMS: RpcHandlers(metadata.compute_checksums_here, metadata.compute_checksums),
         rpcs.REQUEST_STATUS: RpcHandlers(the.statuses.get, the.found_changes.get_status),
-        rpcs.OPERATION_PROGRESS: RpcHandlers(the.database_operations.get_here, the.sharded.get_operation),
-        rpcs.CURRENT_INVENTORIES: RpcHandlers(the.inventories.read_here, the.inventories.read_over_shards),
-        rpcs.CHECKSUMS: RpcHandlers(the.restores.local_checksums, the.restores.checksums_over_shards),
+        rpcs.OPERATION_PROGRESS: RpcHandlers(
+            operation_handler(the.statuses.get_operation), operation_handler(the.sharded.get_operation)
+        ),
+        # On the primary shard or the only group. Only earlier releases send these: this one sends the command itself.
+        rpcs.CREATE_COLLECTION: RpcHandlers(partial(write_collection, commands.create_collection)),
+        rpcs.SET_COLLECTION: RpcHandlers(partial(write_collection, commands.set_collection)),
+        rpcs.CREATE_INDEX: RpcHandlers(the.indexes.create),
         # On the primary shard
         rpcs.UNPROPAGATED_COLLECTIONS: RpcHandlers(the.primary.get_unpropagated_here),
         rpcs.ARCHIVED_REQUEST_STATUS: RpcHandlers(the.statuses.get_archived),

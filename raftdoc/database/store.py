@@ -53,6 +53,7 @@ from raftdoc.errors import (
     Unavailable,
     Unfinished,
     UpgradeUnfinished,
+    suppress_missing,
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.levels import Feature
@@ -398,8 +399,8 @@ class DocumentStore:
         self, request: Request, database: str, name: str, options: dict[str, object]
     ) -> tuple[Outcome, CollectionInfo]:
         self._check_options(options)
-        options = build_initial_options(options)
-        return await self._dispatcher.dispatch(rpcs.CREATE_COLLECTION, request, database, name, options)
+        command = commands.create_collection(name, build_initial_options(options), idempotency=request.idempotency)
+        return await self.components.collection_writes.write(request, database, name, command)
 
     async def set_collection_options(
         self, request: Request, database: str, name: str, changes: dict[str, object]
@@ -410,7 +411,8 @@ class DocumentStore:
             UnknownOption, InvalidRequest: the options are not valid.
         """
         self._check_options(changes)
-        return await self._dispatcher.dispatch(rpcs.SET_COLLECTION, request, database, name, changes)
+        command = commands.set_collection(name, changes, idempotency=request.idempotency)
+        return await self.components.collection_writes.write(request, database, name, command)
 
     def _check_options(self, options: dict[str, object]) -> None:
         check_options(options)
@@ -514,7 +516,9 @@ class DocumentStore:
     async def create_index(
         self, request: Request, database: str, collection: str, specification: dict[str, object]
     ) -> tuple[Outcome, IndexStatus]:
-        return await self._dispatcher.dispatch(rpcs.CREATE_INDEX, request, database, collection, specification)
+        return await self._retries.run_bound(
+            self.components.indexes.create, request, database, collection, specification
+        )
 
     async def segment_text_by_default(
         self, request: Request, database: str, collection: str, specification: dict[str, Any]
@@ -608,7 +612,7 @@ class DocumentStore:
 
     async def _describe_database(self, request: Request, name: str) -> DatabaseInfo:
         info = await self.components.catalog.get_info(request, name)
-        shards = await self.components.sharded.get_shard_sizes(request, name, info.parts)
+        shards = await self.components.metadata.get_shard_sizes(request, name, info.parts)
         split = await self.components.splits.get_progress(request, name, info.split)
         # The size would reveal something about the collections and documents that are hidden from the caller.
         has_size = info.quota.bytes is not None and can_read_all(request, name, "")
@@ -637,13 +641,6 @@ def _downgrade_read(read: PreparedRead[ResultT], level: int) -> PreparedRead[Res
     return replace(read, value=read.value._replace(body={**body, "sort": replace_natural_sort(body["sort"])}))
 
 
-class suppress_missing_collection(AbstractContextManager[None]):  # noqa: N801
-    """Suppresses NotFound for a missing collection. It is a class so that the type checker knows that it suppresses."""
-
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        return isinstance(error, NotFound) and error.what == "collection"
-
-
 async def get_document_or_none(
     store: DocumentStore, request: Request, database: str, collection: str, id: DocumentId
 ) -> StoredDocument | None:
@@ -652,7 +649,7 @@ async def get_document_or_none(
     Raises:
         NotFound: the database is missing.
     """
-    with suppress_missing_collection():
+    with suppress_missing("collection"):
         return await maybe_await(store.get_document(request, database, collection, id))
     return None
 
@@ -673,19 +670,11 @@ async def find_first_page_raw(
     store: DocumentStore, request: Request, database: str, collection: str, body: dict[str, Any]
 ) -> tuple[list[bytes], bool]:
     """Like `find_first_page`, but do not parse the documents."""
-    try:
-        page = await store.run_query(
-            request,
-            database,
-            collection,
-            PreparedRead.from_request(parse_find(store.collations.with_binary_collation(body)), make_find_work),
-            max_time_ms=None,
-        )
-    except NotFound as error:
-        if error.what != "collection":
-            raise
-        return [], False
-    return page.documents, page.after is not None
+    work = PreparedRead.from_request(parse_find(store.collations.with_binary_collation(body)), make_find_work)
+    with suppress_missing("collection"):
+        page = await store.run_query(request, database, collection, work, max_time_ms=None)
+        return page.documents, page.after is not None
+    return [], False
 
 
 async def ensure_collection(
@@ -710,12 +699,9 @@ async def find_request_status(store: DocumentStore, request: Request, database: 
         KeyExpired: the key may have had a record, which has been evicted.
     """
     own = store.build_internal_request(request)
-    try:
+    with suppress_missing("request"):
         request_status = await store.get_transaction_status(own, database, key)
-    except NotFound as error:
-        if error.what != "request":
-            raise
-        return None
-    request_status.check_not_discarded()
-    request.merge_metadata(own)
-    return request_status
+        request_status.check_not_discarded()
+        request.merge_metadata(own)
+        return request_status
+    return None

@@ -207,6 +207,7 @@ from raftdoc.errors.state import (
     Unfinished,
     UnfinishedOutput,
     UpgradeUnfinished,
+    suppress_missing,
 )
 from raftdoc.errors.suggestions import unknown_field_error
 
@@ -313,6 +314,7 @@ __all__ = [
     "WrongStore",
     "escape_pointer_token",
     "format_for_message",
+    "suppress_missing",
     "unknown_field_error",
 ]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from typing import ClassVar, Final, Literal, get_args
 
 from raftdoc.errors.root import RaftdocError
@@ -40,6 +41,16 @@ class NotFound(RaftdocError):
     @property
     def code(self) -> str:  # type: ignore[override]
         return f"{self.what}_not_found"
+
+
+class suppress_missing(AbstractContextManager[None]):  # noqa: N801
+    """Suppresses NotFound for one kind of thing. It is a class so that the type checker knows that it suppresses."""
+
+    def __init__(self, what: MissingKind) -> None:
+        self._what = what
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        return isinstance(error, NotFound) and error.what == self._what
 
 
 class Conflict(RaftdocError):

@@ -12,7 +12,7 @@ to the next one. `router` does that for commands, and `retries` handles routing 
     dispatch_to_leader(group, QUERY, request, "shop", ...)          in one group, on its leader
     dispatch_to_replica(node, group, QUERY, request, "shop", ...)   in one group, on the given node only
     dispatch_to_node(node, DIAGNOSE, request, ...)                  on one node, about that node
-    read_after_write(INDEXES, request, "shop", ...)                 in the local replica, after the request's own write
+    read_after_write(INDEXES, request, "shop", ...)                 like `dispatch`, after the request's own write
 """
 
 from __future__ import annotations
@@ -275,17 +275,16 @@ class RpcDispatcher:
         return decode_response(kind, answer, request)
 
     async def read_after_write(self, kind: RpcKind[Result], request: Request, database: str, *arguments: Any) -> Result:
-        """Run a read that sees the write which a handler has just made in its group. Raises like `dispatch`.
+        """Run a read that sees the write which the request has just made. Raises like `dispatch`.
 
-        If the database was split in between, the read goes to the new shards. The whole request cannot be restarted,
+        If the database was split in between, even a peer's request reads the new shards. The peer cannot restart it,
         because its write is applied.
         """
         request.min_index = request.indexes
         try:
-            result: Result = await self._here[kind.name](request, database, *arguments)
+            return await self.dispatch(kind, request, database, *arguments)
         except (Resharded, OnePartOnly):
             return await self.dispatch(kind, request.subrequest(), database, *arguments)
-        return result
 
     async def _dispatch_with_retries(
         self, kind: RpcKind[Result], request: Request, database: str, arguments: tuple[Any, ...]

@@ -234,10 +234,10 @@ def swap_before_sizes(world: InProcessCluster, monkeypatch: pytest.MonkeyPatch) 
         monkeypatch.undo()
         for name, to in SWAP:
             await database.rename_database(world.request(), name, to)
-        return await database.components.sharded.get_shard_sizes(*arguments)
+        return await database.components.metadata.get_shard_sizes(*arguments)
 
     database = world.database("n1")
-    monkeypatch.setattr(database.components.sharded, "get_shard_sizes", swap_then_get_sizes)
+    monkeypatch.setattr(database.components.metadata, "get_shard_sizes", swap_then_get_sizes)
 
 
 @pytest.mark.parametrize("own", [{"parts": 3}], indirect=True)

@@ -23,7 +23,7 @@ async def shop(world: InProcessCluster, orders: Any, monkeypatch: pytest.MonkeyP
 
     await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
     monkeypatch.setattr(Janitor, "_finish_partial_changes", skip_shard_sync)
-    monkeypatch.setattr("raftdoc.database.shards.operations.DESCRIPTION_WAIT_NS", 60 * 10**9)
+    monkeypatch.setattr("raftdoc.database.metadata.DESCRIPTION_WAIT_NS", 60 * 10**9)
     await orders.insert_one({"_id": 1, "total": 1})
 
 

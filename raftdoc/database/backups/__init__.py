@@ -2,6 +2,5 @@
 
 schedules   stores the backup schedules in the catalog
 options     the settings and status of a schedule, and validation of its destination
-inventories lists the collections and indexes with which a backup ends
-restores    records the progress of a restore, and computes checksums to verify it
+restores    records the progress of a restore
 """

@@ -1,23 +1,17 @@
-"""Support for restoring a database: a progress note in the catalog, and checksums for verification."""
+"""Support for restoring a database: a progress note in the catalog, and the preparation of its groups."""
 
 from __future__ import annotations
 
-from contextlib import closing
-
 from raftdoc.database import rpcs
 from raftdoc.database.catalog.databases import DatabaseCatalog
-from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
-from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.errors import Conflict, RaftdocError
 from raftdoc.ids import Index, make_revision
-from raftdoc.query.context import QueryBudget
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import NO_ATTEMPT, RESTORING_OPTION, restore_attempt_of
-from raftdoc.statemachine.checksum import combine_checksums
 
 
 class RestoreService:
@@ -26,16 +20,12 @@ class RestoreService:
         catalog: DatabaseCatalog,
         placements: PlacementResolver,
         dispatcher: RpcDispatcher,
-        snapshots: SnapshotCoordinator,
         writes: CommandWriter,
-        queries: QueryRunner,
     ) -> None:
         self._catalog = catalog
         self._placements = placements
         self._dispatcher = dispatcher
-        self._snapshots = snapshots
         self._writes = writes
-        self._queries = queries
 
     async def record_progress(
         self, request: Request, database: str, note: dict[str, object], above: Index | None
@@ -91,19 +81,3 @@ class RestoreService:
         for group in (record.group, *record.parts):
             subrequest = request.for_shard(group) if record.parts else request
             await self._writes.write(subrequest, database, command)
-
-    async def local_checksums(self, request: Request, database: str) -> dict[str, str]:
-        if request.snapshot is None:
-            return await self._queries.compute_checksums(request, database)
-        assert request.shard is not None, database
-        with (
-            self._snapshots.pins.open_reader(request, request.shard) as reader,
-            closing(reader.compute_checksums()) as steps,
-        ):
-            return await self._queries.run_steps(steps, QueryBudget(), request.deadline_ns)
-
-    async def checksums_over_shards(self, request: Request, database: str) -> dict[str, str]:
-        """Return the combined checksums of all shards. With consistency `snapshot`, they are from one point in time."""
-        found = await self._snapshots.read_each_group(rpcs.CHECKSUMS, request, database)
-        names = dict.fromkeys([name for each in found for name in each])
-        return {name: combine_checksums([each[name] for each in found if name in each]) for name in names}

@@ -15,7 +15,7 @@ from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.errors import TRANSIENT_ERRORS, RaftdocError
 from raftdoc.levels import Feature
-from raftdoc.routing.directory import ClusterDirectory, database_machine
+from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
@@ -53,9 +53,6 @@ class ChangeLogSettings:
             return None
         request.merge_staleness(subrequest)
         return info
-
-    async def get_info_here(self, request: Request, database: str) -> ChangesInfo:
-        return database_machine(await self._reads.read_barrier(request, database)).changes.changes_info()
 
     async def enable(self, request: Request, database: str, *, old: bool | None, keep_ms: int | None) -> Outcome:
         """Keep the change log enabled, with these settings. A setting of None is left unchanged.

@@ -20,11 +20,11 @@ import orjson
 from raftdoc.access.buckets import bucket_of
 from raftdoc.database.files.layout import CHUNKS, FILES, UPKEEP
 from raftdoc.database.files.versions import build_delete, build_deletion_note, find_chunk_ids
-from raftdoc.database.store import DocumentStore, find_first_page, get_document_or_none, suppress_missing_collection
+from raftdoc.database.store import DocumentStore, find_first_page, get_document_or_none
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.document import DocumentId, check_id
 from raftdoc.document.tagged import date_ms_of
-from raftdoc.errors import Conflict, InvalidRequest, PreconditionFailed
+from raftdoc.errors import Conflict, InvalidRequest, PreconditionFailed, suppress_missing
 from raftdoc.ids import GroupId
 from raftdoc.limits import DOCUMENT_BYTES_MAX, NS_PER_MS
 from raftdoc.node.background_tasks import BackgroundTasks
@@ -204,7 +204,7 @@ class ChunkGarbageCollector:
                 return
 
     async def _delete_chunks(self, request: Request, database: str, filter: Any) -> None:
-        with suppress_missing_collection():
+        with suppress_missing("collection"):
             await self._store.change_documents(
                 request, database, CHUNKS, UpdateSpec(filter=filter, is_delete=True, multi=True)
             )

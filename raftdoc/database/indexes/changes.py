@@ -99,7 +99,7 @@ class IndexChanges:
         command = commands.create_indexes(collection, wanted, failed, idempotency=request.idempotency)
         outcome = await self._writes.write(request, database, command, collection=collection)
         with mark_errors_applied():
-            statuses = await self._list_after_write(request, database, collection)
+            statuses = await self._dispatcher.read_after_write(INDEXES, request, database, collection)
             last_request, names = outcome.data["last_request"], outcome.data["names"]
             return CreatedIndexes(outcome, [find_created_index(statuses, each) for each in wanted], names, last_request)
 
@@ -147,11 +147,13 @@ class IndexChanges:
         with add_index_name_to_errors(name):
             outcome = await self._writes.write(request, database, command, collection=collection)
         with mark_errors_applied():
-            status = find_index_by_name(await self._list_after_write(request, database, collection), name)
+            statuses = await self._dispatcher.read_after_write(INDEXES, request, database, collection)
+            status = find_index_by_name(statuses, name)
             while changes.get("prepare_unique") and status.info.definition.state == "building":
                 # The shards first have to claim the keys of their documents. Until then, they may accept duplicates.
                 await self._sleep_before_poll(request, name)
-                status = find_index_by_name(await self._list_after_write(request, database, collection), name)
+                statuses = await self._dispatcher.read_after_write(INDEXES, request, database, collection)
+                status = find_index_by_name(statuses, name)
             if "suspended" in changes:
                 await self._collations.truncate_logs(request)
             return ChangedIndex(outcome, parse_index_definition(orjson.loads(outcome.data)), status)
@@ -160,8 +162,3 @@ class IndexChanges:
         if self._now_ns() >= request.deadline_ns:
             raise DeadlineExceeded(f"the deadline passed before the index {name} was ready, and its build continues")
         await asyncio.sleep(BUILD_POLL_S)
-
-    async def _list_after_write(self, request: Request, database: str, collection: str) -> list[IndexStatus]:
-        """List the indexes in a state that includes the request's write."""
-        request.min_index = request.indexes
-        return await self._dispatcher.dispatch(INDEXES, request, database, collection)

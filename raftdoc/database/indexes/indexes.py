@@ -6,7 +6,6 @@ changes.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Final
@@ -16,14 +15,14 @@ from raftdoc.cluster.descriptions import OperationInfo, OperationState
 from raftdoc.database.descriptions import IndexStatus
 from raftdoc.database.indexes.collations import IndexCollations
 from raftdoc.database.reads.documents import DocumentReads
-from raftdoc.database.rpcs import INDEXES
+from raftdoc.database.rpcs import COLLECTIONS, INDEXES
 from raftdoc.database.writes.writes import CommandWriter
-from raftdoc.errors import NotFound, UpgradeUnfinished
+from raftdoc.errors import NotFound, UpgradeUnfinished, suppress_missing
 from raftdoc.ids import GroupId
 from raftdoc.levels import Feature
 from raftdoc.query.indexes.definition import IndexDefinition, IndexFields, IndexState
 from raftdoc.query.search_indexes.view import SearchIndexProgress
-from raftdoc.routing.directory import ClusterDirectory, database_machine
+from raftdoc.routing.directory import database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.outcomes import mark_errors_applied
 from raftdoc.routing.requests import Request
@@ -31,8 +30,6 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.indexes.records import IndexInfo
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome
 
-OPERATION_ID_PATTERN = re.compile(r"index-(\d{1,9})-(\d{1,9})-(\d{1,9})", re.ASCII)
-"""The operation id of a build: group, collection id, index id."""
 REDACTED_FAILURE_MESSAGE: Final = (
     "a document does not fit into the index: those who may read the whole collection see which"
 )
@@ -41,13 +38,11 @@ REDACTED_FAILURE_MESSAGE: Final = (
 class IndexService:
     def __init__(
         self,
-        directory: ClusterDirectory,
         dispatcher: RpcDispatcher,
         reads: DocumentReads,
         writes: CommandWriter,
         collations: IndexCollations,
     ) -> None:
-        self._directory = directory
         self._dispatcher = dispatcher
         self._reads = reads
         self._writes = writes
@@ -112,23 +107,18 @@ class IndexService:
         with suppress(NotFound, UpgradeUnfinished):
             await self._writes.write(request, database, command, collection=collection)
 
-    async def get_operation(self, request: Request, id: str) -> OperationInfo:
-        """Return the progress of a build.
+    async def get_operation(self, request: Request, database: str, id: str) -> OperationInfo:
+        """Return the progress of a build. Its id has the group, the collection's id and the index's id.
 
         Raises:
             NotFound: the index of this operation does not exist, or has been dropped.
         """
-        match = OPERATION_ID_PATTERN.fullmatch(id)
-        database = None if match is None else self._directory.database_name_of(GroupId(int(match[1])))
-        if match is None or database is None:
-            raise NotFound("operation", id)
-        machine = database_machine(await self._reads.read_barrier(request, database))
-        for collection in machine.collections():
-            if collection.id == int(match[2]) and can_see(request, database, collection.name):
-                for info in machine.index_infos(collection.name):
-                    if info.definition.id == int(match[3]):
-                        permitted = _redact_failure(request, database, collection.name, info)
-                        return progress_of(id, database, collection, permitted)
+        for collection in await self._dispatcher.dispatch(COLLECTIONS, request, database):
+            if id.split("-")[2] == str(collection.id) and can_see(request, database, collection.name):
+                with suppress_missing("collection"):
+                    for status in await self._dispatcher.dispatch(INDEXES, request, database, collection.name):
+                        if status.operation == id:
+                            return _progress_of(id, database, collection, status.info)
         raise NotFound("operation", id)
 
 
@@ -184,7 +174,7 @@ def _build_status(
     return IndexStatus(info, operation, collection.document_count, derived)
 
 
-def progress_of(id: str, database: str, collection: CollectionInfo, info: IndexInfo) -> OperationInfo:
+def _progress_of(id: str, database: str, collection: CollectionInfo, info: IndexInfo) -> OperationInfo:
     """Return the progress of a build as an operation with this id."""
     definition = info.definition
     is_built = definition.state == "ready"

@@ -19,7 +19,7 @@ from raftdoc.document import DocumentId, JsonValue, check_id, document_from_valu
 from raftdoc.document.legacy import store_longs_for_version
 from raftdoc.document.path import MISSING, Path, is_array_index, values_at
 from raftdoc.document.pieces import decode_json
-from raftdoc.errors import DuplicateKey, InvalidQuery, NotFound, PreconditionFailed, UpdateRefused
+from raftdoc.errors import DuplicateKey, InvalidQuery, NotFound, PreconditionFailed, UpdateRefused, suppress_missing
 from raftdoc.errors.mongo_codes import IMMUTABLE_FIELD
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
 from raftdoc.query.context import EvaluationContext, QueryBudget
@@ -132,12 +132,9 @@ class MergeExecutor:
         output = self._output
         if output.matches_by_id:
             return
-        try:
+        indexes = []
+        with suppress_missing("collection"):
             indexes = await self._store.list_indexes(self._request, output.database, output.collection)
-        except NotFound as error:
-            if error.what != "collection":
-                raise
-            indexes = []
         fields = {".".join(path) for path in output.on}
         for status in indexes:
             index = status.info.definition

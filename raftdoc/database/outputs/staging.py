@@ -17,11 +17,11 @@ from raftdoc.auth.permissions import grant_filter_of, write_filter_digest
 from raftdoc.database.outputs.progress import COMPLETED_SORT_KEY, STARTED_SORT_KEY, OutputProgress
 from raftdoc.database.outputs.results import OutputDocuments
 from raftdoc.database.outputs.spec import OutputStage
-from raftdoc.database.store import DocumentStore, suppress_missing_collection
+from raftdoc.database.store import DocumentStore
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import format_id
-from raftdoc.errors import InvalidName, RaftdocError, TooLarge, UnfinishedOutput
+from raftdoc.errors import InvalidName, RaftdocError, TooLarge, UnfinishedOutput, suppress_missing
 from raftdoc.levels import Feature
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, COLLECTION_NAME_BYTES_MAX, LIST_BYTES_MAX, NS_PER_S
 from raftdoc.query.reads import answers, requests
@@ -165,7 +165,7 @@ class StagingCollection:
             requests.parse_count(self._store.collations.with_binary_collation({})),
             answers.make_count_work,
         )
-        with suppress_missing_collection():
+        with suppress_missing("collection"):
             answer = await self._store.run_query(request, self._output.database, name, work, max_time_ms=None)
             return int(answer.members["count"])
         return 0
@@ -199,7 +199,7 @@ class StagingCollection:
         request = self._store.build_internal_request(self._progress.build_step_request())
         request.deadline_ns = max(request.deadline_ns, self._store.now_ns() + DROP_TIMEOUT_NS_MIN)
         try:
-            with suppress_missing_collection():
+            with suppress_missing("collection"):
                 await self._store.drop_collection(request, self._output.database, saved)
         except RaftdocError as error:
             # Only log this error. The response has to report the state of the target, which this failure does not

@@ -13,11 +13,11 @@ from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import grant_filter_of, may_read_own_writes
 from raftdoc.database.outputs.progress import OutputProgress
 from raftdoc.database.outputs.spec import OutputStage
-from raftdoc.database.store import DocumentStore, suppress_missing_collection
+from raftdoc.database.store import DocumentStore
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, id_key
 from raftdoc.document.value import id_from_stored_value
-from raftdoc.errors import AccessDenied, InvalidQuery, IsView
+from raftdoc.errors import AccessDenied, InvalidQuery, IsView, suppress_missing
 from raftdoc.limits import LIST_LIMIT_MAX
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.prepared import PreparedRead
@@ -40,7 +40,7 @@ class OutTarget:
 
     async def get_info(self) -> CollectionInfo | None:
         """Return the target, or None if it does not exist. Reject a view or a capped collection."""
-        with suppress_missing_collection():
+        with suppress_missing("collection"):
             request = self._progress.build_internal_request()
             info = await self._store.collection_info(request, self._output.database, self._output.collection)
             if "view_on" in info.options:
@@ -78,7 +78,7 @@ class OutTarget:
         """Yield the results of a query with these options, page by page. A missing target has none."""
         store, output = self._store, self._output
         read = requests.parse_find(store.collations.with_binary_collation({"limit": LIST_LIMIT_MAX, **options}))
-        with suppress_missing_collection():
+        with suppress_missing("collection"):
             while True:
                 await self._progress.renew_lease_if_due()
                 work = PreparedRead.from_request(read, answers.make_find_work)

@@ -48,7 +48,6 @@ from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.idempotency.records import has_expired
 from raftdoc.statemachine.outcome import (
-    CollectionInfo,
     Idempotency,
     IdempotencyRecord,
     Outcome,
@@ -363,14 +362,6 @@ class DocumentReads:
         )
         self._count_documents(replica.group, request.caller, len(documents))
         return DocumentPage(documents, next_after)
-
-    async def list_collections(self, request: Request, database: str) -> list[CollectionInfo]:
-        replica = await self.read_barrier(request, database)
-        return database_machine(replica).collections()
-
-    async def get_collection(self, request: Request, database: str, name: str) -> CollectionInfo:
-        replica = await self.read_barrier(request, database)
-        return database_machine(replica).collection(name)
 
     async def pin_view(self, request: Request, database: str, pin: Callable[[DatabaseMachine], T]) -> T:
         """Return a view, created by `pin`, of a state that satisfies the request's consistency level.

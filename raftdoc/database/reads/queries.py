@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from traceback import clear_frames
 from typing import Any, Final, TypeVar, TypeVarTuple
@@ -268,19 +268,6 @@ class QueryRunner:
         """Free a query's intermediate data in a thread, without waiting. Other threads can run between the objects."""
         with suppress(RuntimeError):  # The node is shutting down.
             self._beside.run_query(free_incrementally, held)
-
-    async def compute_checksums(self, request: Request, database: str) -> dict[str, str]:
-        """Return a checksum of each collection's documents, all from one point in time.
-
-        Raises:
-            DeadlineExceeded: there are too many documents for the request's deadline.
-        """
-        reader = await self._reads.pin_view(request, database, DatabaseMachine.open_reader)
-        try:
-            with closing(reader.compute_checksums()) as steps:
-                return await self.run_steps(steps, QueryBudget(), request.deadline_ns)
-        finally:
-            reader.close()
 
     async def open_snapshot_reader(
         self,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from raftdoc.database.metadata import combine_collection_infos
 from raftdoc.database.resharding.rpcs import INVENTORY
-from raftdoc.database.shards.operations import combine_collection_infos
 from raftdoc.ids import GroupId, Index
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out

@@ -14,8 +14,6 @@ The primary shard's coordination is in `database.writes.primary_shard`, because 
 
 Where to find the logic for:
 
-- how the sizes of shards are summed, and which state an index reports: `operations.combine_collection_infos`,
-  `_combine_index_statuses`
 - which documents the shards send for a `$lookup`: `queries.ShardedQueries._supply_join_documents`
 - whether a bulk needs transactions: `bulks.ShardedBulks._write_shares`
 - how much work one request does at a time: `sizes`; for feeds, `feeds.ShardedFeeds._wait_for_turn`

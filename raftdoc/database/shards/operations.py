@@ -3,27 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import chain
 from typing import Any, TypeVar
 
-from raftdoc.auth.permissions import can_see
 from raftdoc.cluster.descriptions import OperationInfo
 from raftdoc.database import rpcs
-from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.descriptions import (
-    DESCRIPTION_WAIT_NS,
-    IndexStatus,
     RequestStatus,
     RetiredShardStatuses,
-    ShardInfo,
     has_executed,
     has_succeeded,
 )
-from raftdoc.database.indexes.indexes import find_created_index, progress_of
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.request_status import combine_shard_statuses, combine_split_statuses, progress_of_change
 from raftdoc.database.updates.plan import UpdateSpec
@@ -38,25 +31,19 @@ from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
 from raftdoc.database.writes.bulk import choose_reported_error
 from raftdoc.database.writes.predecessors import build_layout_lookups, remainder_key
 from raftdoc.database.writes.primary_shard import PrimaryShard
-from raftdoc.document import DocumentId, id_key, is_same_json
-from raftdoc.errors import TRANSIENT_ERRORS, KeyExpired, Moved, NotFound, OnePartOnly, RaftdocError, Resharded
+from raftdoc.document import DocumentId, id_key
+from raftdoc.errors import KeyExpired, Moved, NotFound, OnePartOnly, RaftdocError, Resharded, suppress_missing
 from raftdoc.ids import GroupId
-from raftdoc.query.search_indexes.view import SearchIndexProgress
 from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.fan_out import fan_out
-from raftdoc.routing.outcomes import error_from_code, mark_errors_applied
+from raftdoc.routing.outcomes import error_from_code
 from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.encoding import RpcKind
 from raftdoc.statemachine.catalog.records import DatabaseRecord
-from raftdoc.statemachine.collection import format_documents_digest
 from raftdoc.statemachine.documents.update_steps import error_to_reason
 from raftdoc.statemachine.outcome import (
-    ChangesInfo,
-    CollectionInfo,
     Idempotency,
     MultiCommandRequest,
-    Outcome,
     StoredDocument,
 )
 from raftdoc.statemachine.shards.service import is_claim_outcome
@@ -65,23 +52,15 @@ T = TypeVar("T")
 
 
 class ShardedOperations:
-    """The sharded handlers of most RPCs: see `database.rpc_handlers.build_rpc_handlers`."""
+    """The sharded handlers of the RPCs for documents and request statuses: see `database.rpc_handlers`."""
 
     def __init__(
-        self,
-        placements: PlacementResolver,
-        dispatcher: RpcDispatcher,
-        primary: PrimaryShard,
-        snapshots: SnapshotCoordinator,
-        reads: DocumentReads,
-        now_ns: Callable[[], int],
+        self, placements: PlacementResolver, dispatcher: RpcDispatcher, primary: PrimaryShard, reads: DocumentReads
     ) -> None:
         self._placements = placements
         self._dispatcher = dispatcher
         self._primary = primary
-        self._snapshots = snapshots
         self._reads = reads
-        self._now_ns = now_ns
 
     # Documents ------------------------------------------------------------------------------------
 
@@ -190,7 +169,7 @@ class ShardedOperations:
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> FilterUpdateResult:
         """Change documents in a collection that must be stored entirely in the primary shard."""
-        primary, _ = await self._get_primary_and_shards(request, database)
+        primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
         try:
             return await self._dispatcher.dispatch_to_group(
                 primary, CHANGE_BY_FILTER, request, database, collection, spec
@@ -202,137 +181,6 @@ class ShardedOperations:
                 f"the documents of {collection} are in several groups, and this does not work over several yet: "
                 f"{advice}name one document by its _id"
             ) from None
-
-    # Collections ----------------------------------------------------------------------------------
-
-    async def list_collections(self, request: Request, database: str, only: str | None = None) -> list[CollectionInfo]:
-        """Return the collections, with sizes and digests combined over all shards. `only` selects a single collection.
-
-        With consistency `snapshot`, the results come from one consistent snapshot, which the response's indexes
-        identify.
-        """
-        on_primary, *in_shards = await self._snapshots.read_each_group(rpcs.COLLECTIONS, request, database, only)
-        if request.consistency != "stale" and _has_outdated_collection(on_primary, in_shards):
-            # Safety: align the shards first, because a caller that sees its drop or its schema in this list will not
-            # send it again.
-            record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
-            # Wait only briefly. Users need this list to export data from a full cluster, and if only the followers are
-            # full, a write blocks instead of failing.
-            now_ns = self._now_ns()
-            with suppress(*TRANSIENT_ERRORS):
-                await self._primary.propagate_to_shards(
-                    record, now_ns + min(DESCRIPTION_WAIT_NS, (request.deadline_ns - now_ns) // 2)
-                )
-        found = {info.name: [info] for info in on_primary}
-        for infos in in_shards:
-            for info in infos:
-                if info.name in found:
-                    found[info.name].append(info)
-        return [combine_collection_infos(infos) for infos in found.values()]
-
-    async def list_collections_here(
-        self, request: Request, database: str, only: str | None = None
-    ) -> list[CollectionInfo]:
-        """Return one group's information about all collections, or about the collection `only`."""
-        if request.snapshot is not None:
-            assert request.shard is not None, database
-            with self._snapshots.pins.open_reader(request, request.shard) as reader:
-                return [info for info in reader.collections() if only in (None, info.name)]
-        if only is None:
-            return await self._reads.list_collections(request, database)
-        try:
-            return [await self._reads.get_collection(request, database, only)]
-        except NotFound as error:
-            if error.what != "collection":
-                raise
-            return []
-
-    async def get_collection(self, request: Request, database: str, name: str) -> CollectionInfo:
-        for info in await self.list_collections(request, database, name):
-            return info
-        raise NotFound("collection", name)
-
-    async def write_collection(
-        self,
-        kind: RpcKind[tuple[Outcome, CollectionInfo]],
-        request: Request,
-        database: str,
-        name: str,
-        options: dict[str, object],
-    ) -> tuple[Outcome, CollectionInfo]:
-        """Create or change a collection on the primary shard, then propagate that to the other shards."""
-        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
-        outcome, _ = await self._dispatcher.dispatch_to_group(record.group, kind, request, database, name, options)
-        with mark_errors_applied():
-            await self._primary.propagate_to_shards(record, request.deadline_ns)
-            return outcome, await self._dispatcher.dispatch(rpcs.COLLECTION, request, database, name)
-
-    # Indexes --------------------------------------------------------------------------------------
-
-    async def list_indexes(self, request: Request, database: str, collection: str) -> list[IndexStatus]:
-        """Return the indexes of a collection. An index is ready once it is ready in every group."""
-        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
-        primary, shards = record.group, record.parts
-        # Do this first, because it waits if the primary shard's replica does not have the collection yet.
-        info = await self.get_collection(request, database, collection)
-        on_primary = await self._dispatcher.dispatch_to_group(primary, rpcs.INDEXES, request, database, collection)
-        if info.options.get("whole"):
-            return on_primary
-        in_shards = await fan_out(self._list_shard_indexes(shard, request, database, collection) for shard in shards)
-        expiring = [each for found in in_shards for each in found if each.info.definition.expire_after_s is not None]
-        if request.consistency != "stale" and any(_find_same_index(each, on_primary) is None for each in expiring):
-            # Safety: finish the drop of the TTL index first. A caller that does not see it here will not drop it again,
-            # and will write documents that a shard would delete.
-            await self._primary.finish_drop(record, request.deadline_ns)
-        built = [
-            _combine_index_statuses(status, [_find_same_index(status, statuses) for statuses in in_shards])
-            for status in on_primary
-        ]
-        return _mask_unconfirmed_failures(built, on_primary)
-
-    async def _list_shard_indexes(
-        self, shard: GroupId, request: Request, database: str, collection: str
-    ) -> list[IndexStatus]:
-        """Return the indexes that a shard has, or an empty list if it does not have the collection yet."""
-        try:
-            return await self._dispatcher.dispatch_to_group(shard, rpcs.INDEXES, request, database, collection)
-        except NotFound as error:
-            if error.what != "collection":
-                raise
-            return []
-
-    async def create_index(
-        self, request: Request, database: str, collection: str, specification: dict[str, object]
-    ) -> tuple[Outcome, IndexStatus]:
-        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
-        outcome, made = await self._dispatcher.dispatch_to_group(
-            record.group, rpcs.CREATE_INDEX, request, database, collection, specification
-        )
-        with mark_errors_applied():
-            await self._primary.propagate_to_shards(record, request.deadline_ns)
-            statuses = await self._dispatcher.dispatch(rpcs.INDEXES, request, database, collection)
-            return outcome, find_created_index(statuses, made.info.definition)
-
-    async def get_operation(self, request: Request, database: str, id: str) -> OperationInfo:
-        """Return the progress of an index build, or of a change by filter.
-
-        Raises:
-            NotFound: the operation does not exist, or has expired.
-        """
-        kind, group, number = id.split("-", 2)
-        primary, _ = await self._get_primary_and_shards(request, database)
-        if kind != "index" and int(group) == primary:
-            return progress_of_change(id, await self.get_request_status(request, database, number))
-        if kind != "index":
-            return await self._dispatcher.dispatch_to_group(
-                GroupId(int(group)), rpcs.OPERATION_PROGRESS, request, database, id
-            )
-        for collection in await self.list_collections(request, database):
-            if number.partition("-")[0] == str(collection.id) and can_see(request, database, collection.name):
-                for status in await self.list_indexes(request, database, collection.name):
-                    if status.operation == id:
-                        return progress_of(id, database, collection, status.info)
-        raise NotFound("operation", id)
 
     # Requests -------------------------------------------------------------------------------------
 
@@ -347,14 +195,20 @@ class ShardedOperations:
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
         found = await self._collect_request_status(request, record, key)
         for number in range(0 if found.is_finished else record.layout):
-            try:
+            with suppress_missing("request"):
                 return combine_split_statuses(
                     found, await self.get_request_status(request, database, remainder_key(key, number))
                 )
-            except NotFound as error:
-                if error.what != "request":
-                    raise
         return found
+
+    async def get_operation(self, request: Request, database: str, id: str) -> OperationInfo:
+        """Return the progress of a change by filter. Raises NotFound if it does not exist, or has expired."""
+        _, group, key = id.split("-", 2)
+        if int(group) == (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group:
+            return progress_of_change(id, await self.get_request_status(request, database, key))
+        return await self._dispatcher.dispatch_to_group(
+            GroupId(int(group)), rpcs.OPERATION_PROGRESS, request, database, id
+        )
 
     async def _collect_request_status(self, request: Request, record: DatabaseRecord, key: str) -> RequestStatus:
         database, primary, shards = record.name, record.group, record.parts
@@ -377,73 +231,15 @@ class ShardedOperations:
         if not isinstance(on_primary, RequestStatus) and found.done is not None:
             # Only the primary shard knows whether this is one share of several. Query it again, because it may have
             # responded before the write began.
-            try:
+            with suppress_missing("request"):
                 on_primary = await self._dispatcher.dispatch_to_group(
                     primary, rpcs.REQUEST_STATUS, request, database, key
                 )
-            except NotFound as error:
-                if error.what != "request":
-                    raise
         if isinstance(on_primary, RequestStatus) and on_primary.groups is not None:
             found = combine_shard_statuses(on_primary, done)
         if silence is not None and not has_succeeded(found):
             raise silence
         return found
-
-    async def get_change_log_info(self, request: Request, database: str) -> ChangesInfo:
-        """Return the change log settings and the total size.
-
-        New settings are reported only once every group has them.
-        """
-        primary, shards = await self._get_primary_and_shards(request, database)
-        infos = await self._dispatcher.dispatch_to_groups((primary, *shards), rpcs.CHANGE_LOG_INFO, request, database)
-        on_primary = infos[0]
-        # Safety: a caller that sees its settings here relies on them, but a shard may not have received them yet.
-        behind = [
-            info
-            for info in infos
-            if info.always != on_primary.always or (info.always and info.keep_ms != on_primary.keep_ms)
-        ]
-        shown = behind[0] if behind else on_primary
-        old = shown.old and all(info.old for info in infos if info.always)
-        return shown._replace(old=old, byte_count=sum(info.byte_count for info in infos))
-
-    async def get_shard_sizes(
-        self, request: Request, database: str, shards: Sequence[ShardInfo]
-    ) -> tuple[ShardInfo, ...]:
-        """Return the shards, with sizes for those that respond in time. Consistency `snapshot` requires all of them."""
-        if shards and request.consistency == "snapshot":
-            return await self._get_sizes_at_snapshot(replace(request), database, shards)
-        # Use a copy of the request, so that the response reports the catalog's index and not those of the shards.
-        reading = replace(request, deadline_ns=min(request.deadline_ns, self._now_ns() + DESCRIPTION_WAIT_NS))
-        lookups = [
-            self._dispatcher.dispatch_to_group(shard.group, rpcs.COLLECTIONS, reading, database) for shard in shards
-        ]
-        found = []
-        for shard, infos in zip(shards, await asyncio.gather(*lookups, return_exceptions=True), strict=True):
-            if isinstance(infos, BaseException):
-                if not isinstance(infos, TRANSIENT_ERRORS):
-                    raise infos
-                found.append(shard)
-                continue
-            found.append(_with_sizes(shard, infos))
-        request.merge_staleness(reading)
-        return tuple(found)
-
-    async def _get_sizes_at_snapshot(
-        self, request: Request, database: str, shards: Sequence[ShardInfo]
-    ) -> tuple[ShardInfo, ...]:
-        _, *in_shards = await self._snapshots.read_each_group(rpcs.COLLECTIONS, request, database)
-        if shards[0].group not in dict(request.indexes):
-            # The snapshot belongs to another database that has taken over the name. This error restarts the description
-            # there.
-            raise NotFound("database", database)
-        return tuple(map(_with_sizes, shards, in_shards))
-
-    async def _get_primary_and_shards(self, request: Request, database: str) -> tuple[GroupId, tuple[GroupId, ...]]:
-        """Return the primary shard of a database, and its other shards."""
-        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
-        return record.group, record.parts
 
 
 def _classify_lookups(
@@ -468,82 +264,6 @@ def _classify_lookups(
             # lookup.
             silence = answer
     return statuses, missing, silence
-
-
-def _with_sizes(shard: ShardInfo, infos: Sequence[CollectionInfo]) -> ShardInfo:
-    document_count = sum(info.document_count for info in infos)
-    document_bytes = sum(info.document_bytes for info in infos)
-    return shard._replace(document_count=document_count, document_bytes=document_bytes)
-
-
-def _has_outdated_collection(
-    on_primary: Sequence[CollectionInfo], in_shards: Sequence[Sequence[CollectionInfo]]
-) -> bool:
-    """Return whether a shard has a collection that the primary shard lacks, or has with different options."""
-    options = {info.id: info.options for info in on_primary}
-    return any(not is_same_json(info.options, options.get(info.id)) for infos in in_shards for info in infos)
-
-
-def combine_collection_infos(infos: Sequence[CollectionInfo]) -> CollectionInfo:
-    """Combine the groups' information about one collection. The primary shard's must come first."""
-    document_count = sum(info.document_count for info in infos)
-    document_bytes = sum(info.document_bytes for info in infos)
-    digest = sum(int(info.digest.partition("/")[0], 16) for info in infos)
-    return infos[0]._replace(
-        document_count=document_count,
-        document_bytes=document_bytes,
-        digest=format_documents_digest(digest, document_count, document_bytes),
-    )
-
-
-def _find_same_index(status: IndexStatus, statuses: Sequence[IndexStatus]) -> IndexStatus | None:
-    """Return another group's status of the same index, or None if it has no index with this name and definition."""
-    definition = status.info.definition
-    named = [other for other in statuses if other.info.definition.name == definition.name]
-    return next((other for other in named if other.info.definition.is_same_index(definition)), None)
-
-
-def _combine_index_statuses(on_primary: IndexStatus, in_shards: Sequence[IndexStatus | None]) -> IndexStatus:
-    """Combine the shards' statuses of one index. None in `in_shards` stands for a shard that does not have it yet."""
-    if on_primary.info.definition.state == "failed":
-        return on_primary
-    there = [status for status in in_shards if status is not None]
-    states = {status.info.definition.state for status in there}
-    definition = on_primary.info.definition
-    if "failed" in states:
-        definition = definition._replace(state="failed")
-    elif len(there) < len(in_shards) or "building" in states:
-        definition = definition._replace(state="building")
-    multikey = [any(paths) for paths in zip(*(status.info.definition.multikey_paths for status in there), strict=True)]
-    info = on_primary.info._replace(
-        definition=definition._replace(multikey_paths=tuple(multikey) or definition.multikey_paths),
-        entry_count=sum(status.info.entry_count for status in there),
-        documents_done=sum(status.info.documents_done for status in there),
-        failure=next((status.info.failure for status in there if status.info.failure), ""),
-    )
-    derived = [status.derived for status in there if status.derived is not None]
-    total = sum(status.documents_total for status in there)
-    return on_primary._replace(
-        info=info, documents_total=total, derived=SearchIndexProgress.combine(derived) if derived else None
-    )
-
-
-def _mask_unconfirmed_failures(built: list[IndexStatus], on_primary: Sequence[IndexStatus]) -> list[IndexStatus]:
-    """Report a failed unique index as building until the primary shard knows, because only then can it be recreated.
-
-    An index that was created together with the unique one fails with it, so its failure is hidden too.
-    """
-    failed = {each.info.definition.name for each in built if each.info.definition.state == "failed"}
-    unknown = [each.info.definition for each in on_primary if each.info.definition.state != "failed"]
-    if not any(definition.rejects_duplicates and definition.name in failed for definition in unknown):
-        return built
-    waiting = failed.intersection([definition.name for definition in unknown])
-    return [
-        each._replace(info=each.info._replace(definition=each.info.definition._replace(state="building"), failure=""))
-        if each.info.definition.name in waiting
-        else each
-        for each in built
-    ]
 
 
 def _progress_of(answer: FilterUpdateResult | BaseException) -> ResumeState:

@@ -44,6 +44,7 @@ from raftdoc.errors import (
     OnePartOnly,
     QueryOverBudget,
     RaftdocError,
+    suppress_missing,
 )
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.levels import Feature
@@ -358,12 +359,9 @@ class ShardedQueries:
             answers = await self._query_shards(request, reading, split_query(shared, reading.shards).first)
             return list(answers.values())
 
-        try:
+        with suppress_missing("collection"):
             return await self._primary.run_following_redirects(request, database, collection, fetch_shares)
-        except NotFound as error:
-            if error.what != "collection":
-                raise
-            return []
+        return []
 
     async def _query_shards(
         self, request: Request, reading: _ShardedRead, terms: Mapping[int, ShardParams]
@@ -415,13 +413,10 @@ class ShardedQueries:
         """
 
         async def is_missing_in_group(group: GroupId) -> bool:
-            try:
+            with suppress_missing("collection"):
                 await self._dispatcher.dispatch_to_group(group, rpcs.COLLECTION, request, database, collection)
-            except NotFound as error:
-                if error.what != "collection":
-                    raise
-                return True
-            return False
+                return False
+            return True
 
         return len(groups) == 1 or all(await fan_out(map(is_missing_in_group, groups)))
 

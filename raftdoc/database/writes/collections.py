@@ -33,15 +33,13 @@ class CollectionWrites:
         self, request: Request, database: str, name: str, command: bytes, new_name: str
     ) -> tuple[Outcome, CollectionInfo]:
         outcome = await self._writes.write(request, database, command, collection=name)
-        request.min_index = request.indexes
         with mark_errors_applied():
-            return outcome, await self._dispatcher.dispatch(COLLECTION, request, database, new_name)
+            return outcome, await self._dispatcher.read_after_write(COLLECTION, request, database, new_name)
 
-    async def write_here(
+    async def write_for_peer(
         self, make_command: Callable[..., bytes], request: Request, database: str, name: str, options: dict[str, object]
     ) -> tuple[Outcome, CollectionInfo]:
-        """Handle an RPC that creates or changes a collection, in the group that this node hosts."""
-        command = make_command(name, options, idempotency=request.idempotency)
-        outcome = await self._writes.write(request, database, command, collection=name)
-        with mark_errors_applied():
-            return outcome, await self._dispatcher.read_after_write(COLLECTION, request, database, name)
+        """Handle the RPC with which a node of an earlier release creates or changes a collection."""
+        return await self._write(
+            request, database, name, make_command(name, options, idempotency=request.idempotency), name
+        )

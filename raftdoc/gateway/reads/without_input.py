@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
-from raftdoc.errors import NotFound
+from raftdoc.errors import NotFound, suppress_missing
 from raftdoc.gateway.reads.cursors import FIRST_PAGE_SIZE
 from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.query.aggregate import parse_pipeline
@@ -39,17 +39,12 @@ async def run_without_input(database: Database, command: MongoCommand, pipeline:
         work: answers.ReadWork[answers.FindResult] = PreparedRead.from_request(
             request, answers.make_aggregate_work
         ).with_paging(FIRST_PAGE_SIZE, database.level)
-        try:
-            answer = await database.run_query(
+        with suppress_missing("collection"):
+            return await database.run_query(
                 command.build_step_request(), command.database, collection, work, max_time_ms=None
             )
-        except NotFound as error:
-            if error.what != "collection":
-                raise
-            # Another client has dropped or renamed the collection. Any other one will do.
-            gone.add(collection)
-        else:
-            return answer
+        # Another client has dropped or renamed the collection. Any other one will do.
+        gone.add(collection)
     return await run_without_collections(database, command, pipeline)
 
 

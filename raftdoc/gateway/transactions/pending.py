@@ -13,12 +13,20 @@ from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import grant_filter_of
 from raftdoc.database.database import Database
 from raftdoc.database.read_set import QueryReadSet
-from raftdoc.database.store import suppress_missing_collection
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.document.pieces import decode_json
-from raftdoc.errors import Compacted, Conflict, DefaultCollation, InvalidQuery, IsView, NotFound, QueryOverBudget
+from raftdoc.errors import (
+    Compacted,
+    Conflict,
+    DefaultCollation,
+    InvalidQuery,
+    IsView,
+    NotFound,
+    QueryOverBudget,
+    suppress_missing,
+)
 from raftdoc.gateway.protocol.failures import snapshot_too_old_error
 from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.gateway.transactions.open_transactions import (
@@ -199,7 +207,7 @@ class TransactionReader:
         """
         projection = {} if len(ids) == 1 else {"projection": {"_id": 1}}
         work = PreparedRead.from_request(parse_get_many({"ids": [*ids], **projection}), make_get_many_work)
-        with suppress_missing_collection():
+        with suppress_missing("collection"):
             return (await self._query_snapshot(transaction, request, collection, work)).documents
         return []
 

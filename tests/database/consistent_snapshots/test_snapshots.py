@@ -252,7 +252,7 @@ async def test_sharded_snapshot_read_works_on_every_node_for_an_unsharded_databa
     await world.database("n1").create_database(world.request(), "one", {})
     await world.database("n1").create_documents(world.request(), "one", "visits", [("v", b'{"_id":"v"}')], atomic=False)
     for node in world.ids:
-        found = await world.database(node).components.sharded.list_collections(snapshot_request(world), "one")
+        found = await world.database(node).components.metadata.list_collections(snapshot_request(world), "one")
         assert [(info.name, info.document_count) for info in found] == [("visits", 1)]
 
 

@@ -32,7 +32,7 @@ from raftdoc.database.files.layout import (
 )
 from raftdoc.database.files.upload import CHUNKS_IN_FLIGHT_MAX
 from raftdoc.database.files.versions import FileVersions, FileWriteResult
-from raftdoc.database.reads.documents import DocumentReads
+from raftdoc.database.metadata import MetadataReads
 from raftdoc.database.store import find_first_page
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.updates.plan import UpdateSpec
@@ -859,9 +859,9 @@ async def test_upload_that_fails_after_only_creating_collections_reports_not_app
     async def raise_deadline_exceeded(*_: object) -> None:
         raise DeadlineExceeded("the collection was made, but cannot be read in time")
 
+    monkeypatch.setattr(MetadataReads, "get_collection_here", raise_deadline_exceeded)
     async with InProcessCluster(1) as world:
         await world.create("shop")
-        monkeypatch.setattr(DocumentReads, "get_collection", raise_deadline_exceeded)
         with pytest.raises(DeadlineExceeded) as failed:
             await put(world, "a.png", content)
         assert failed.value.outcome == "not_applied"
