@@ -66,27 +66,3 @@ from raftdoc.document.names import parse_name
 from raftdoc.document.order import compare, sort_key
 from raftdoc.document.strict_json import parse_json
 from raftdoc.document.value import DocumentId, JsonValue, id_to_json_value
-
-__all__ = [
-    "DocumentId",
-    "JsonValue",
-    "ParsedDocument",
-    "can_be_id",
-    "check_id",
-    "compare",
-    "decode_key",
-    "document_from_value",
-    "encode_json",
-    "encode_key",
-    "encode_value",
-    "format_id",
-    "id_key",
-    "id_to_json_value",
-    "is_same_json",
-    "parse_document",
-    "parse_id",
-    "parse_json",
-    "parse_name",
-    "sort_key",
-    "with_id",
-]

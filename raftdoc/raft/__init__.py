@@ -75,29 +75,3 @@ from raftdoc.raft.ready import (
 )
 from raftdoc.raft.settings import Configuration, RaftSettings, RestoredRaftState
 from raftdoc.raft.snapshots import LogReset, SnapshotMeta, SnapshotOffer, SnapshotVerdict
-
-__all__ = [
-    "NEVER_DUE_NS",
-    "CatchUpStatus",
-    "Configuration",
-    "EntryReader",
-    "LogMark",
-    "LogReset",
-    "LogView",
-    "MembershipChange",
-    "MembershipEvent",
-    "PersistTask",
-    "Raft",
-    "RaftSettings",
-    "Ready",
-    "RejectReason",
-    "Rejection",
-    "RestoredRaftState",
-    "Role",
-    "RoleChange",
-    "SnapshotMeta",
-    "SnapshotOffer",
-    "SnapshotVerdict",
-    "decode_configuration",
-    "encode_configuration",
-]

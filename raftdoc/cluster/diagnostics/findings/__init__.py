@@ -27,17 +27,3 @@ from raftdoc.cluster.diagnostics.findings.facts import (
 )
 from raftdoc.cluster.diagnostics.findings.groups import LAG_ENTRIES_MIN
 from raftdoc.cluster.diagnostics.findings.rules import overall_status, run_health_rules
-
-__all__ = [
-    "LAG_ENTRIES_MIN",
-    "BackupFacts",
-    "ClusterFacts",
-    "Finding",
-    "GroupFacts",
-    "InvalidVectors",
-    "MemberFacts",
-    "PlacementFacts",
-    "StalledSplit",
-    "overall_status",
-    "run_health_rules",
-]
