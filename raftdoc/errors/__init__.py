@@ -192,6 +192,7 @@ from raftdoc.errors.state import (
     LibraryMissing,
     LimitReached,
     MembershipRefused,
+    MissingKind,
     NodeIdUsed,
     NodeTooOld,
     NodeUnreachable,

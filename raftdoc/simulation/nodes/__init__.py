@@ -7,6 +7,7 @@
     machines     state machines that report to the world what they applied
     process      one boot of one node
     gateway      how clients connect to a process, and lose that connection
+    actors       the interface of the world for clients, readers and operators
     clients      coroutines that use the Database of any node, and record the history
     plan         the random parameters of a seed
     nemesis      the faults

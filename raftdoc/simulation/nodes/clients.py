@@ -9,39 +9,42 @@ the client continues under a new process number.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Mapping
+from dataclasses import replace
+from functools import partial
 from hashlib import blake2b
 from random import Random
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 import orjson
 
+from raftdoc.database.database import Database
+from raftdoc.database.store import get_document_or_none
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.writes.bulk_writes import BulkItem
-from raftdoc.document import id_key
+from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.errors import NotFound, RaftdocError
 from raftdoc.ids import UUID_PAYLOAD_BITS, GroupId, Index, NodeId, Term, make_time_based_uuid
 from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
-from raftdoc.query.reads.answers import make_find_work
+from raftdoc.query.reads.answers import make_aggregate_work, make_find_work
 from raftdoc.query.reads.prepared import PreparedRead
-from raftdoc.query.reads.requests import parse_find
+from raftdoc.query.reads.requests import parse_aggregate, parse_find
 from raftdoc.routing.requests import UNKNOWN_AGE_MS, Request
-from raftdoc.simulation.history import HistoryEvent, HistoryRecorder, RaftPosition
-from raftdoc.simulation.nodes.acknowledged import AcknowledgedWrites
+from raftdoc.simulation.history import HistoryEvent, RaftPosition
+from raftdoc.simulation.nodes.actors import ActorWorld
 from raftdoc.simulation.nodes.clock import WALL_START_MS
-from raftdoc.simulation.nodes.event_loop import VirtualLoop
 from raftdoc.simulation.nodes.gateway import (
-    ClientGateway,
+    DatabaseAction,
     ProcessCall,
     SimulatedConnectionLost,
     SimulatedConnectionRefused,
 )
-from raftdoc.simulation.nodes.plan import MS, NodeRunPlan
+from raftdoc.simulation.nodes.plan import MS
 from raftdoc.simulation.nodes.process import SimulatedProcess
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import ChangeKind
-from raftdoc.statemachine.outcome import Idempotency
+from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.transactions import checks
 
 DATABASE: Final = "shop"
@@ -61,32 +64,16 @@ class WrongResponse(AssertionError):
     """A response is wrong: an index and a scan of the same state differ, or something that exists is not found."""
 
 
-class NodeClientWorld(Protocol):
-    """The methods of the world that clients need."""
-
-    plan: NodeRunPlan
-    loop: VirtualLoop
-    gateway: ClientGateway
-    recorder: HistoryRecorder
-    decided: dict[str, RaftPosition]
-    """The log position where the command of an idempotency key was first applied."""
-    acknowledged: AcknowledgedWrites
-    is_calm: bool
-
-    def addresses(self) -> list[NodeId]:
-        """Return the nodes that clients can connect to."""
-
-    def increment_counter(self, name: str) -> None: ...
-
-    def trace_event(self, kind: str, sender: str, peer: str, text: str) -> None: ...
-
-
 class ClientResult(NamedTuple):
     value: Any
     error: RaftdocError | None
     """The error that describes the state (see `is_data_error`), or else the last other error."""
     is_decided: bool
     may_have_happened: bool
+
+    @property
+    def is_ok(self) -> bool:
+        return self.is_decided and self.error is None
 
 
 class DocumentReadResult(NamedTuple):
@@ -108,7 +95,7 @@ class Client:
 
     database = DATABASE
 
-    def __init__(self, world: NodeClientWorld, number: int, random: Random) -> None:
+    def __init__(self, world: ActorWorld, number: int, random: Random) -> None:
         self.idempotency_keys: set[str] = set()
         """All idempotency keys that this client has generated."""
         self._world = world
@@ -155,11 +142,9 @@ class Client:
         """Read a document at a consistency level. Return whether the read succeeded."""
         asked_ns = self._world.loop.now_ns
         invoked = self._record_invocation("read" if key == COUNTER_ID else READ_OPERATION_NAMES[level], key, None)
-        answer = await self._call_with_retries(lambda process: self._read_on_server(process, key, level))
-        if not answer.is_decided or answer.error is not None:
-            self._record_completion(invoked, "fail", None, error=error_code_of(answer))
+        read = await self._read_or_fail(invoked, lambda process: self._read_on_server(process, key, level))
+        if read is None:
             return False
-        read: DocumentReadResult = answer.value
         if read.staleness_ms is not None and read.staleness_ms != UNKNOWN_AGE_MS:
             self._world.acknowledged.check_staleness(read.group, read.index, asked_ns, read.staleness_ms)
             self._world.increment_counter("staleness_checked")
@@ -181,14 +166,10 @@ class Client:
             request.consistency = "stale"
         if level == "min_index":
             request.min_index = tuple(self._floors.items())
-        database = process.database
         try:
-            found = database.get_document(request, self.database, COLLECTION, key)
-            document = found if found is None or isinstance(found, tuple) else await found
+            document = await get_document_or_none(process.database, request, self.database, COLLECTION, key)
         except NotFound as error:
-            if error.what != "collection":
-                raise WrongResponse(f"I13: {process.id} says: {error.detail}") from error
-            document = None
+            raise WrongResponse(f"I13: {process.id} says: {error.detail}") from error
         ((group, index),) = request.indexes
         if document is None:
             return DocumentReadResult(None, 0, index, group, process.id, request.staleness_ms)
@@ -202,15 +183,14 @@ class Client:
         answer = await self._call_with_retries(
             lambda process: check_index_matches_scan(process, self._build_request(process, None), least)
         )
-        if answer.is_decided and answer.error is None:
+        if answer.is_ok:
             self._world.increment_counter("index_compared" if answer.value else "index_not_compared")
 
     # Writes -----------------------------------------------------------------------------------------
 
     async def _write(self, key: str) -> None:
         random = self._random
-        self._made += 1
-        value = self._made * PROCESS_NUMBER_STRIDE + self._number
+        value = self._new_unique_number()
         old, revision = self._seen.get(key, (None, 0))
         body = self._build_body(key, value)
         kind = random.random()
@@ -237,7 +217,7 @@ class Client:
             make = self._build_transfer(int(kind * 1000))
         await self._send_write("add", COUNTER_ID, 1, make)
 
-    def _build_transfer(self, amount: int) -> Callable[[SimulatedProcess, Request], Any]:
+    def _build_transfer(self, amount: int) -> DatabaseAction:
         """Return a transaction that increments the counter and moves money between two accounts. The sum stays zero."""
         source = amount % ACCOUNT_COUNT
         writes = [
@@ -246,44 +226,22 @@ class Client:
             build_increment(BANK_COLLECTION, f"a{(source + 1) % ACCOUNT_COUNT}", amount, upsert=True),
         ]
         counted = TransactionCheck(COLLECTION, COUNTER_ID, checks.filter_check(id_key(COUNTER_ID), {"v": {"$gte": 0}}))
-        return lambda process, request: process.database.commit_transaction(
-            request, self.database, [counted], writes, bytes_max=MIB
-        )
+        return lambda on, request: on.commit_transaction(request, self.database, [counted], writes, bytes_max=MIB)
 
     async def _create_write_or_drop(self) -> None:
         """Create a collection, write to it, or drop it."""
         name = f"own{self._number}"
         kind = self._random.random()
         if kind < 0.4:
-            answer = await self._call_with_retries(
-                lambda process: process.database.create_collection(
-                    self._build_request(process, None), self.database, name, {}
-                )
-            )
+            answer = await self._send(lambda on, request: on.create_collection(request, self.database, name, {}))
         elif kind < 0.7:
-            answer = await self._call_with_retries(
-                lambda process: process.database.drop_collection(
-                    self._build_request(process, None), self.database, name
-                )
-            )
+            answer = await self._send(lambda on, request: on.drop_collection(request, self.database, name))
         else:
             body = self._build_body("x", self._made)
-            answer = await self._call_with_retries(
-                lambda process: process.database.put_document(
-                    self._build_request(process, None),
-                    self.database,
-                    name,
-                    "x",
-                    body,
-                    if_match=None,
-                    if_none_match=False,
-                )
-            )
-        self._world.increment_counter(
-            "collections_changed" if answer.is_decided and answer.error is None else "collections_not"
-        )
+            answer = await self._send(partial(put_document, self.database, name, "x", body))
+        self._world.increment_counter("collections_changed" if answer.is_ok else "collections_not")
 
-    async def _send_write(self, f: str, key: str, asked: Any, make: Callable[[SimulatedProcess, Request], Any]) -> None:
+    async def _send_write(self, f: str, key: str, asked: Any, make: DatabaseAction) -> None:
         """Send a write until it gets a definite response, or until the client gives up."""
         idempotency = self._new_idempotency_key(f"{f} {key} {asked}")
         await self._send_and_record(self._record_invocation(f, key, asked, id=idempotency.key), idempotency, make)
@@ -292,12 +250,12 @@ class Client:
         self,
         invoked: HistoryEvent,
         idempotency: Idempotency,
-        make: Callable[[SimulatedProcess, Request], Any],
+        make: DatabaseAction,
         *,
         result: Any = None,
     ) -> None:
         """Send the write of an invoked operation and record its completion, with `result` as the value on success."""
-        answer = await self._call_with_retries(lambda process: make(process, self._build_request(process, idempotency)))
+        answer = await self._send(make, idempotency)
         position = self._world.decided.get(idempotency.key)
         if answer.is_decided and (answer.error is None or is_data_error(answer.error)):
             assert position is not None, ("I13: answered and never applied", invoked, answer)
@@ -315,38 +273,36 @@ class Client:
                 invoked, "info" if answer.may_have_happened else "fail", None, error=error_code_of(answer)
             )
 
-    def _build_put(self, key: str, body: bytes, revision: int | None) -> Callable[[SimulatedProcess, Request], Any]:
-        return lambda process, request: process.database.put_document(
+    def _build_put(self, key: str, body: bytes, revision: int | None) -> DatabaseAction:
+        return lambda on, request: on.put_document(
             request, self.database, COLLECTION, key, body, if_match=revision, if_none_match=False
         )
 
-    def _build_create(self, key: str, body: bytes) -> Callable[[SimulatedProcess, Request], Any]:
-        return lambda process, request: process.database.create_document(request, self.database, COLLECTION, key, body)
+    def _build_create(self, key: str, body: bytes) -> DatabaseAction:
+        return lambda on, request: on.create_document(request, self.database, COLLECTION, key, body)
 
-    def _build_delete(self, key: str) -> Callable[[SimulatedProcess, Request], Any]:
-        return lambda process, request: process.database.delete_document(
-            request, self.database, COLLECTION, key, if_match=None
-        )
+    def _build_delete(self, key: str) -> DatabaseAction:
+        return lambda on, request: on.delete_document(request, self.database, COLLECTION, key, if_match=None)
 
-    def _build_patch(self, key: str, update: Mapping[str, Any]) -> Callable[[SimulatedProcess, Request], Any]:
-        return lambda process, request: process.database.patch_document(
-            request,
-            self.database,
-            COLLECTION,
-            key,
-            kind=ChangeKind.UPDATE,
-            body=dict(update),
-            if_match=None,
-            bytes_max=MIB,
-        )
+    def _build_patch(self, key: str, update: Mapping[str, Any]) -> DatabaseAction:
+        return partial(patch_document, self.database, COLLECTION, key, dict(update))
 
-    def _build_update(
-        self, filter: dict[str, Any], update: dict[str, Any]
-    ) -> Callable[[SimulatedProcess, Request], Any]:
+    def _build_update(self, filter: dict[str, Any], update: dict[str, Any]) -> DatabaseAction:
         wanted = UpdateSpec(filter=filter, update=update)
-        return lambda process, request: process.database.change_documents(request, self.database, COLLECTION, wanted)
+        return lambda on, request: on.change_documents(request, self.database, COLLECTION, wanted)
 
     # Attempts ---------------------------------------------------------------------------------------
+
+    def _send(self, act: DatabaseAction, key: Idempotency | None = None) -> Awaitable[ClientResult]:
+        """Send a request with retries. Each attempt has its own deadline."""
+        return self._call_with_retries(lambda process: act(process.database, self._build_request(process, key)))
+
+    async def _read_or_fail(self, invoked: HistoryEvent, ask: ProcessCall) -> Any:
+        """Run a read with retries, and return its result. If there is none, record the failure and return None."""
+        answer = await self._call_with_retries(ask)
+        if not answer.is_ok:
+            self._record_completion(invoked, "fail", None, error=error_code_of(answer))
+        return answer.value
 
     async def _call_with_retries(self, ask: ProcessCall) -> ClientResult:
         """Try one node after another until one gives a definite response, or the attempts run out."""
@@ -388,8 +344,7 @@ class Client:
         return self._random.choice(self._world.addresses())
 
     def _build_request(self, process: SimulatedProcess, idempotency: Idempotency | None) -> Request:
-        deadline_ns = process.machine.clock.peek_ns() + self._plan.deadline_ms * NS_PER_MS
-        return Request(deadline_ns, idempotency=idempotency)
+        return replace(process.new_request(self._plan.deadline_ms), idempotency=idempotency)
 
     def _new_idempotency_key(self, what: str) -> Idempotency:
         """Return a UUIDv7 with the current time, and the fingerprint of its request."""
@@ -397,6 +352,11 @@ class Client:
         key = make_time_based_uuid(time_ms, self._random.getrandbits(UUID_PAYLOAD_BITS))
         self.idempotency_keys.add(key)
         return Idempotency(key, blake2b(what.encode(), digest_size=16).digest())
+
+    def _new_unique_number(self) -> int:
+        """Return a number that no client has used."""
+        self._made += 1
+        return self._made * PROCESS_NUMBER_STRIDE + self._number
 
     def _build_body(self, key: str, value: int) -> bytes:
         sizes = self._plan.paddings_bytes
@@ -426,9 +386,37 @@ def is_data_error(error: RaftdocError) -> bool:
 
 
 def build_increment(collection: str, id: str, amount: int, *, upsert: bool) -> TransactionWrite:
-    change = update_steps.encode_change(ChangeKind.UPDATE, {"$inc": {"v": amount}})
+    return build_update(collection, id, {"$inc": {"v": amount}}, upsert=upsert)
+
+
+def build_update(collection: str, id: str, update: JsonValue, *, upsert: bool) -> TransactionWrite:
+    change = update_steps.encode_change(ChangeKind.UPDATE, update)
     base = orjson.dumps({"_id": id}) if upsert else None
     return TransactionWrite(collection, BulkItem(id, update_steps.update_step(id_key(id), base=base), change, 0))
+
+
+def put_document(
+    database: str, collection: str, id: DocumentId, body: bytes, on: Database, request: Request
+) -> Awaitable[Outcome]:
+    return on.put_document(request, database, collection, id, body, if_match=None, if_none_match=False)
+
+
+def patch_document(
+    database: str, collection: str, id: DocumentId, update: JsonValue, on: Database, request: Request
+) -> Awaitable[Outcome]:
+    return on.patch_document(
+        request, database, collection, id, kind=ChangeKind.UPDATE, body=update, if_match=None, bytes_max=MIB
+    )
+
+
+async def aggregate(database: str, collection: str, pipeline: list[Any], on: Database, request: Request) -> list[Any]:
+    work = PreparedRead.from_request(parse_aggregate({"pipeline": pipeline}), make_aggregate_work)
+    return [*map(orjson.loads, (await on.run_query(request, database, collection, work, max_time_ms=None)).documents)]
+
+
+async def find(database: str, collection: str, body: dict[str, Any], on: Database, request: Request) -> list[bytes]:
+    work = PreparedRead.from_request(parse_find(body), make_find_work)
+    return (await on.run_query(request, database, collection, work, max_time_ms=None)).documents
 
 
 def _history_error_code(error: RaftdocError) -> str:
@@ -445,9 +433,7 @@ async def check_total_balance(process: SimulatedProcess, request: Request) -> No
     Raises:
         WrongResponse: the sum is not zero, so only part of a transfer was applied or seen.
     """
-    everything = PreparedRead.from_request(parse_find({"filter": {}}), make_find_work)
-    found = await process.database.run_query(request, DATABASE, BANK_COLLECTION, everything, max_time_ms=None)
-    accounts = [orjson.loads(body) for body in found.documents]
+    accounts = [*map(orjson.loads, await find(DATABASE, BANK_COLLECTION, {"filter": {}}, process.database, request))]
     if sum(account["v"] for account in accounts):
         raise WrongResponse(f"I13: on {process.id} at {request.indexes} transfers have made money: {accounts}")
 
@@ -458,20 +444,13 @@ async def check_index_matches_scan(process: SimulatedProcess, request: Request, 
     Raises:
         WrongResponse: they read the same state, but their results differ.
     """
-    by_index = parse_find({"filter": {"v": {"$gte": least}}, "hint": INDEX_NAME, "limit": 1000})
-    everything = parse_find({"filter": {}, "limit": 1000})
-    run = process.database.run_query
-    found = await run(
-        request, DATABASE, COLLECTION, PreparedRead.from_request(by_index, make_find_work), max_time_ms=None
-    )
+    by_index = {"filter": {"v": {"$gte": least}}, "hint": INDEX_NAME, "limit": 1000}
+    indexed = sorted(await find(DATABASE, COLLECTION, by_index, process.database, request))
     seen_by_index = request.indexes
-    all_found = await run(
-        request, DATABASE, COLLECTION, PreparedRead.from_request(everything, make_find_work), max_time_ms=None
-    )
+    everything = await find(DATABASE, COLLECTION, {"filter": {}, "limit": 1000}, process.database, request)
     if seen_by_index != request.indexes:
         return False
-    indexed = sorted(found.documents)
-    scanned = sorted(body for body in all_found.documents if orjson.loads(body)["v"] >= least)
+    scanned = sorted(body for body in everything if orjson.loads(body)["v"] >= least)
     if indexed != scanned:
         raise WrongResponse(f"I5: on {process.id} at {request.indexes} the index says {indexed}, a scan says {scanned}")
     return True

@@ -10,7 +10,8 @@ import orjson
 
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.simulation.checkers.filtered_writes import INDEXES, FilteredWrite, draw_write
-from raftdoc.simulation.nodes.clients import DATABASE, NodeClientWorld, error_code_of
+from raftdoc.simulation.nodes.actors import ActorWorld
+from raftdoc.simulation.nodes.clients import DATABASE, error_code_of
 from raftdoc.simulation.nodes.process import SimulatedProcess
 from raftdoc.simulation.nodes.shards import ShardedClientBase
 from raftdoc.statemachine.documents.update_steps import ReturnDocument
@@ -22,7 +23,7 @@ INDEX_CHANCE: Final = 0.005
 
 
 class FilteredWriteClient(ShardedClientBase):
-    def __init__(self, world: NodeClientWorld, number: int, random: Random) -> None:
+    def __init__(self, world: ActorWorld, number: int, random: Random) -> None:
         super().__init__(world, number, random)
         if not world.plan.has_filtered_writes_in_shards:
             self.database, self._has_database = DATABASE, True
@@ -32,22 +33,18 @@ class FilteredWriteClient(ShardedClientBase):
             return
         if self._random.random() < INDEX_CHANCE:
             index = self._random.choice(INDEXES)
-            await self._call_with_retries(
-                lambda process: process.database.create_index(
-                    self._build_request(process, None), self.database, COLLECTION, index
-                )
-            )
+            await self._send(lambda on, request: on.create_index(request, self.database, COLLECTION, index))
         write = draw_write(self._random)
         key = self._new_idempotency_key(repr(write))
         invoked = self._record_invocation(write.f, write.key, write.value)
-        answer = await self._call_with_retries(partial(self._send, write, key))
-        if answer.is_decided and answer.error is None:
+        answer = await self._call_with_retries(partial(self._change, write, key))
+        if answer.is_ok:
             self._record_completion(invoked, "ok", answer.value)
         else:
             is_unknown = answer.may_have_happened and not answer.is_decided
             self._record_completion(invoked, "info" if is_unknown else "fail", None, error=error_code_of(answer))
 
-    async def _send(self, write: FilteredWrite, key: Idempotency, process: SimulatedProcess) -> Any:
+    async def _change(self, write: FilteredWrite, key: Idempotency, process: SimulatedProcess) -> Any:
         body = write.body
         spec = UpdateSpec(
             filter=body["filter"],

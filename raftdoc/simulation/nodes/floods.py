@@ -14,11 +14,8 @@ from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.limits import KIB, MIB, NS_PER_MS, NS_PER_S
 from raftdoc.node.tenants import WRITE_COST_NS
-from raftdoc.query.reads.answers import make_aggregate_work
-from raftdoc.query.reads.prepared import PreparedRead
-from raftdoc.query.reads.requests import parse_aggregate
 from raftdoc.routing.requests import Request
-from raftdoc.simulation.nodes.clients import DATABASE, WrongResponse
+from raftdoc.simulation.nodes.clients import DATABASE, WrongResponse, aggregate
 from raftdoc.simulation.nodes.process import SimulatedProcess
 from raftdoc.simulation.nodes.swaps import DatabaseSetupClient
 from raftdoc.statemachine.documents import update_steps
@@ -58,7 +55,7 @@ class QuietTenantClient(DatabaseSetupClient):
         if not written.value:
             return
         read = await self._call_with_retries(partial(self._count_ids, ids))
-        if read.is_decided and read.error is None:
+        if read.is_ok:
             if read.value != len(ids):
                 raise WrongResponse(f"I13: {self.tenant} has {read.value} of the acknowledged documents {ids}")
             self.served_ns = began_ns
@@ -87,10 +84,8 @@ class QuietTenantClient(DatabaseSetupClient):
     async def _count_ids(self, ids: list[str], process: SimulatedProcess) -> int:
         """Count the documents with a pipeline that runs in a thread."""
         pipeline = [{"$match": {"_id": {"$in": ids}}}, {"$replaceWith": {"_id": "$_id"}}]
-        asked = PreparedRead.from_request(parse_aggregate({"pipeline": pipeline}), make_aggregate_work)
         request = await self._begin_request(process)
-        found = await process.database.run_query(request, self.tenant, TENANT_COLLECTION, asked, max_time_ms=None)
-        return len(found.documents)
+        return len(await aggregate(self.tenant, TENANT_COLLECTION, pipeline, process.database, request))
 
 
 class FloodClient(QuietTenantClient):

@@ -10,16 +10,23 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from random import Random
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
+from raftdoc.database.database import Database
+from raftdoc.errors import RaftdocError
 from raftdoc.ids import NodeId
-from raftdoc.limits import NS_PER_S
+from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.routing.fast_path import maybe_await
+from raftdoc.routing.requests import Request
 from raftdoc.simulation.nodes.event_loop import VirtualLoop
 from raftdoc.simulation.nodes.network import Network
 from raftdoc.simulation.nodes.process import SimulatedProcess
 
 ProcessCall: TypeAlias = Callable[[SimulatedProcess], Awaitable[Any] | Any]
+
+
+DatabaseAction: TypeAlias = Callable[[Database, Request], Awaitable[Any]]
+"""The server's side of a request."""
 
 
 class SimulatedConnectionRefused(Exception):
@@ -28,6 +35,10 @@ class SimulatedConnectionRefused(Exception):
 
 class SimulatedConnectionLost(Exception):
     """The connection broke: the outcome is unknown."""
+
+
+CALL_ERRORS: Final = (RaftdocError, SimulatedConnectionRefused, SimulatedConnectionLost, TimeoutError)
+"""The ways in which a call can fail without a bug."""
 
 
 class ClientGateway:
@@ -64,6 +75,11 @@ class ClientGateway:
             process.calls.pop(answer, None)
             self._loop.call_soon(task.cancel, context=process.context.copy())
             raise
+
+    async def request(self, node: NodeId, act: DatabaseAction, deadline_ms: int, timeout_ns: int | None = None) -> Any:
+        """Like `call`, for a request with a deadline. Raises TimeoutError after `timeout_ns`, or else the deadline."""
+        async with asyncio.timeout((timeout_ns or deadline_ms * NS_PER_MS) / NS_PER_S):
+            return await self.call(node, lambda process: act(process.database, process.new_request(deadline_ms)))
 
     def _send_response(self, process: SimulatedProcess, answer: asyncio.Future[Any], task: asyncio.Task[Any]) -> None:
         """Send the response back to the client. It may be lost on the way."""

@@ -8,15 +8,14 @@ there may never be a moment when none is running.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.node.replica import Replica
 from raftdoc.raft.invariants import require
-from raftdoc.simulation.nodes.event_loop import VirtualLoop
+from raftdoc.simulation.nodes.actors import ActorWorld
 from raftdoc.simulation.nodes.placement_monitor import find_placement_errors
-from raftdoc.simulation.nodes.plan import NodeRunPlan
-from raftdoc.simulation.nodes.process import SimulatedMachine, SimulatedProcess
+from raftdoc.simulation.nodes.process import SimulatedProcess
 from raftdoc.statemachine.catalog.machine import CatalogMachine
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.database_slice import load_dropped_ranges
@@ -38,22 +37,8 @@ class BackgroundOperation(NamedTuple):
     """Identifies the operation among those of its kind."""
 
 
-class LivenessWorld(Protocol):
-    """What `LivenessChecker` needs from the world that owns it."""
-
-    plan: NodeRunPlan
-    loop: VirtualLoop
-    machines: dict[NodeId, SimulatedMachine]
-    processes: dict[NodeId, SimulatedProcess]
-
-    def expiring_ids(self) -> list[str]:
-        """Return the documents that a TTL index has to delete, and that no client has found missing yet."""
-
-    def increment_counter(self, name: str) -> None: ...
-
-
 class LivenessChecker:
-    def __init__(self, world: LivenessWorld) -> None:
+    def __init__(self, world: ActorWorld) -> None:
         self._world = world
         self._first_seen_ns: dict[BackgroundOperation, int] = {}
         """The unfinished operations, each with the time of the poll that first found it."""

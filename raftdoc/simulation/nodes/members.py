@@ -3,48 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
 from random import Random
-from typing import Any, Final, Protocol
+from typing import Final
 
 from raftdoc.cluster.descriptions import JoiningNode
-from raftdoc.errors import LimitReached, MembershipRefused, RaftdocError
+from raftdoc.errors import LimitReached, MembershipRefused
 from raftdoc.ids import NodeId
-from raftdoc.limits import NS_PER_MS, NS_PER_S
-from raftdoc.routing.requests import Request
+from raftdoc.simulation.nodes.actors import ActorWorld
 from raftdoc.simulation.nodes.gateway import (
-    ClientGateway,
-    ProcessCall,
-    SimulatedConnectionLost,
-    SimulatedConnectionRefused,
+    CALL_ERRORS,
+    DatabaseAction,
 )
-from raftdoc.simulation.nodes.process import SimulatedMachine, SimulatedProcess
+from raftdoc.simulation.nodes.process import SimulatedMachine
 
 JOINS_MAX: Final = 2
 TIMEOUT_MS: Final = 3000
 RETRY_INTERVAL_S: Final = 0.3
 
 
-class MembershipWorld(Protocol):
-    """The methods of the world that `MembershipChanger` needs."""
-
-    gateway: ClientGateway
-    machines: dict[NodeId, SimulatedMachine]
-    is_calm: bool
-
-    def add_machine(self, like: SimulatedMachine | None = None) -> SimulatedMachine:
-        """Return a new machine, on which nothing runs yet. It has the region and zone of `like`."""
-
-    def admit(self, machine: SimulatedMachine) -> None:
-        """Start a machine that the cluster has accepted as a member."""
-
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None: ...
-
-    def increment_counter(self, name: str) -> None: ...
-
-
 class MembershipChanger:
-    def __init__(self, world: MembershipWorld, random: Random, founder_count: int) -> None:
+    def __init__(self, world: ActorWorld, random: Random, founder_count: int) -> None:
         self._world = world
         self._random = random
         self._founder_count = founder_count
@@ -89,9 +67,7 @@ class MembershipChanger:
     async def _join(self, machine: SimulatedMachine) -> None:
         joining = machine.join_request()
         try:
-            while True:
-                if await self._try_join(joining):
-                    break
+            while not await self._try_join(joining):  # noqa: ASYNC110
                 await asyncio.sleep(RETRY_INTERVAL_S)
         except (MembershipRefused, LimitReached):
             self._world.increment_counter("joins_refused")
@@ -104,10 +80,10 @@ class MembershipChanger:
     async def _try_join(self, joining: JoiningNode) -> bool:
         """Send one join request. Return False if no node responded."""
         try:
-            await self._call_random_node(lambda process: process.database.add_member(_build_request(process), joining))
+            await self._call_random_node(lambda on, request: on.add_member(request, joining))
         except (MembershipRefused, LimitReached):
             raise
-        except (RaftdocError, SimulatedConnectionRefused, SimulatedConnectionLost, TimeoutError):
+        except CALL_ERRORS:
             return False
         return True
 
@@ -117,18 +93,12 @@ class MembershipChanger:
 
     async def _try_remove(self, node: NodeId) -> bool:
         try:
-            await self._call_random_node(lambda process: process.database.remove_member(_build_request(process), node))
-        except (RaftdocError, SimulatedConnectionRefused, SimulatedConnectionLost, TimeoutError):
+            await self._call_random_node(lambda on, request: on.remove_member(request, node))
+        except CALL_ERRORS:
             self._world.increment_counter("removes_failed")
             return False
         self._world.increment_counter("removes")
         return True
 
-    async def _call_random_node(self, ask: ProcessCall) -> Any:
-        via = self._random.choice([machine.id for machine in self._world.machines.values() if not machine.is_removed])
-        async with asyncio.timeout(TIMEOUT_MS * NS_PER_MS / NS_PER_S):
-            return await self._world.gateway.call(via, ask)
-
-
-def _build_request(process: SimulatedProcess) -> Request:
-    return Request(process.machine.clock.peek_ns() + TIMEOUT_MS * NS_PER_MS)
+    async def _call_random_node(self, act: DatabaseAction) -> None:
+        await self._world.gateway.request(self._random.choice(self._world.addresses()), act, TIMEOUT_MS)

@@ -9,37 +9,25 @@ detected.
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from random import Random
-from typing import Final, Protocol
+from typing import Final
 
-from raftdoc.errors import RaftdocError
-from raftdoc.ids import NodeId
 from raftdoc.levels import CLUSTER_VERSION_MAX
 from raftdoc.limits import NS_PER_MS
-from raftdoc.routing.requests import Request
-from raftdoc.simulation.nodes.gateway import ClientGateway, SimulatedConnectionLost, SimulatedConnectionRefused
-from raftdoc.simulation.nodes.process import SimulatedMachine, SimulatedProcess
+from raftdoc.simulation.nodes.actors import ActorWorld
+from raftdoc.simulation.nodes.gateway import (
+    CALL_ERRORS,
+)
+from raftdoc.simulation.nodes.process import SimulatedMachine
 
 TIMEOUT_MS: Final = 3000
 RETRY_INTERVAL_S: Final = 0.2
 ROLLBACK_PROBABILITY: Final = 0.3
 
 
-class UpgradeOperatorWorld(Protocol):
-    """The methods of the world that `UpgradeOperator` needs."""
-
-    gateway: ClientGateway
-    machines: dict[NodeId, SimulatedMachine]
-    processes: dict[NodeId, SimulatedProcess]
-
-    def stop(self, process: SimulatedProcess, down_ns: int | None) -> None:
-        """Stop a process cleanly, and restart it after `down_ns`."""
-
-    def increment_counter(self, name: str) -> None: ...
-
-
 class UpgradeOperator:
-    def __init__(self, world: UpgradeOperatorWorld, random: Random) -> None:
+    def __init__(self, world: ActorWorld, random: Random) -> None:
         self._world = world
         self._random = random
 
@@ -71,20 +59,7 @@ class UpgradeOperator:
         """Retry the request to finish the upgrade until it succeeds."""
         while True:
             await asyncio.sleep(RETRY_INTERVAL_S)
-            if await self._try_finish_upgrade():
+            via = self._random.choice(self._world.addresses())
+            with suppress(*CALL_ERRORS):
+                await self._world.gateway.request(via, lambda on, request: on.finish_upgrade(request), TIMEOUT_MS)
                 return
-
-    async def _try_finish_upgrade(self) -> bool:
-        via = self._random.choice([machine.id for machine in self._world.machines.values() if not machine.is_removed])
-        try:
-            async with asyncio.timeout(TIMEOUT_MS / 1000):
-                await self._world.gateway.call(
-                    via, lambda process: process.database.finish_upgrade(_build_request(process))
-                )
-        except (RaftdocError, SimulatedConnectionRefused, SimulatedConnectionLost, TimeoutError):
-            return False
-        return True
-
-
-def _build_request(process: SimulatedProcess) -> Request:
-    return Request(process.machine.clock.peek_ns() + TIMEOUT_MS * NS_PER_MS)

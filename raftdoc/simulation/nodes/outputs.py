@@ -14,9 +14,6 @@ import orjson
 from raftdoc.database.outputs.spec import split_output_stage
 from raftdoc.errors import NotFound
 from raftdoc.limits import MIB
-from raftdoc.query.reads.answers import make_aggregate_work
-from raftdoc.query.reads.prepared import PreparedRead
-from raftdoc.query.reads.requests import parse_aggregate
 from raftdoc.simulation.checkers.outputs import (
     ATOMIC_WRITES_MAX,
     OUT,
@@ -25,12 +22,12 @@ from raftdoc.simulation.checkers.outputs import (
     OutGeneration,
     to_generation_summaries,
 )
+from raftdoc.simulation.nodes.actors import ActorWorld
 from raftdoc.simulation.nodes.clients import (
     DATABASE,
-    PROCESS_NUMBER_STRIDE,
     ClientResult,
-    NodeClientWorld,
     WrongResponse,
+    aggregate,
     error_code_of,
 )
 from raftdoc.simulation.nodes.plan import MS
@@ -51,7 +48,7 @@ class OutStageClient(ShardedClientBase):
     patiences_s: tuple[float, ...] = (0.05, 1.0, 10.0)
     """The possible times that a client waits for an attempt before it sends the next one."""
 
-    def __init__(self, world: NodeClientWorld, number: int, random: Random) -> None:
+    def __init__(self, world: ActorWorld, number: int, random: Random) -> None:
         super().__init__(world, number, random)
         self.database = SHARDED_DATABASE if world.plan.has_outs_in_shards else DATABASE
         self._has_database = self.database == DATABASE
@@ -70,11 +67,6 @@ class OutStageClient(ShardedClientBase):
         if await self._ensure_created():
             await self._write_once()
             await self._read_collection()
-
-    def _new_unique_number(self) -> int:
-        """Return a number that no client has used."""
-        self._made += 1
-        return self._made * PROCESS_NUMBER_STRIDE + self._number
 
     async def _write_once(self) -> None:
         result = OutGeneration(self._new_unique_number(), *sorted(self._random.sample(range(ID_COUNT), 2)))
@@ -129,21 +121,17 @@ class OutStageClient(ShardedClientBase):
 
     async def _read_and_record(self, f: str, pipeline: list[Any], result_of: Callable[[list[Any]], Any]) -> bool:
         invoked = self._record_invocation(f, REPORT_COLLECTION, None)
-        answer = await self._call_with_retries(partial(self._aggregate, pipeline))
-        if not answer.is_decided or answer.error is not None:
-            self._record_completion(invoked, "fail", None, error=error_code_of(answer))
-            return False
-        self._record_completion(invoked, "ok", result_of(answer.value))
-        return True
+        documents = await self._read_or_fail(invoked, partial(self._aggregate, pipeline))
+        if documents is not None:
+            self._record_completion(invoked, "ok", result_of(documents))
+        return documents is not None
 
     async def _aggregate(self, pipeline: list[Any], process: SimulatedProcess) -> list[Any]:
         request = self._build_request(process, None)
         request.consistency = "snapshot"
-        asked = PreparedRead.from_request(parse_aggregate({"pipeline": pipeline}), make_aggregate_work)
         try:
-            found = await process.database.run_query(request, self.database, REPORT_COLLECTION, asked, max_time_ms=None)
+            return await aggregate(self.database, REPORT_COLLECTION, pipeline, process.database, request)
         except NotFound as error:
             if error.what != "collection":
                 raise WrongResponse(f"I13: {process.id} says: {error.detail}") from error
             return []
-        return [orjson.loads(one) for one in found.documents]

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Mapping
 from random import Random
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Final
 
-from raftdoc.database.database import Database
-from raftdoc.errors import InvalidRequest, RaftdocError
+from raftdoc.errors import InvalidRequest
 from raftdoc.ids import NodeId
-from raftdoc.limits import NS_PER_MS
 from raftdoc.placement import PlacementPolicy
-from raftdoc.routing.requests import Request
-from raftdoc.simulation.nodes.gateway import ClientGateway, SimulatedConnectionLost, SimulatedConnectionRefused
-from raftdoc.simulation.nodes.plan import NodeRunPlan
+from raftdoc.simulation.nodes.actors import ActorWorld
+from raftdoc.simulation.nodes.gateway import (
+    CALL_ERRORS,
+    DatabaseAction,
+)
 from raftdoc.simulation.nodes.process import SimulatedProcess
 
 TIMEOUT_MS: Final = 1500
@@ -23,26 +22,11 @@ CHANGE_RETRIES: Final = 3
 REPLICA_COUNTS: Final = (1, 3, 3, 4, 5, 5)
 """Repeated in proportion to their weight."""
 
-_Action: TypeAlias = Callable[[Database, Request], Awaitable[object]]
-
-
-class PlacementOperatorWorld(Protocol):
-    """What `PlacementOperator` needs from the world that owns it."""
-
-    plan: NodeRunPlan
-    gateway: ClientGateway
-
-    def addresses(self) -> list[NodeId]: ...
-
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None: ...
-
-    def increment_counter(self, name: str) -> None: ...
-
 
 class PlacementOperator:
     """Sends requests, and may give up on them. The checks read the catalog to see which ones took effect."""
 
-    def __init__(self, world: PlacementOperatorWorld) -> None:
+    def __init__(self, world: ActorWorld) -> None:
         self._world = world
         self.pending_count = 0
 
@@ -61,28 +45,24 @@ class PlacementOperator:
         counter = "drains_undone" if undo else "drains"
         self._send([via.id], counter, lambda on, request: on.drain_member(request, node, undo=undo))
 
-    def _send(self, nodes: list[NodeId], counter: str, act: _Action) -> None:
+    def _send(self, nodes: list[NodeId], counter: str, act: DatabaseAction) -> None:
         self.pending_count += 1
         self._world.spawn(self._try_in_turn(nodes, counter, act))
 
-    async def _try_in_turn(self, nodes: list[NodeId], counter: str, act: _Action) -> None:
+    async def _try_in_turn(self, nodes: list[NodeId], counter: str, act: DatabaseAction) -> None:
         for node in nodes:
             if await self._try_call(node, act):
                 self._world.increment_counter(counter)
                 break
         self.pending_count -= 1
 
-    async def _try_call(self, via: NodeId, act: _Action) -> bool:
-        def call(process: SimulatedProcess) -> Awaitable[object]:
-            return act(process.database, Request(process.machine.clock.peek_ns() + TIMEOUT_MS * NS_PER_MS))
-
+    async def _try_call(self, via: NodeId, act: DatabaseAction) -> bool:
         try:
-            async with asyncio.timeout(TIMEOUT_MS / 1000):
-                await self._world.gateway.call(via, call)
+            await self._world.gateway.request(via, act, TIMEOUT_MS)
         except InvalidRequest:
             # The founders can meet every policy that is sent, and a node leaves only after its successor has joined.
             raise
-        except (RaftdocError, SimulatedConnectionRefused, SimulatedConnectionLost, TimeoutError):
+        except CALL_ERRORS:
             return False
         return True
 

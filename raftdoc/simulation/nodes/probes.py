@@ -11,12 +11,13 @@ from typing import Final
 
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import encode_token
-from raftdoc.errors import NotFound, RaftdocError
+from raftdoc.errors import NotFound
 from raftdoc.ids import NodeId
 from raftdoc.limits import MIB
 from raftdoc.routing.requests import Request
-from raftdoc.simulation.nodes.clients import Client, NodeClientWorld, build_increment
-from raftdoc.simulation.nodes.gateway import SimulatedConnectionLost, SimulatedConnectionRefused
+from raftdoc.simulation.nodes.actors import ActorWorld
+from raftdoc.simulation.nodes.clients import Client, build_increment, put_document
+from raftdoc.simulation.nodes.gateway import CALL_ERRORS
 from raftdoc.simulation.nodes.process import SimulatedProcess
 from raftdoc.simulation.nodes.shards import KEYS, PRIVATE_HISTORY_KEY
 from raftdoc.statemachine.outcome import Idempotency
@@ -34,7 +35,7 @@ PAUSE_S_MAX: Final = 1.5
 class AvailabilityProbe(Client):
     """Runs rounds of linearizable reads, a transaction, and a write that a feed must deliver."""
 
-    def __init__(self, world: NodeClientWorld, number: int, random: Random, node: NodeId, database: str) -> None:
+    def __init__(self, world: ActorWorld, number: int, random: Random, node: NodeId, database: str) -> None:
         super().__init__(world, number, random)
         self.database = database
         self.node = node
@@ -56,7 +57,7 @@ class AvailabilityProbe(Client):
             try:
                 async with asyncio.timeout(ROUND_S_MAX):
                     await self._world.gateway.call(self.node, partial(self._run_round, idempotency))
-            except (RaftdocError, SimulatedConnectionRefused, SimulatedConnectionLost, TimeoutError) as error:
+            except CALL_ERRORS as error:
                 self._failure = f"{self._step}: {error!r}"
                 self._record_completion(invoked, "info", None)
             else:
@@ -80,9 +81,7 @@ class AvailabilityProbe(Client):
             return
         received = await on.follow_feed(start_step("feed"), name, FEED_SCOPE, "now", wait_ms=0)
         body = b'{"_id":"%s","v":%d}' % (self.node.encode(), self._world.loop.now_ns)
-        await on.put_document(
-            start_step("write"), name, PROBE_COLLECTION, self.node, body, if_match=None, if_none_match=False
-        )
+        await put_document(name, PROBE_COLLECTION, self.node, body, on, start_step("write"))
         while all(event.document != body for event in received.batch.events):
             token = encode_token(received.epoch, FEED_SCOPE.name, received.batch.reached)
             received = await on.follow_feed(start_step("feed"), name, FEED_SCOPE, token, wait_ms=WAIT_MS)

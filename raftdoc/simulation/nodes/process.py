@@ -17,6 +17,7 @@ from raftdoc.database.assembly import NodeAssembly
 from raftdoc.database.dependencies import NodeSettings, Platform
 from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, GroupId, NodeId, StoreId
 from raftdoc.levels import CLUSTER_VERSION_MAX, CLUSTER_VERSIONS
+from raftdoc.limits import NS_PER_MS
 from raftdoc.node.log_writer import Persister
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica, StateMachine
@@ -24,6 +25,7 @@ from raftdoc.node.snapshot_receiver import SnapshotReceiveStage
 from raftdoc.node.snapshot_stream import SnapshotHost
 from raftdoc.raft.invariants import require
 from raftdoc.raft.messages import Entry
+from raftdoc.routing.requests import Request
 from raftdoc.simulation.nodes.clock import MachineClock
 from raftdoc.simulation.nodes.copies import ROWS_PER_STEP, FakeSearchLibrary
 from raftdoc.simulation.nodes.disk import Disk, SimulatedWriter
@@ -285,6 +287,9 @@ class SimulatedProcess:
         """Return the refusal that a handshake with the peer would have produced, or None."""
         is_refused = self.transport.connected(peer) and self._watcher.refuses_connection(peer, self.id)
         return Refusal(REMOVED, removed_detail(self.id)) if is_refused else None
+
+    def new_request(self, deadline_ms: int) -> Request:
+        return Request(self.machine.clock.peek_ns() + deadline_ms * NS_PER_MS)
 
     def refuses(self, peer: NodeId) -> bool:
         """Return whether this node refuses a peer, because it knows that the peer was removed."""

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from random import Random
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 import orjson
 
@@ -13,19 +14,18 @@ from raftdoc.database.changes.batches import ChangeFeedEvent, FeedBatch
 from raftdoc.database.changes.feeds import FeedStart
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import FeedPosition, ShardedFeedPosition, encode_token
-from raftdoc.errors import Compacted, DatabaseReplaced, RaftdocError
-from raftdoc.ids import NodeId
+from raftdoc.database.database import Database
+from raftdoc.errors import Compacted, DatabaseReplaced
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.raft.invariants import require
-from raftdoc.routing.requests import Request
 from raftdoc.simulation.checkers.feeds import FeedEvent, FeedTranscript
-from raftdoc.simulation.nodes.acknowledged import AcknowledgedWrites
+from raftdoc.simulation.nodes.actors import ActorWorld
 from raftdoc.simulation.nodes.clients import BANK_COLLECTION, COLLECTION, DATABASE
-from raftdoc.simulation.nodes.event_loop import VirtualLoop
-from raftdoc.simulation.nodes.gateway import ClientGateway, SimulatedConnectionLost, SimulatedConnectionRefused
-from raftdoc.simulation.nodes.ledger import GROUP, ChangeLedger
-from raftdoc.simulation.nodes.plan import MS, NodeRunPlan
-from raftdoc.simulation.nodes.process import SimulatedProcess
+from raftdoc.simulation.nodes.gateway import (
+    CALL_ERRORS,
+)
+from raftdoc.simulation.nodes.ledger import GROUP
+from raftdoc.simulation.nodes.plan import MS
 from raftdoc.statemachine.changes.retention import entry_end_position
 
 LONG_POLL_CHOICES_MS: Final = (0, 50, 400)
@@ -34,22 +34,6 @@ PARTIAL_BATCH_PROBABILITY: Final = 0.2
 NEW_FEED_PROBABILITY: Final = 0.03
 RETENTION_CHOICES_MS: Final = (50, 300, 2000, 3_600_000)
 DRAIN_TIMEOUT_NS: Final = 60_000 * MS
-
-
-class FeedReaderWorld(Protocol):
-    """The methods of the world that readers need."""
-
-    plan: NodeRunPlan
-    loop: VirtualLoop
-    gateway: ClientGateway
-    acknowledged: AcknowledgedWrites
-    ledger: ChangeLedger
-    is_calm: bool
-
-    def addresses(self) -> list[NodeId]:
-        """Return the nodes that clients can connect to."""
-
-    def increment_counter(self, name: str) -> None: ...
 
 
 class FeedFilterCase(NamedTuple):
@@ -68,7 +52,7 @@ FILTERS: Final = (
 class FeedReader:
     """Follows one feed after another. Each is recorded as a Reading, which is checked at the end."""
 
-    def __init__(self, world: FeedReaderWorld, number: int, random: Random) -> None:
+    def __init__(self, world: ActorWorld, number: int, random: Random) -> None:
         self._world = world
         self._number = number
         self._random = random
@@ -122,15 +106,10 @@ class FeedReader:
 
     async def _read_batch(self, wait_ms: int, *, is_cut: bool) -> None:
         """Request the next batch from any node."""
-        world, least = (
-            self._world,
-            self._world.ledger.change_count_through(self._world.acknowledged.highest_index(GROUP)),
-        )
+        world = self._world
+        least = world.ledger.change_count_through(world.acknowledged.highest_index(GROUP))
         try:
-            async with asyncio.timeout((wait_ms * NS_PER_MS + world.plan.timeout_ns) / NS_PER_S):
-                received = await world.gateway.call(
-                    self._random.choice(world.addresses()), self._build_follow_call(wait_ms)
-                )
+            received = await follow_feed(world, self._random, DATABASE, self._scope, self._since, wait_ms)
         except Compacted:
             world.increment_counter("feeds_compacted")
             require(
@@ -141,20 +120,11 @@ class FeedReader:
             self._start_new_feed(has_documents=True)
         except DatabaseReplaced:
             require(False, "I13: a feed is told that its changes were lost, and none were", self._reading.name)
-        except (RaftdocError, SimulatedConnectionRefused, SimulatedConnectionLost, TimeoutError):
+        except CALL_ERRORS:
             world.increment_counter("feeds_not_answered")
             await asyncio.sleep(self._random.randrange(2, 100) * MS / NS_PER_S)
         else:
             self._process_batch(received, least, is_cut=is_cut)
-
-    def _build_follow_call(self, wait_ms: int) -> Callable[[SimulatedProcess], Any]:
-        scope, since, limit_ms = self._scope, self._since, wait_ms + self._world.plan.deadline_ms
-
-        def follow(process: SimulatedProcess) -> Any:
-            request = Request(process.machine.clock.peek_ns() + limit_ms * NS_PER_MS)
-            return process.database.follow_feed(request, DATABASE, scope, since, wait_ms=wait_ms)
-
-        return follow
 
     def _process_batch(self, received: FeedBatch, least: int, *, is_cut: bool) -> None:
         """Process a batch, or only a prefix of it if `is_cut` simulates the reader dying midway."""
@@ -179,34 +149,32 @@ class FeedReader:
 class RetentionOperator:
     """Randomly changes the retention of the change log, or disables the log."""
 
-    def __init__(self, world: FeedReaderWorld, random: Random) -> None:
+    def __init__(self, world: ActorWorld, random: Random) -> None:
         self._world = world
         self._random = random
 
     async def run(self) -> None:
         while not self._world.is_calm:
             await asyncio.sleep(self._random.uniform(0.1, 1.5))
+            via, plan = self._random.choice(self._world.addresses()), self._world.plan
+            keep_ms, old = self._random.choice(RETENTION_CHOICES_MS), self._random.choice((None, True))
+            enable = partial(Database.enable_change_log, name=DATABASE, old=old, keep_ms=keep_ms)
+            change = partial(Database.disable_change_log, name=DATABASE) if self._random.random() < 0.3 else enable
             try:
-                async with asyncio.timeout(self._world.plan.timeout_ns / NS_PER_S):
-                    await self._world.gateway.call(
-                        self._random.choice(self._world.addresses()), self._random_retention_call()
-                    )
-            except (RaftdocError, SimulatedConnectionRefused, SimulatedConnectionLost, TimeoutError):
+                await self._world.gateway.request(via, change, plan.deadline_ms, plan.timeout_ns)
+            except CALL_ERRORS:
                 self._world.increment_counter("keeping_not_changed")
             else:
                 self._world.increment_counter("keeping_changed")
 
-    def _random_retention_call(self) -> Callable[[SimulatedProcess], Any]:
-        keep_ms, old = self._random.choice(RETENTION_CHOICES_MS), self._random.choice((None, True))
-        is_stopping = self._random.random() < 0.3
 
-        def change_retention(process: SimulatedProcess) -> Any:
-            request = Request(process.machine.clock.peek_ns() + self._world.plan.deadline_ms * NS_PER_MS)
-            if is_stopping:
-                return process.database.disable_change_log(request, DATABASE)
-            return process.database.enable_change_log(request, DATABASE, old=old, keep_ms=keep_ms)
-
-        return change_retention
+def follow_feed(
+    world: ActorWorld, random: Random, database: str, scope: FeedScope, since: FeedStart, wait_ms: int
+) -> Awaitable[FeedBatch]:
+    """Request the next batch of a feed from a random node."""
+    follow = partial(Database.follow_feed, database=database, scope=scope, since=since, wait_ms=wait_ms)
+    deadline_ms, timeout_ns = wait_ms + world.plan.deadline_ms, wait_ms * NS_PER_MS + world.plan.timeout_ns
+    return world.gateway.request(random.choice(world.addresses()), follow, deadline_ms, timeout_ns)
 
 
 def to_feed_event(event: ChangeFeedEvent) -> FeedEvent:

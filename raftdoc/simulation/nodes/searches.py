@@ -16,8 +16,7 @@ from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.query.search_indexes.view import SnapshotPartition
-from raftdoc.simulation.nodes.clients import DATABASE, PROCESS_NUMBER_STRIDE, Client, WrongResponse
-from raftdoc.simulation.nodes.process import SimulatedProcess
+from raftdoc.simulation.nodes.clients import DATABASE, Client, WrongResponse
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import BulkMode
 
@@ -38,12 +37,10 @@ class SearchClient(Client):
     async def _run_operation(self) -> None:
         random, chance = self._random, self._random.random()
         if not self._has_index:
-            answer = await self._call_with_retries(
-                lambda process: process.database.create_index(
-                    self._build_request(process, None), DATABASE, NOTES_COLLECTION, TEXT_INDEX
-                )
+            answer = await self._send(
+                lambda on, request: on.create_index(request, DATABASE, NOTES_COLLECTION, TEXT_INDEX)
             )
-            self._has_index = answer.is_decided and answer.error is None
+            self._has_index = answer.is_ok
         elif chance < 0.02:
             first = random.randrange(ID_COUNT - BULK_ID_COUNT)
             await self._write_ids(range(first, first + BULK_ID_COUNT))
@@ -54,32 +51,24 @@ class SearchClient(Client):
                 parse_find({"limit": 1}),
                 partial(partial, self._check_index_and_find, random.choice(YIELD_COUNT_CHOICES)),
             )
-            await self._call_with_retries(partial(self._search, read))
+            await self._send(
+                lambda on, request: on.run_query(request, DATABASE, NOTES_COLLECTION, read, max_time_ms=None)
+            )
 
     async def _write_ids(self, ids: range) -> None:
         """Give each document a new unique text, or randomly delete it."""
-        self._made += 1
-        version, items = self._made * PROCESS_NUMBER_STRIDE + self._number, []
+        version, items = self._new_unique_number(), []
         for id in ids:
             body, key = b'{"_id":%d,"t":"%d"}' % (id, version), id_key(id)
             is_deleted = self._random.random() < 0.2
             step = update_steps.delete_step(key) if is_deleted else update_steps.replace_step(key, body, upsert=True)
             items.append(BulkItem(id, step, None, len(body)))
         idempotency = self._new_idempotency_key(f"notes {version}")
-        await self._call_with_retries(
-            lambda process: process.database.write_bulk(
-                self._build_request(process, idempotency),
-                DATABASE,
-                NOTES_COLLECTION,
-                items,
-                mode=BulkMode.UNORDERED,
-                bytes_max=MIB,
-            )
-        )
-
-    async def _search(self, read: PreparedRead[FindResult], process: SimulatedProcess) -> None:
-        await process.database.run_query(
-            self._build_request(process, None), DATABASE, NOTES_COLLECTION, read, max_time_ms=None
+        await self._send(
+            lambda on, request: on.write_bulk(
+                request, DATABASE, NOTES_COLLECTION, items, mode=BulkMode.UNORDERED, bytes_max=MIB
+            ),
+            idempotency,
         )
 
     def _check_index_and_find(

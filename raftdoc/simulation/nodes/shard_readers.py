@@ -7,33 +7,31 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from random import Random
-from typing import Any, Final, Protocol
+from typing import Final
 
 from raftdoc.database.changes.batches import FeedBatch
 from raftdoc.database.changes.feeds import FeedStart
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import ShardedFeedPosition, encode_token
 from raftdoc.document.shard_hash import shard_of
-from raftdoc.errors import DatabaseReplaced, NotFound, RaftdocError
-from raftdoc.ids import GroupId
+from raftdoc.errors import DatabaseReplaced, NotFound
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.raft.invariants import require
-from raftdoc.routing.requests import Request
 from raftdoc.simulation.checkers.feeds import FeedEvent, FeedTranscript
+from raftdoc.simulation.nodes.actors import ActorWorld
 from raftdoc.simulation.nodes.clients import COLLECTION
-from raftdoc.simulation.nodes.gateway import SimulatedConnectionLost, SimulatedConnectionRefused
+from raftdoc.simulation.nodes.gateway import CALL_ERRORS
 from raftdoc.simulation.nodes.ledger import ChangeLedger
 from raftdoc.simulation.nodes.lists import LISTS_COLLECTION
-from raftdoc.simulation.nodes.process import SimulatedProcess
 from raftdoc.simulation.nodes.readers import (
     DRAIN_TIMEOUT_NS,
     LONG_POLL_CHOICES_MS,
     PARTIAL_BATCH_PROBABILITY,
+    follow_feed,
     to_feed_event,
 )
-from raftdoc.simulation.nodes.readers import FeedReaderWorld as FeedService
 from raftdoc.simulation.nodes.shards import PRIMARY_SHARD_COLLECTION, SHARDED_DATABASE
 from raftdoc.statemachine.changes.retention import entry_end_position
 
@@ -42,18 +40,10 @@ PERMANENT_COLLECTIONS: Final = frozenset((COLLECTION, LISTS_COLLECTION, PRIMARY_
 FEED_SCOPE: Final = FeedScope(FeedScopeParameters())
 
 
-class ShardedFeedReaderWorld(FeedService, Protocol):
-    """The methods of the world that these readers need."""
-
-    def shard_groups(self) -> tuple[GroupId, ...]: ...
-
-    def ledger_of(self, group: GroupId) -> ChangeLedger: ...
-
-
 class ShardedFeedReader:
     """Follows all collections of a sharded database, from its first response to the end of the run."""
 
-    def __init__(self, world: ShardedFeedReaderWorld, number: int, random: Random) -> None:
+    def __init__(self, world: ActorWorld, number: int, random: Random) -> None:
         self._world = world
         self._name = f"w{number}"
         self._random = random
@@ -101,15 +91,11 @@ class ShardedFeedReader:
             return
         for number, ledger in enumerate(self._ledgers()):
             least, most = self._least[number], self._most[number]
+            name, events = f"{self._name}-{number}", self._received[number]
             yield (
                 ledger,
                 FeedTranscript(
-                    f"{self._name}-{number}",
-                    self._received[number],
-                    has_documents=self._has_documents,
-                    is_through=True,
-                    least=least,
-                    most=most,
+                    name, events, has_documents=self._has_documents, is_through=True, least=least, most=most
                 ),
             )
 
@@ -124,29 +110,17 @@ class ShardedFeedReader:
             for group, ledger in zip(world.shard_groups(), self._ledgers(), strict=True)
         ]
         try:
-            async with asyncio.timeout((wait_ms * NS_PER_MS + world.plan.timeout_ns) / NS_PER_S):
-                received = await world.gateway.call(
-                    self._random.choice(world.addresses()), self._build_follow_call(wait_ms)
-                )
+            received = await follow_feed(world, self._random, SHARDED_DATABASE, FEED_SCOPE, self._since, wait_ms)
         except NotFound:
             # Nobody has created the database yet.
             require(self._reached is None, "I13: a feed is told that its database does not exist", self._name)
         except DatabaseReplaced:
             require(False, "I13: a feed is told that its changes were lost, and none were", self._name)
-        except (RaftdocError, SimulatedConnectionRefused, SimulatedConnectionLost, TimeoutError):
+        except CALL_ERRORS:
             world.increment_counter("part_feeds_not_answered")
             await asyncio.sleep(self._random.randrange(2, 100) * NS_PER_MS / NS_PER_S)
         else:
             self._process_batch(received, least, is_cut=is_cut)
-
-    def _build_follow_call(self, wait_ms: int) -> Callable[[SimulatedProcess], Any]:
-        since, limit_ms = self._since, wait_ms + self._world.plan.deadline_ms
-
-        def follow(process: SimulatedProcess) -> Any:
-            request = Request(process.machine.clock.peek_ns() + limit_ms * NS_PER_MS)
-            return process.database.follow_feed(request, SHARDED_DATABASE, FEED_SCOPE, since, wait_ms=wait_ms)
-
-        return follow
 
     def _process_batch(self, received: FeedBatch, least: list[int], *, is_cut: bool) -> None:
         """Process a batch, or only a prefix of it if `is_cut` simulates the reader dying midway."""

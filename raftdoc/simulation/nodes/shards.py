@@ -2,27 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 import orjson
 
-from raftdoc.database.database import Database
+from raftdoc.database.store import get_document_or_none
 from raftdoc.document import JsonValue, id_key
 from raftdoc.document.shard_hash import hash_of, shard_of
-from raftdoc.errors import NotFound
+from raftdoc.errors import suppress_missing
 from raftdoc.ids import GroupId, Index, NodeId, Term
-from raftdoc.query.reads.answers import make_aggregate_work, make_find_work
-from raftdoc.query.reads.prepared import PreparedRead
-from raftdoc.query.reads.requests import parse_aggregate, parse_find
 from raftdoc.routing.requests import Request
 from raftdoc.simulation.history import RaftPosition
-from raftdoc.simulation.nodes.clients import COLLECTION, READ_OPERATION_NAMES, Client, WrongResponse, error_code_of
+from raftdoc.simulation.nodes.clients import (
+    COLLECTION,
+    READ_OPERATION_NAMES,
+    Client,
+    WrongResponse,
+    aggregate,
+    error_code_of,
+    find,
+    put_document,
+)
+from raftdoc.simulation.nodes.gateway import DatabaseAction
 from raftdoc.simulation.nodes.lists import LISTS_COLLECTION as LISTS_NAME
 from raftdoc.simulation.nodes.lists import ListClient
 from raftdoc.simulation.nodes.process import SimulatedProcess
-from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.outcome import Idempotency
 
 SHARDED_DATABASE: Final = "wide"
 SHARD_COUNT: Final = 3
@@ -57,12 +63,8 @@ class ShardedClientBase(Client):
     async def _ensure_created(self) -> bool:
         if not self._has_database:
             options: dict[str, object] = {"parts": SHARD_COUNT}
-            answer = await self._call_with_retries(
-                lambda process: process.database.create_database(
-                    self._build_request(process, None), self.database, options
-                )
-            )
-            self._has_database = answer.is_decided and answer.error is None
+            answer = await self._send(lambda on, request: on.create_database(request, self.database, options))
+            self._has_database = answer.is_ok
         return self._has_database
 
     def _build_request(self, process: SimulatedProcess, idempotency: Idempotency | None) -> Request:
@@ -93,7 +95,7 @@ class ShardClient(ShardedClientBase):
         """Read a document through a query for all documents. Each shard's part is as linearizable as a read by id."""
         invoked = self._record_invocation(READ_OPERATION_NAMES["linearizable"], key, None)
         answer = await self._call_with_retries(partial(self._run_query, COLLECTION, {}))
-        if not answer.is_decided or answer.error is not None or not answer.value.indexes:
+        if not answer.is_ok or not answer.value.indexes:
             self._record_completion(invoked, "fail", None, error=error_code_of(answer))
             return
         self._world.increment_counter("reads_by_query")
@@ -109,17 +111,13 @@ class ShardClient(ShardedClientBase):
         Raises:
             WrongResponse: a document is returned twice, or out of order.
         """
-        asked, request = (
-            PreparedRead.from_request(parse_find({"filter": filter}), make_find_work),
-            self._build_request(process, None),
-        )
-        try:
-            found = await process.database.run_query(request, self.database, name, asked, max_time_ms=None)
-        except NotFound as error:
-            if error.what != "collection":
-                raise
+        request = self._build_request(process, None)
+        found = None
+        with suppress_missing("collection"):
+            found = await find(self.database, name, {"filter": filter}, process.database, request)
+        if found is None:
             return ShardQueryResult({}, (), process.id)
-        documents = [orjson.loads(body) for body in found.documents]
+        documents = [*map(orjson.loads, found)]
         ids = [document["_id"] for document in documents]
         if ids != sorted(set(ids)):
             raise WrongResponse(f"I13: on {process.id} at {request.indexes} a query over all shards has found {ids}")
@@ -144,14 +142,14 @@ class ShardClient(ShardedClientBase):
             return
         for id in ids:
             body = orjson.dumps({"_id": id, "v": value})
-            put = partial(_put, self.database, name, id, body)
+            put = partial(put_document, self.database, name, id, body)
             if not await self._run_idempotent_write(f"put {name} {id}", put):
                 return
         for id in ids:
             await self._expect_value(name, id, value)
         filters: list[JsonValue] = [{}, {"_id": {"$in": [*ids]}}]
         answer = await self._call_with_retries(partial(self._run_query, name, self._random.choice(filters)))
-        if answer.is_decided and answer.error is None and answer.value.values != dict.fromkeys(ids, value):
+        if answer.is_ok and answer.value.values != dict.fromkeys(ids, value):
             raise WrongResponse(
                 f"I13: a query over {name} has found {answer.value.values}, and must find {ids} with {value}"
             )
@@ -166,32 +164,20 @@ class ShardClient(ShardedClientBase):
         for id in ids:
             await self._expect_value(name, id, None if is_dropped else value)
 
-    async def _run_idempotent_write(self, what: str, act: Callable[[Database, Request], Awaitable[Any]]) -> bool | None:
+    async def _run_idempotent_write(self, what: str, act: DatabaseAction) -> bool | None:
         """Run a write under one idempotency key. Return whether it succeeded, or None if the outcome is unknown."""
         idempotency = self._new_idempotency_key(f"{what} {self._made}")
         invoked = self._record_invocation("own", PRIVATE_HISTORY_KEY, what, id=idempotency.key)
-        answer = await self._call_with_retries(
-            lambda process: act(process.database, self._build_request(process, idempotency))
-        )
-        is_done = answer.is_decided and answer.error is None
+        answer = await self._send(act, idempotency)
+        is_done = answer.is_ok
         self._record_completion(invoked, "ok" if is_done else "info" if answer.may_have_happened else "fail", None)
         return None if not is_done and answer.may_have_happened else is_done
 
     async def _expect_value(self, name: str, id: str, value: int | None) -> None:
-        answer = await self._call_with_retries(partial(self._read_value, name, id))
-        if answer.is_decided and answer.error is None and answer.value != value:
-            raise WrongResponse(f"I13: {id} of {name} is {answer.value}, and must be {value}")
-
-    async def _read_value(self, name: str, id: str, process: SimulatedProcess) -> int | None:
-        """Return the value of a document, or None if it does not exist."""
-        try:
-            found = process.database.get_document(self._build_request(process, None), self.database, name, id)
-            document = found if found is None or isinstance(found, tuple) else await found
-        except NotFound as error:
-            if error.what != "collection":
-                raise
-            return None
-        return None if document is None else int(orjson.loads(document.body)["v"])
+        answer = await self._send(lambda on, request: get_document_or_none(on, request, self.database, name, id))
+        found = answer.value and orjson.loads(answer.value.body)["v"]
+        if answer.is_ok and found != value:
+            raise WrongResponse(f"I13: {id} of {name} is {found}, and must be {value}")
 
     async def read_all(self) -> bool:
         """Read the final value of every key. Return whether all reads succeeded."""
@@ -209,12 +195,12 @@ class ShardedListClient(ShardedClientBase, ListClient):
 
     async def _ensure_created(self) -> bool:
         if not self._has_collection and await super()._ensure_created():
-            answer = await self._call_with_retries(
-                lambda process: process.database.create_collection(
-                    self._build_request(process, None), self.database, PRIMARY_SHARD_COLLECTION, {"whole": True}
+            answer = await self._send(
+                lambda on, request: on.create_collection(
+                    request, self.database, PRIMARY_SHARD_COLLECTION, {"whole": True}
                 )
             )
-            self._has_collection = answer.is_decided and answer.error is None
+            self._has_collection = answer.is_ok
         return self._has_collection
 
     async def _run_operation(self) -> None:
@@ -228,25 +214,14 @@ class ShardedListClient(ShardedClientBase, ListClient):
     async def _read_all_lists(self) -> None:
         """Read all lists with one query, which is recorded as a read-only transaction."""
         invoked = self._record_invocation("txn", LISTS_NAME, [["r", key, None] for key in self.lists])
-        answer = await self._call_with_retries(self._query_lists)
-        if not answer.is_decided or answer.error is not None:
-            self._record_completion(invoked, "fail", None, error=error_code_of(answer))
-            return
-        self._world.increment_counter("snapshots_read")
-        self._record_completion(invoked, "ok", [["r", key, answer.value.get(key, [])] for key in self.lists])
+        lists = await self._read_or_fail(invoked, self._query_lists)
+        if lists is not None:
+            self._world.increment_counter("snapshots_read")
+            self._record_completion(invoked, "ok", [["r", key, lists.get(key, [])] for key in self.lists])
 
     async def _query_lists(self, process: SimulatedProcess) -> dict[str, list[int]]:
         request = self._build_request(process, None)
         request.consistency = "snapshot"
-        asked = PreparedRead.from_request(
-            parse_aggregate({"pipeline": [{"$unionWith": LISTS_NAME}]}), make_aggregate_work
-        )
-        found = await process.database.run_query(
-            request, self.database, PRIMARY_SHARD_COLLECTION, asked, max_time_ms=None
-        )
-        documents = map(orjson.loads, found.documents)
+        pipeline = [{"$unionWith": LISTS_NAME}]
+        documents = await aggregate(self.database, PRIMARY_SHARD_COLLECTION, pipeline, process.database, request)
         return {document["_id"]: document["values"] for document in documents}
-
-
-def _put(database: str, collection: str, id: str, body: bytes, on: Database, request: Request) -> Awaitable[Outcome]:
-    return on.put_document(request, database, collection, id, body, if_match=None, if_none_match=False)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -14,12 +13,14 @@ import orjson
 from raftdoc.database import store
 from raftdoc.database.database import Database
 from raftdoc.database.writes.shared_puts import KeyedPut
-from raftdoc.errors import NotFound, RaftdocError
+from raftdoc.errors import MissingKind, RaftdocError, suppress_missing
 from raftdoc.limits import IDEMPOTENCY_RETENTION_MS, NS_PER_MS
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.routing.requests import Request
-from raftdoc.simulation.nodes.clients import COLLECTION, NodeClientWorld, WrongResponse
+from raftdoc.simulation.nodes.actors import ActorWorld
+from raftdoc.simulation.nodes.clients import COLLECTION, WrongResponse, put_document
 from raftdoc.simulation.nodes.clock import WALL_START_MS
+from raftdoc.simulation.nodes.gateway import DatabaseAction
 from raftdoc.simulation.nodes.process import SimulatedProcess
 from raftdoc.simulation.nodes.splits import SplitClient
 from raftdoc.simulation.nodes.swaps import (
@@ -53,7 +54,7 @@ class SchemaClient(DatabaseSetupClient):
     One index exists from the start, so every split has to carry it over.
     """
 
-    def __init__(self, world: NodeClientWorld, number: int, random: Random) -> None:
+    def __init__(self, world: ActorWorld, number: int, random: Random) -> None:
         super().__init__(world, number, random)
         self._plan = replace(world.plan, think_ns=SCHEMA_THINK_TIME_FACTOR * world.plan.think_ns)
 
@@ -69,24 +70,22 @@ class SchemaClient(DatabaseSetupClient):
         if chance < 0.4:
             await self._build_index({"name": name, "fields": {"marks": -1, name: 1}})
             await self._compare_with_scan(name)
-            await self._drop(lambda on, request: on.drop_index(request, SHARED_NAME, COLLECTION, name))
+            await self._drop("index", lambda on, request: on.drop_index(request, SHARED_NAME, COLLECTION, name))
         elif chance < 0.7:
             items = [(id, build_marked_document(id, 0)) for id in range(4)]
             await self._retry_until_decided(
-                lambda on, request: on.create_documents(request, SHARED_NAME, name, items, atomic=False), None
+                lambda on, request: on.create_documents(request, SHARED_NAME, name, items, atomic=False)
             )
-            await self._drop(lambda on, request: on.drop_collection(request, SHARED_NAME, name))
+            await self._drop("collection", lambda on, request: on.drop_collection(request, SHARED_NAME, name))
         else:
             await self._compare_with_scan(str(PERMANENT_INDEX["name"]))
 
     async def _build_index(self, index: dict[str, object]) -> None:
         name = str(index["name"])
-        await self._retry_until_decided(
-            lambda on, request: on.create_index(request, SHARED_NAME, COLLECTION, index), None
-        )
+        await self._retry_until_decided(lambda on, request: on.create_index(request, SHARED_NAME, COLLECTION, index))
         while True:
             status = await self._retry_until_decided(
-                lambda on, request: on.get_index(request, SHARED_NAME, COLLECTION, name), None
+                lambda on, request: on.get_index(request, SHARED_NAME, COLLECTION, name)
             )
             if status.info.definition.state == "ready":
                 return
@@ -94,16 +93,13 @@ class SchemaClient(DatabaseSetupClient):
                 raise WrongResponse(f"I13: the build of the index {name} has failed: {status.info.failure}")
             await asyncio.sleep(RETRY_BACKOFF_S)
 
-    async def _drop(self, drop: Callable[[Database, Request], Any]) -> None:
+    async def _drop(self, what: MissingKind, drop: DatabaseAction) -> None:
         async def drop_if_exists(on: Database, request: Request) -> None:
-            try:
+            # An earlier attempt may have dropped it.
+            with suppress_missing(what):
                 await drop(on, request)
-            except NotFound as error:
-                # An earlier attempt has already dropped it.
-                if error.what not in ("index", "collection"):
-                    raise
 
-        await self._retry_until_decided(drop_if_exists, None)
+        await self._retry_until_decided(drop_if_exists)
 
     async def _compare_with_scan(self, index: str) -> None:
         """Check that an index finds the documents with marks. Marks are never removed, so that set only grows."""
@@ -117,7 +113,7 @@ class SchemaClient(DatabaseSetupClient):
     async def _find_marked(self, options: dict[str, Any]) -> list[int]:
         query = {"filter": {"marks": {"$gte": 0}}, "projection": {"_id": 1}, "limit": 10_000, **options}
         documents, has_more = await self._retry_until_decided(
-            lambda on, request: store.find_first_page(on, request, SHARED_NAME, COLLECTION, query), None
+            lambda on, request: store.find_first_page(on, request, SHARED_NAME, COLLECTION, query)
         )
         assert not has_more, len(documents)
         return [document["_id"] for document in documents]
@@ -126,14 +122,14 @@ class SchemaClient(DatabaseSetupClient):
 class ExpiryClient(DatabaseSetupClient):
     """Writes short-lived documents into a collection with a TTL index, and polls until they are gone."""
 
-    def __init__(self, world: NodeClientWorld, number: int, random: Random) -> None:
+    def __init__(self, world: ActorWorld, number: int, random: Random) -> None:
         super().__init__(world, number, random)
         self.expiring_ids: list[str] = []
         """The documents that the last read returned, or that were written after it."""
 
     async def create_databases(self) -> None:
         await self._retry_until_decided(
-            lambda on, request: on.create_index(request, SHARED_NAME, SESSIONS_COLLECTION, TTL_INDEX), None
+            lambda on, request: on.create_index(request, SHARED_NAME, SESSIONS_COLLECTION, TTL_INDEX)
         )
         await self._write_session(LONG_LIVED_ID, LONG_LIVED_TTL_MS)
 
@@ -151,16 +147,13 @@ class ExpiryClient(DatabaseSetupClient):
         until_ms = WALL_START_MS + self._world.loop.now_ns // NS_PER_MS + lifetime_ms
         body = orjson.dumps({"_id": id, "until": tagged_date(until_ms, "")})
         await self._retry_until_decided(
-            lambda on, request: on.put_document(
-                request, SHARED_NAME, SESSIONS_COLLECTION, id, body, if_match=None, if_none_match=False
-            ),
-            self._new_idempotency_key(id),
+            partial(put_document, SHARED_NAME, SESSIONS_COLLECTION, id, body), self._new_idempotency_key(id)
         )
 
     async def _read_sessions(self) -> None:
         query = {"filter": {}, "limit": 10_000}
         documents, _ = await self._retry_until_decided(
-            lambda on, request: store.find_first_page(on, request, SHARED_NAME, SESSIONS_COLLECTION, query), None
+            lambda on, request: store.find_first_page(on, request, SHARED_NAME, SESSIONS_COLLECTION, query)
         )
         found = [document["_id"] for document in documents]
         if LONG_LIVED_ID not in found:
@@ -198,7 +191,6 @@ class BatchClient(SplitClient):
         ]
         self.idempotency_keys.update(put.key for put in puts)
         left = dict(enumerate(puts))
-        put_alone = partial(on.put_document, if_match=None, if_none_match=False)
         try:
             for share in on.shared_puts.group_puts(request, SHARED_NAME, puts):
                 outcomes = await on.shared_puts.write(request, SHARED_NAME, share, IDEMPOTENCY_RETENTION_MS)
@@ -208,7 +200,7 @@ class BatchClient(SplitClient):
                         self._world.increment_counter("shared_puts_replayed" if outcome.replayed else "shared_puts")
             for put in list(left.values()):
                 alone = replace(request, idempotency=Idempotency(put.key, put.fingerprint))
-                await put_alone(alone, SHARED_NAME, COLLECTION, put.id, put.document)
+                await put_document(SHARED_NAME, COLLECTION, put.id, put.document, on, alone)
                 del left[put.number]
         except RaftdocError as error:
             if len(left) < len(puts):

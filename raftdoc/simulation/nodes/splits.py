@@ -23,7 +23,9 @@ from raftdoc.errors import Conflict
 from raftdoc.ids import NodeId
 from raftdoc.routing.requests import Request
 from raftdoc.simulation.checkers.swaps import FINAL_READ, RELEASE_SHARED_NAME, TAKE_SHARED_NAME
-from raftdoc.simulation.nodes.clients import COLLECTION, Client, ClientResult, NodeClientWorld, WrongResponse
+from raftdoc.simulation.nodes.actors import ActorWorld
+from raftdoc.simulation.nodes.clients import COLLECTION, Client, ClientResult, WrongResponse
+from raftdoc.simulation.nodes.gateway import DatabaseAction
 from raftdoc.simulation.nodes.process import SimulatedProcess
 from raftdoc.simulation.nodes.swaps import INITIAL_IDS, RETRY_BACKOFF_S, SHARED_NAME, DatabaseSetupClient, SwapClient
 from raftdoc.statemachine.outcome import Idempotency
@@ -41,7 +43,7 @@ FIRST_SPLIT_DELAY_S: Final = 0.5
 class ShardSplitOperator(DatabaseSetupClient):
     """Requests one split after another, and cancels some. Meanwhile it follows the database's feed."""
 
-    def __init__(self, world: NodeClientWorld, number: int, random: Random) -> None:
+    def __init__(self, world: ActorWorld, number: int, random: Random) -> None:
         super().__init__(world, number, random)
         self._counts = cycle(world.plan.split_counts[1:])
         self._since: FeedStart = "now"
@@ -75,18 +77,14 @@ class ShardSplitOperator(DatabaseSetupClient):
             await self._send_admin_request(partial(Database.cancel_split, name=SHARED_NAME))
         await self._wait_for_split_end()
 
-    async def _send_admin_request(self, act: Callable[[Database, Request], Any]) -> None:
-        answer = await self._call_with_retries(
-            lambda process: act(process.database, self._build_request(process, None))
-        )
+    async def _send_admin_request(self, act: DatabaseAction) -> None:
+        answer = await self._send(act)
         if answer.is_decided and not isinstance(answer.error, Conflict | None):
             raise WrongResponse(f"I13: a split is refused: {answer.error.detail}")
 
     async def _wait_for_split_end(self) -> None:
         while True:
-            split = (
-                await self._retry_until_decided(lambda on, request: on.database_info(request, SHARED_NAME), None)
-            ).split
+            split = (await self._retry_until_decided(lambda on, request: on.database_info(request, SHARED_NAME))).split
             if split is None or split.state in ("done", "cancelled"):
                 break
             if self._random.random() < 0.3:
@@ -100,7 +98,7 @@ class ShardSplitOperator(DatabaseSetupClient):
     async def _read_feed_once(self, wait_ms: int) -> bool:
         """Read the feed once, and return whether it had events. Each event must add one mark to its document."""
         found = await self._retry_until_decided(
-            lambda on, request: on.follow_feed(request, SHARED_NAME, FEED_SCOPE, self._since, wait_ms=wait_ms), None
+            lambda on, request: on.follow_feed(request, SHARED_NAME, FEED_SCOPE, self._since, wait_ms=wait_ms)
         )
         self._since = encode_token(found.epoch, FEED_SCOPE.name, found.batch.reached)
         for event in found.batch.events:
@@ -114,7 +112,7 @@ class ShardSplitOperator(DatabaseSetupClient):
 class SplitClient(SwapClient):
     """Sends each write with an idempotency key. It ignores many responses and retries later, maybe after the switch."""
 
-    def __init__(self, world: NodeClientWorld, number: int, random: Random) -> None:
+    def __init__(self, world: ActorWorld, number: int, random: Random) -> None:
         super().__init__(world, number, random)
         self._plan = world.plan
 

@@ -21,9 +21,6 @@ from raftdoc.document import id_key
 from raftdoc.errors import OutcomeUnknown
 from raftdoc.ids import NodeId
 from raftdoc.limits import MIB
-from raftdoc.query.reads.answers import make_aggregate_work
-from raftdoc.query.reads.prepared import PreparedRead
-from raftdoc.query.reads.requests import parse_aggregate
 from raftdoc.routing.requests import Request
 from raftdoc.simulation.checkers.swaps import (
     ADD_MARK,
@@ -32,15 +29,18 @@ from raftdoc.simulation.checkers.swaps import (
     SHARED_NAME_READ,
     TAKE_SHARED_NAME,
 )
+from raftdoc.simulation.nodes.actors import ActorWorld
 from raftdoc.simulation.nodes.clients import (
     COLLECTION,
-    PROCESS_NUMBER_STRIDE,
     Client,
     ClientResult,
-    NodeClientWorld,
     WrongResponse,
+    aggregate,
     error_code_of,
+    patch_document,
+    put_document,
 )
+from raftdoc.simulation.nodes.gateway import DatabaseAction
 from raftdoc.simulation.nodes.merges import MERGE_APPEND_SPEC
 from raftdoc.simulation.nodes.plan import MS
 from raftdoc.simulation.nodes.process import SimulatedProcess
@@ -58,7 +58,6 @@ HOLD_TIMES_S: Final = (0.0, 0.05, 0.3, 0.6)
 RENAME_DEADLINE_MS: Final = 300
 RETRY_BACKOFF_S: Final = 0.05
 
-DatabaseAction: TypeAlias = Callable[[Database, Request], Awaitable[Any]]
 ResultCodes: TypeAlias = list[str] | None
 """A request's result code for each of its documents, or None if all succeeded."""
 MarkWrite: TypeAlias = Callable[[Database, Request, int, list[int]], Awaitable[ResultCodes]]
@@ -75,9 +74,7 @@ class DatabaseSetupClient(Client):
         raise NotImplementedError
 
     async def _create_database(self, name: str, shard_count: int) -> None:
-        await self._retry_until_decided(
-            lambda on, request: on.create_database(request, name, {"parts": shard_count}), None
-        )
+        await self._retry_until_decided(lambda on, request: on.create_database(request, name, {"parts": shard_count}))
         items = [(id, orjson.dumps({"_id": id, "origin": name, "marks": []})) for id in INITIAL_IDS]
         await self._retry_until_decided(
             lambda on, request: on.create_documents(request, name, COLLECTION, items, atomic=True),
@@ -85,13 +82,11 @@ class DatabaseSetupClient(Client):
         )
 
     async def _read_rows(self, name: str) -> list[Any]:
-        return _parse_rows(await self._retry_until_decided(partial(_aggregate, name, []), None))
+        return _parse_rows(await self._retry_until_decided(partial(aggregate, name, COLLECTION, [])))
 
-    async def _retry_until_decided(self, act: DatabaseAction, key: Idempotency | None) -> Any:
+    async def _retry_until_decided(self, act: DatabaseAction, key: Idempotency | None = None) -> Any:
         while True:
-            answer = await self._call_with_retries(
-                lambda process: act(process.database, self._build_request(process, key))
-            )
+            answer = await self._send(act, key)
             if answer.is_decided:
                 return _unwrap_result(answer)
             await asyncio.sleep(RETRY_BACKOFF_S)
@@ -100,7 +95,7 @@ class DatabaseSetupClient(Client):
 class NameSwapper(DatabaseSetupClient):
     """Gives the shared name to one database after another."""
 
-    def __init__(self, world: NodeClientWorld, number: int, random: Random) -> None:
+    def __init__(self, world: ActorWorld, number: int, random: Random) -> None:
         super().__init__(world, number, random)
         self._names = [f"db{number}" for number in range(len(world.plan.swapped_shard_counts))]
         # Use short timeouts, so that renames do not wait for a node that is cut off. That node is meant to miss them.
@@ -134,7 +129,7 @@ class NameSwapper(DatabaseSetupClient):
 class SwapClient(Client):
     """Sends each request only once, because the next database with the name would not know a retry's key."""
 
-    def __init__(self, world: NodeClientWorld, number: int, random: Random) -> None:
+    def __init__(self, world: ActorWorld, number: int, random: Random) -> None:
         super().__init__(world, number, random)
         self._plan = replace(world.plan, attempts_max=1)
 
@@ -148,8 +143,7 @@ class SwapClient(Client):
 
     async def _write_mark(self) -> None:
         random = self._random
-        self._made += 1
-        mark = self._made * PROCESS_NUMBER_STRIDE + self._number
+        mark = self._new_unique_number()
         kind, (write, count, creates) = self._choose_write()
         ids = [id + mark * len(INITIAL_IDS) if creates else id for id in random.sample(INITIAL_IDS, count)]
         key = self._choose_idempotency(mark)
@@ -180,9 +174,7 @@ class SwapClient(Client):
     async def _read_marks(self) -> None:
         kind, (read, ids) = self._random.choice(list(READS.items()))
         invoked = self._record_invocation(SHARED_NAME_READ, SHARED_NAME, [kind, ids])
-        answer = await self._call_with_retries(
-            lambda process: read(process.database, self._build_request(process, None))
-        )
+        answer = await self._send(read)
         if answer.is_decided:
             self._record_completion(invoked, "ok", _parse_rows(_unwrap_result(answer)))
         else:
@@ -198,33 +190,27 @@ def _unwrap_result(answer: ClientResult) -> Any:
     return answer.value
 
 
-def _parse_rows(bodies: Sequence[bytes]) -> list[Any]:
-    return [[each["_id"], each.get("origin"), each["marks"]] for each in map(orjson.loads, bodies)]
+def _parse_rows(documents: Sequence[Any]) -> list[Any]:
+    return [[each["_id"], each.get("origin"), each["marks"]] for each in documents]
 
 
 # The server's side of requests --------------------------------------------------------------------
 
 
-async def _get(on: Database, request: Request) -> list[bytes]:
+async def _get(on: Database, request: Request) -> list[Any]:
     found = await store.get_document_or_none(on, request, SHARED_NAME, COLLECTION, INITIAL_IDS[0])
-    return [] if found is None else [found.body]
+    return [] if found is None else [orjson.loads(found.body)]
 
 
-async def _find(on: Database, request: Request) -> list[bytes]:
-    return (
-        await store.find_first_page_raw(
-            on, request, SHARED_NAME, COLLECTION, {"filter": MATCH_INITIAL_DOCUMENTS["$match"]}
-        )
-    )[0]
+async def _find(on: Database, request: Request) -> list[Any]:
+    body = {"filter": MATCH_INITIAL_DOCUMENTS["$match"]}
+    return (await store.find_first_page(on, request, SHARED_NAME, COLLECTION, body))[0]
 
 
-async def _aggregate(name: str, pipeline: list[Any], on: Database, request: Request) -> list[bytes]:
-    asked = PreparedRead.from_request(parse_aggregate({"pipeline": pipeline}), make_aggregate_work)
-    return (await on.run_query(request, name, COLLECTION, asked, max_time_ms=None)).documents
-
-
-async def _read_snapshot(on: Database, request: Request) -> list[bytes]:
-    return await _aggregate(SHARED_NAME, [MATCH_INITIAL_DOCUMENTS], on, replace(request, consistency="snapshot"))
+async def _read_snapshot(on: Database, request: Request) -> list[Any]:
+    return await aggregate(
+        SHARED_NAME, COLLECTION, [MATCH_INITIAL_DOCUMENTS], on, replace(request, consistency="snapshot")
+    )
 
 
 def build_marked_document(id: int, mark: int) -> bytes:
@@ -241,15 +227,7 @@ def _build_push_items(mark: int, ids: list[int]) -> list[BulkItem]:
 
 
 async def _put(on: Database, request: Request, mark: int, ids: list[int]) -> None:
-    await on.put_document(
-        request,
-        SHARED_NAME,
-        COLLECTION,
-        ids[0],
-        build_marked_document(ids[0], mark),
-        if_match=None,
-        if_none_match=False,
-    )
+    await put_document(SHARED_NAME, COLLECTION, ids[0], build_marked_document(ids[0], mark), on, request)
 
 
 async def _insert(on: Database, request: Request, mark: int, ids: list[int]) -> ResultCodes:
@@ -260,16 +238,7 @@ async def _insert(on: Database, request: Request, mark: int, ids: list[int]) -> 
 
 
 async def _patch(on: Database, request: Request, mark: int, ids: list[int]) -> None:
-    await on.patch_document(
-        request,
-        SHARED_NAME,
-        COLLECTION,
-        ids[0],
-        kind=ChangeKind.UPDATE,
-        body=_build_push_update(mark),
-        if_match=None,
-        bytes_max=MIB,
-    )
+    await patch_document(SHARED_NAME, COLLECTION, ids[0], _build_push_update(mark), on, request)
 
 
 async def _update(on: Database, request: Request, mark: int, ids: list[int], **options: Any) -> None:
@@ -304,7 +273,10 @@ READS: Final[dict[str, tuple[DatabaseAction, tuple[int, ...]]]] = {
     "get": (_get, INITIAL_IDS[:1]),
     "find": (_find, INITIAL_IDS),
     "snapshot": (_read_snapshot, INITIAL_IDS),
-    "union": (partial(_aggregate, SHARED_NAME, [{"$unionWith": COLLECTION}, MATCH_INITIAL_DOCUMENTS]), INITIAL_IDS * 2),
+    "union": (
+        partial(aggregate, SHARED_NAME, COLLECTION, [{"$unionWith": COLLECTION}, MATCH_INITIAL_DOCUMENTS]),
+        INITIAL_IDS * 2,
+    ),
 }
 """The kinds of read, each with the ids that it should find."""
 WRITES: Final[dict[str, tuple[MarkWrite, int, bool]]] = {

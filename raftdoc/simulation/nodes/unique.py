@@ -9,17 +9,18 @@ from typing import Any, Final
 
 import orjson
 
+from raftdoc.database.database import Database
 from raftdoc.database.store import find_first_page
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.limits import MIB
+from raftdoc.routing.requests import Request
 from raftdoc.simulation.checkers.unique import FINAL_READ, HOLDERS_READ
-from raftdoc.simulation.nodes.clients import WrongResponse, error_code_of
+from raftdoc.simulation.nodes.clients import WrongResponse, error_code_of, put_document
 from raftdoc.simulation.nodes.process import SimulatedProcess
 from raftdoc.simulation.nodes.shards import ShardedClientBase
 from raftdoc.statemachine.documents import update_steps
-from raftdoc.statemachine.outcome import Idempotency
 
 UNIQUE_COLLECTION: Final = "unique"
 """The name of the collection, and the history key of all operations on it."""
@@ -58,41 +59,34 @@ class UniqueClient(ShardedClientBase):
 
     async def _ensure_index(self) -> bool:
         if not self._has_index and await self._ensure_created():
-            answer = await self._call_with_retries(
-                lambda process: process.database.create_index(
-                    self._build_request(process, None), self.database, UNIQUE_COLLECTION, UNIQUE_INDEX
-                )
+            answer = await self._send(
+                lambda on, request: on.create_index(request, self.database, UNIQUE_COLLECTION, UNIQUE_INDEX)
             )
-            self._has_index = answer.is_decided and answer.error is None
+            self._has_index = answer.is_ok
         return self._has_index
 
     async def _write_atomically(self, items: Sequence[BulkItem]) -> bool:
         """Apply some writes atomically. Return whether the outcome is known."""
         key = self._new_idempotency_key(repr(items))
         invoked = self._record_invocation("take", UNIQUE_COLLECTION, [item.id for item in items])
-        answer = await self._call_with_retries(partial(self._write_items, items, key))
+        answer = await self._send(partial(self._write_items, items), key)
         kind = "info" if not answer.is_decided else "ok" if answer.error is None else "fail"
         self._record_completion(invoked, kind, None, error=None if kind == "ok" else error_code_of(answer))
         return answer.is_decided
 
-    async def _write_items(self, items: Sequence[BulkItem], key: Idempotency, process: SimulatedProcess) -> None:
-        request, writes = (
-            self._build_request(process, key),
-            [TransactionWrite(UNIQUE_COLLECTION, item) for item in items],
-        )
+    async def _write_items(self, items: Sequence[BulkItem], on: Database, request: Request) -> None:
         (id, step, _, _), *others = items
         if not others and step[0] == update_steps.StepKind.REPLACE:
-            put = partial(process.database.put_document, if_match=None, if_none_match=False)
-            await put(request, self.database, UNIQUE_COLLECTION, id, step[3])
+            await put_document(self.database, UNIQUE_COLLECTION, id, step[3], on, request)
         else:
-            await process.database.commit_transaction(request, self.database, [], writes, bytes_max=MIB)
+            writes = [TransactionWrite(UNIQUE_COLLECTION, item) for item in items]
+            await on.commit_transaction(request, self.database, [], writes, bytes_max=MIB)
 
     async def _read(self, f: str, value: Any) -> bool:
         invoked = self._record_invocation(f, UNIQUE_COLLECTION, value)
         answer = await self._call_with_retries(self._find_value_holders)
-        is_read = answer.is_decided and answer.error is None
-        self._record_completion(invoked, "ok" if is_read else "fail", answer.value)
-        return is_read
+        self._record_completion(invoked, "ok" if answer.is_ok else "fail", answer.value)
+        return answer.is_ok
 
     async def _find_value_holders(self, process: SimulatedProcess) -> list[list[Any]]:
         request = self._build_request(process, None)
@@ -116,11 +110,7 @@ class UniqueClient(ShardedClientBase):
                 if await step():
                     break
                 await asyncio.sleep(RETRY_BACKOFF_S)
-        answer = await self._call_with_retries(
-            lambda process: process.database.get_index(
-                self._build_request(process, None), self.database, UNIQUE_COLLECTION, "v"
-            )
-        )
+        answer = await self._send(lambda on, request: on.get_index(request, self.database, UNIQUE_COLLECTION, "v"))
         if answer.value is not None and answer.value.info.failure:
             raise WrongResponse(f"I13: unique: the index has failed: {answer.value.info.failure}")
 

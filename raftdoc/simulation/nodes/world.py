@@ -19,12 +19,11 @@ from random import Random
 from tempfile import TemporaryDirectory
 from typing import Any, Final, TypeVar
 
-from raftdoc.errors import DiskFailed, NodeRemoved, RaftdocError
+from raftdoc.errors import DiskFailed, NodeRemoved
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.levels import CLUSTER_VERSION_MAX
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.raft.invariants import InvariantBroken, require
-from raftdoc.routing.requests import Request
 from raftdoc.simulation.history import HistoryRecorder
 from raftdoc.simulation.nodes.acknowledged import AcknowledgedWrites
 from raftdoc.simulation.nodes.clients import (
@@ -34,6 +33,7 @@ from raftdoc.simulation.nodes.clients import (
     INDEX_NAME,
     Client,
     check_index_matches_scan,
+    put_document,
 )
 from raftdoc.simulation.nodes.clock import MachineClock
 from raftdoc.simulation.nodes.copies import truncate_random_files
@@ -43,10 +43,9 @@ from raftdoc.simulation.nodes.event_loop import CURRENT_OWNER, VirtualLoop
 from raftdoc.simulation.nodes.filtered_writes import FilteredWriteClient
 from raftdoc.simulation.nodes.floods import FloodClient, QuietTenantClient
 from raftdoc.simulation.nodes.gateway import (
+    CALL_ERRORS,
     ClientGateway,
-    ProcessCall,
-    SimulatedConnectionLost,
-    SimulatedConnectionRefused,
+    DatabaseAction,
 )
 from raftdoc.simulation.nodes.ledger import ChangeLedger
 from raftdoc.simulation.nodes.lists import ListClient
@@ -229,18 +228,12 @@ class World:
         for machine in self.machines.values():
             self.start(machine)
         await self._wait_until("the cluster is not ready", self._is_ready, BOOTSTRAP_WITHIN_NS)
-        await self._retry_until_success(lambda p: p.database.create_database(_build_request(p), DATABASE, {}))
+        await self._retry_until_success(lambda on, request: on.create_database(request, DATABASE, {}))
         body = b'{"_id":"%s","v":0}' % COUNTER_ID.encode()
-        await self._retry_until_success(
-            lambda p: p.database.put_document(
-                _build_request(p), DATABASE, COLLECTION, COUNTER_ID, body, if_match=None, if_none_match=False
-            )
-        )
+        await self._retry_until_success(partial(put_document, DATABASE, COLLECTION, COUNTER_ID, body))
         if self.plan.has_index:
             index: dict[str, object] = {"name": INDEX_NAME, "fields": {"v": 1}}
-            await self._retry_until_success(
-                lambda p: p.database.create_index(_build_request(p), DATABASE, COLLECTION, index)
-            )
+            await self._retry_until_success(lambda on, request: on.create_index(request, DATABASE, COLLECTION, index))
             await self._wait_until("the index is not built", self._is_index_ready, BOOTSTRAP_WITHIN_NS)
         for keeper in self._keepers:
             await self._run_to_completion("databases are not created", keeper.create_databases())
@@ -386,7 +379,9 @@ class World:
         if self.plan.has_index:
             for process in list(self.processes.values()):
                 if process.directory.database_replica(DATABASE) is not None:
-                    await self.gateway.call(process.id, lambda p: check_index_matches_scan(p, _build_request(p), 0))
+                    await self.gateway.call(
+                        process.id, lambda p: check_index_matches_scan(p, p.new_request(REQUEST_TIMEOUT_MS), 0)
+                    )
         await self._wait_until("I16: not the same everywhere", self.watch.is_settled, SETTLED_WITHIN_NS)
         self.watch.check_stored_digests()
 
@@ -446,12 +441,14 @@ class World:
             if task.done() and not task.cancelled() and (error := task.exception()) is not None:
                 raise error
 
-    async def _retry_until_success(self, ask: ProcessCall) -> Any:
+    async def _retry_until_success(self, act: DatabaseAction) -> Any:
         """Call the first node until the call succeeds. Use this only while there are no faults."""
         while True:
             try:
-                return await self.gateway.call(next(iter(self.machines)), ask)
-            except (RaftdocError, SimulatedConnectionRefused, SimulatedConnectionLost):
+                return await self.gateway.call(
+                    next(iter(self.machines)), lambda p: act(p.database, p.new_request(REQUEST_TIMEOUT_MS))
+                )
+            except CALL_ERRORS:
                 self._raise_if_failed()
                 await asyncio.sleep(0.1)
 
@@ -545,7 +542,7 @@ class World:
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_MS * NS_PER_MS / NS_PER_S):
                 await self.gateway.call(node, lambda process: process.database.transfer_leader(group, target))
-        except (RaftdocError, SimulatedConnectionRefused, SimulatedConnectionLost, TimeoutError):
+        except CALL_ERRORS:
             return
         self.increment_counter("transfers")
 
@@ -662,7 +659,3 @@ class World:
         """Add an event to the trace, if tracing is enabled."""
         if self.trace is not None:
             self.trace.append((self.loop.now_ns, kind, sender, peer, text))
-
-
-def _build_request(process: SimulatedProcess) -> Request:
-    return Request(process.machine.clock.peek_ns() + REQUEST_TIMEOUT_MS * NS_PER_MS)
