@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple, TypeAlias
 
-from raftdoc.errors import InvalidRequest, UnknownOption, escape_pointer_token, format_for_message
+from raftdoc.errors import InvalidRequest, UnknownOption, escape_pointer_token, format_for_message, invalid_field_error
 
 DATABASE_LIMITS: Final = ("bytes", "requests_per_s")
 USER_LIMITS: Final = ("requests_per_s", "connections")
@@ -47,7 +47,7 @@ def parse_quota_change(value: object, names: tuple[str, ...]) -> QuotaChange:
     if value is None:
         return dict.fromkeys(names)
     if not isinstance(value, dict):
-        raise InvalidRequest(f"quota must be an object or null, not {format_for_message(value)}", pointer="/quota")
+        raise invalid_field_error("quota", "an object or null", value)
     for name, limit in value.items():
         pointer = f"/quota/{escape_pointer_token(name)}"
         if name not in names:

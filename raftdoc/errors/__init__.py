@@ -210,7 +210,7 @@ from raftdoc.errors.state import (
     UpgradeUnfinished,
     suppress_missing,
 )
-from raftdoc.errors.suggestions import unknown_field_error
+from raftdoc.errors.suggestions import check_known_fields, invalid_field_error, unknown_field_error
 
 
 def _collect_error_classes() -> dict[str, type[RaftdocError]]:

@@ -6,7 +6,8 @@ from collections.abc import Collection, Iterable
 from typing import Final
 
 from raftdoc.errors.pointers import escape_pointer_token
-from raftdoc.errors.requests import UnknownOption
+from raftdoc.errors.requests import InvalidRequest, UnknownOption
+from raftdoc.errors.shown import format_for_message
 
 MESSAGE_NAME_CHARS_MAX: Final = 100
 SIMILARITY_MIN: Final = 0.75
@@ -83,3 +84,15 @@ def _guess_intended_field(plain: str, known: Collection[str]) -> str | None:
 def _normalize_name(name: str) -> str:
     """Remove differences of naming style, so that `maxTimeMS` and `max_time_ms` compare equal."""
     return name.replace("_", "").lower()
+
+
+def check_known_fields(body: Iterable[str], known: Collection[str]) -> None:
+    """Raise UnknownOption for the first field of a request body that is not in `known`."""
+    for name in body:
+        if name not in known:
+            raise unknown_field_error(name, known)
+
+
+def invalid_field_error(name: str, expected: str, value: object) -> InvalidRequest:
+    """Return the error for a field of a request body whose value is not what is `expected`, such as "a string"."""
+    return InvalidRequest(f"{name} must be {expected}, not {format_for_message(value)}", pointer=f"/{name}")

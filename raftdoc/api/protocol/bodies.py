@@ -7,16 +7,23 @@ not count towards the limit, such as whitespace. See `document.document.input_sl
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from typing import Any, TypeVar
 
 from raftdoc.api.protocol.exchange import Call
 from raftdoc.api.protocol.request_fields import content_coding, expects_continue
 from raftdoc.document import parse_json
 from raftdoc.document.strict_json import parse_strictly
-from raftdoc.errors import DeadlineExceeded, InvalidRequest, TooLarge, format_for_message, unknown_field_error
+from raftdoc.errors import (
+    DeadlineExceeded,
+    InvalidRequest,
+    TooLarge,
+    check_known_fields,
+    format_for_message,
+    invalid_field_error,
+)
 from raftdoc.http.codings import CodingError, StreamDecompressor
-from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S, QUERY_BODY_BYTES_MAX
+from raftdoc.limits import BODY_DEPTH_MAX, DOCUMENT_DEPTH_MAX, NS_PER_S, QUERY_BODY_BYTES_MAX
 from raftdoc.node.tenants import yield_to_others
 
 T = TypeVar("T")
@@ -191,7 +198,25 @@ def parse_object(body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> dict[st
 def parse_body_fields(call: Call, names: tuple[str, ...]) -> dict[str, object]:
     """Parse the body as a JSON object that may have only the fields in `names`."""
     body = parse_object(call.body)
-    for name in body:
-        if name not in names:
-            raise unknown_field_error(name, names)
+    check_known_fields(body, names)
     return body
+
+
+def parse_request_fields(body: bytes, known: Collection[str]) -> dict[str, Any]:
+    """Like `parse_body_fields`, for a body that may contain documents."""
+    fields: dict[str, Any] = parse_object(body, depth_max=BODY_DEPTH_MAX)
+    check_known_fields(fields, known)
+    return fields
+
+
+def get_required(fields: Mapping[str, Any], name: str) -> Any:
+    if name not in fields:
+        raise InvalidRequest(f"the member {name} is missing", pointer=f"/{name}")
+    return fields[name]
+
+
+def get_flag(fields: Mapping[str, Any], name: str) -> bool:
+    value = fields.get(name, False)
+    if not isinstance(value, bool):
+        raise invalid_field_error(name, "true or false", value)
+    return value

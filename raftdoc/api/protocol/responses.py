@@ -67,20 +67,21 @@ def format_state_headers(request: Request, renamed_at: Callable[[GroupId], Index
     return fields
 
 
-def format_replay_headers(call: Call, outcome: Outcome, retention_ms: int) -> str:
+def format_replay_headers(call: Call, outcome: Outcome) -> str:
     """Return the idempotency header lines for a write whose outcome is known."""
-    if call.request.idempotency is None:
+    key = call.request.idempotency
+    if key is None:
         return ""
     fields = ""
     if outcome.time_ms:
-        fields = f"Idempotency-Expires: {http_date((outcome.time_ms + retention_ms) // 1000)}\r\n"
+        fields = f"Idempotency-Expires: {http_date((outcome.time_ms + key.retention_ms) // 1000)}\r\n"
     return fields + "Idempotency-Replayed: true\r\n" if outcome.replayed else fields
 
 
 def format_catalog_replay_headers(call: Call) -> str:
     """Return the idempotency header lines for a change of access, backup schedules or members."""
-    key, outcome = call.request.idempotency, call.request.catalog_outcome
-    return "" if key is None or outcome is None else format_replay_headers(call, outcome, key.retention_ms)
+    outcome = call.request.catalog_outcome
+    return "" if outcome is None else format_replay_headers(call, outcome)
 
 
 def format_location_header(path: str, id: DocumentId, *, parameter: str = "id_type") -> str:

@@ -24,7 +24,7 @@ from raftdoc.api.routes.openapi_schemas import STRING_SCHEMA, TIME_MS, Schema, a
 from raftdoc.auth.accounts import AccessChange, UserChange, check_filters, check_may_change, parse_user_name
 from raftdoc.auth.authenticator import SESSION_TTL_MS
 from raftdoc.document import parse_name
-from raftdoc.errors import AccessDenied, Conflict, InvalidRequest, NotFound, format_for_message
+from raftdoc.errors import AccessDenied, Conflict, InvalidRequest, NotFound, format_for_message, invalid_field_error
 from raftdoc.levels import Feature
 from raftdoc.statemachine.catalog.access_records import RoleRecord, TokenRecord, UserRecord
 
@@ -459,7 +459,7 @@ class AccessRoutes:
             detail = "a token belongs to a user, and this cluster has none: create a user first"
             raise InvalidRequest(detail, pointer="/user")
         if not isinstance(user, str):
-            raise InvalidRequest(f"user must be the name of a user, not {format_for_message(user)}", pointer="/user")
+            raise invalid_field_error("user", "the name of a user", user)
         if not _can_manage_user(caller, user):
             raise AccessDenied(f"the right admin is needed to create a token of {user}")
         if caller is not None and caller.is_narrowed:

@@ -56,7 +56,7 @@ from raftdoc.errors import (
     LoginRequired,
     NotFound,
     RaftdocError,
-    format_for_message,
+    invalid_field_error,
     unknown_field_error,
 )
 from raftdoc.levels import Feature
@@ -271,9 +271,7 @@ class BatchRoutes:
             )
         collection, key = value["collection"], value.get(IDEMPOTENCY_KEY_FIELD)
         if not isinstance(collection, str):
-            raise InvalidRequest(
-                f"collection must be a string, not {format_for_message(collection)}", pointer="/collection"
-            )
+            raise invalid_field_error("collection", "a string", collection)
         validate_collection_name(collection)
         (kind,) = kinds
         parent = value.get(TRACEPARENT_FIELD)
@@ -285,10 +283,7 @@ class BatchRoutes:
         fingerprint = b""
         if key is not None:
             if not isinstance(key, str):
-                raise InvalidRequest(
-                    f"{IDEMPOTENCY_KEY_FIELD} must be a string, not {format_for_message(key)}",
-                    pointer=f"/{IDEMPOTENCY_KEY_FIELD}",
-                )
+                raise invalid_field_error(IDEMPOTENCY_KEY_FIELD, "a string", key)
             check_idempotency_key(key.encode())
             whole = begin()
             whole.update(_FINAL_TRACEPARENT.sub(b"", line) if traceparent else line)

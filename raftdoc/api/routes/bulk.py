@@ -134,7 +134,7 @@ class InsertRoutes:
         outcome = self._database.create_document(call.request, database, collection, id_, document)
 
         def finish(call: Call, outcome: Outcome) -> Response:
-            fields = format_replay_headers(call, outcome, self._settings.idempotency_retention_ms)
+            fields = format_replay_headers(call, outcome)
             return build_created_response(call, id_, outcome.revision, fields)
 
         return map_result(outcome, finish, call)
@@ -162,7 +162,7 @@ class InsertRoutes:
         outcomes = await write_lines(call, self._database, identify, items, write, identify.with_other_version_id)
         assert len(outcomes) == len(items), (len(outcomes), len(items))
         whole = await _combine_outcomes(outcomes)
-        fields = format_replay_headers(call, whole, self._settings.idempotency_retention_ms)
+        fields = format_replay_headers(call, whole)
         return StreamedResponse(
             200 if whole.is_ok else 207, NDJSON_HEADER + fields, _stream_result_lines(items, outcomes)
         )

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
+from raftdoc.api.protocol.bodies import get_flag, get_required
 from raftdoc.api.protocol.preconditions import revision_to_match
 from raftdoc.api.routes.ndjson import IdAssigner
 from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
@@ -23,6 +24,7 @@ from raftdoc.errors import (
     InvalidRequest,
     RaftdocError,
     format_for_message,
+    invalid_field_error,
     unknown_field_error,
 )
 from raftdoc.limits import BODY_DEPTH_MAX
@@ -56,7 +58,7 @@ def parse_write(
 ) -> BulkItem:
     """Parse one of VERBS and its arguments, whose size is `byte_count`. Raises as `parse_bulk_line` does."""
     if not isinstance(arguments, dict):
-        raise InvalidRequest(f"{verb} must be an object, not {format_for_message(arguments)}", pointer=f"/{verb}")
+        raise invalid_field_error(verb, "an object", arguments)
     try:
         match verb:
             case "insert":
@@ -105,17 +107,6 @@ class _Arguments:
         self.members = members
         self.id = check_id(members["_id"])
 
-    def get_flag(self, name: str) -> bool:
-        value = self.members.get(name, False)
-        if not isinstance(value, bool):
-            raise InvalidRequest(f"{name} must be true or false, not {format_for_message(value)}", pointer=f"/{name}")
-        return value
-
-    def get_required(self, name: str) -> Any:
-        if name not in self.members:
-            raise InvalidRequest(f"the member {name} is missing", pointer=f"/{name}")
-        return self.members[name]
-
     @property
     def if_match(self) -> int | None:
         """The revision in `if_match`, which is an entity tag, or None if it is absent."""
@@ -123,9 +114,7 @@ class _Arguments:
         if tag is None:
             return None
         if not isinstance(tag, str):
-            raise InvalidRequest(
-                f"if_match must be an entity tag (a string), not {format_for_message(tag)}", pointer="/if_match"
-            )
+            raise invalid_field_error("if_match", "an entity tag (a string)", tag)
         return revision_to_match({b"if-match": tag.encode()})
 
     def filter(self) -> dict[str, Any]:
@@ -148,13 +137,13 @@ def _build_insert_item(document: dict[str, Any], position: int, identify: IdAssi
 def _build_replace_item(arguments: _Arguments, bytes_max: int) -> BulkItem:
     id_, body = _parse_replacement(arguments, bytes_max)
     step = update_steps.replace_step(
-        id_key(id_), body, expected=expected_revision(arguments.if_match), upsert=arguments.get_flag("upsert")
+        id_key(id_), body, expected=expected_revision(arguments.if_match), upsert=get_flag(arguments.members, "upsert")
     )
     return BulkItem(id_, step, None, len(body))
 
 
 def _parse_replacement(arguments: _Arguments, bytes_max: int) -> UnconditionalPut:
-    document = arguments.get_required("document")
+    document = get_required(arguments.members, "document")
     if not isinstance(document, dict):
         raise InvalidDocument(f"a document is a JSON object, not {format_for_message(document)}", pointer="/document")
     try:
@@ -170,9 +159,9 @@ def _parse_replacement(arguments: _Arguments, bytes_max: int) -> UnconditionalPu
 def _build_update_item(arguments: _Arguments, bytes_max: int, byte_count: int) -> BulkItem:
     spec = UpdateSpec(
         filter=arguments.filter(),
-        update=arguments.get_required("update"),
+        update=get_required(arguments.members, "update"),
         array_filters=arguments.members.get("array_filters"),
-        upsert=arguments.get_flag("upsert"),
+        upsert=get_flag(arguments.members, "upsert"),
         if_match=arguments.if_match,
         bytes_max=bytes_max,
     )

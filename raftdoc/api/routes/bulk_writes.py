@@ -146,7 +146,7 @@ class BulkWriteRoutes:
             call, self._database, identify, items, write, partial(_with_other_version_id, identify)
         )
         whole = Outcome("ok", replayed=bulk.replayed, time_ms=bulk.time_ms)
-        fields = format_replay_headers(call, whole, self._settings.idempotency_retention_ms)
+        fields = format_replay_headers(call, whole)
         is_done = bulk.is_ok and len(bulk.results) == len(items)
         return StreamedResponse(
             200 if is_done else 207, NDJSON_HEADER + fields, _stream_result_lines(collection, items, bulk.results)

@@ -37,7 +37,7 @@ from raftdoc.api.routes.openapi_schemas import (
     ref,
 )
 from raftdoc.cluster.descriptions import GroupStatus
-from raftdoc.errors import InvalidRequest, format_for_message
+from raftdoc.errors import invalid_field_error
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.levels import Feature
 from raftdoc.placement import GroupLoad, parse_policy_change
@@ -125,7 +125,6 @@ _FEW_GROUPS_PATTERN: Final = re.compile(r"(?:^|,)[ \t]*+groups=few[ \t]*+(?:,|$)
 class ClusterRoutes:
     def __init__(self, dependencies: RouteDependencies) -> None:
         self._database = dependencies.database
-        self._retention_ms = dependencies.settings.idempotency_retention_ms
 
     @Operation(
         id="get_cluster",
@@ -188,13 +187,9 @@ class ClusterRoutes:
         body = parse_body_fields(call, ("group", "to"))
         group, target = body.get("group"), body.get("to")
         if type(group) is not int or not 0 <= group < 1 << 32:
-            raise InvalidRequest(
-                f"group must be the id of a group (an integer), not {format_for_message(group)}", pointer="/group"
-            )
+            raise invalid_field_error("group", "the id of a group (an integer)", group)
         if target is not None and not isinstance(target, str):
-            raise InvalidRequest(
-                f"to must be the id of a node (a string), not {format_for_message(target)}", pointer="/to"
-            )
+            raise invalid_field_error("to", "the id of a node (a string)", target)
         node = None if target is None else NodeId(target)
         await self._database.transfer_leader(GroupId(group), node, call.request.deadline_ns)
         return json_response({"group": group, "to": target}, 202)
@@ -245,7 +240,7 @@ class ClusterRoutes:
     async def set_default_placement(self, call: Call) -> Response:
         change = parse_policy_change(parse_object(call.body), pointer="")
         outcome, default = await self._database.change_default_placement(call.request, change)
-        return json_response(default.describe(), fields=format_replay_headers(call, outcome, self._retention_ms))
+        return json_response(default.describe(), fields=format_replay_headers(call, outcome))
 
 
 def _describe_group(group: GroupStatus, caller: Caller | None) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from raftdoc.api.operation import (
     Operation,
     ResponseSpec,
 )
-from raftdoc.api.protocol.bodies import parse_body_fields, parse_object
+from raftdoc.api.protocol.bodies import get_flag, parse_body_fields, parse_object
 from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.protocol.names import validate_collection_name, validate_database_name, validate_namespace
 from raftdoc.api.protocol.responses import format_replay_headers, json_response
@@ -24,7 +24,7 @@ from raftdoc.api.routes.dependencies import RouteDependencies
 from raftdoc.api.routes.openapi_schemas import COUNT_SCHEMA, STRING_SCHEMA, TIME_MS, Schema, array_of, object_of, ref
 from raftdoc.auth.permissions import can_read_all
 from raftdoc.document import check_id, id_key
-from raftdoc.errors import Conflict, InvalidRequest, format_for_message
+from raftdoc.errors import Conflict, InvalidRequest, invalid_field_error
 from raftdoc.levels import Feature
 from raftdoc.statemachine.capped.order import SEQUENCE_NUMBER_MAX, SET_ORDER_DOCUMENTS_MAX
 from raftdoc.statemachine.outcome import CollectionInfo
@@ -105,7 +105,6 @@ SCHEMAS: Final[dict[str, Schema]] = {
 class CollectionRoutes:
     def __init__(self, dependencies: RouteDependencies) -> None:
         self._database = dependencies.database
-        self._retention_ms = dependencies.settings.idempotency_retention_ms
 
     @Operation(
         id="list_collections",
@@ -137,7 +136,7 @@ class CollectionRoutes:
     async def create_collection(self, call: Call) -> Response:
         database, name = validate_namespace(call.parameters)
         outcome, info = await self._database.create_collection(call.request, database, name, parse_object(call.body))
-        return put_response(call, _describe_collection(call, info), outcome, self._retention_ms)
+        return put_response(call, _describe_collection(call, info), outcome)
 
     @Operation(
         id="get_collection",
@@ -173,9 +172,7 @@ class CollectionRoutes:
         outcome, info = await self._database.set_collection_options(
             call.request, database, name, parse_object(call.body)
         )
-        return json_response(
-            _describe_collection(call, info), fields=format_replay_headers(call, outcome, self._retention_ms)
-        )
+        return json_response(_describe_collection(call, info), fields=format_replay_headers(call, outcome))
 
     @Operation(
         id="rename_collection",
@@ -193,18 +190,13 @@ class CollectionRoutes:
     async def rename_collection(self, call: Call) -> Response:
         """Rename a collection. Example body: `{"to": "orders", "drop_target": true}`."""
         (database, name), body = validate_namespace(call.parameters), parse_body_fields(call, ("to", "drop_target"))
-        drops_target = body.get("drop_target", False)
-        if not isinstance(drops_target, bool):
-            detail = f"drop_target must be true or false, not {format_for_message(drops_target)}"
-            raise InvalidRequest(detail, pointer="/drop_target")
+        drops_target = get_flag(body, "drop_target")
         to = validate_collection_name(parse_new_name(body))
         call.to = f"{database}.{to}"
         outcome, info = await self._database.rename_collection(
             call.request, database, name, to, drop_target=drops_target
         )
-        return json_response(
-            _describe_collection(call, info), fields=format_replay_headers(call, outcome, self._retention_ms)
-        )
+        return json_response(_describe_collection(call, info), fields=format_replay_headers(call, outcome))
 
     @Operation(
         id="cap_collection",
@@ -224,15 +216,11 @@ class CollectionRoutes:
         (database, name), body = validate_namespace(call.parameters), parse_body_fields(call, ("cap_bytes", "to"))
         bytes_max = body.get("cap_bytes")
         if not isinstance(bytes_max, int):
-            raise InvalidRequest(
-                f"cap_bytes must be an integer, not {format_for_message(bytes_max)}", pointer="/cap_bytes"
-            )
+            raise invalid_field_error("cap_bytes", "an integer", bytes_max)
         to = validate_collection_name(parse_new_name(body)) if "to" in body else name
         call.to = f"{database}.{to}"
         outcome, info = await self._database.copy_capped(call.request, database, name, to, bytes_max)
-        return json_response(
-            _describe_collection(call, info), fields=format_replay_headers(call, outcome, self._retention_ms)
-        )
+        return json_response(_describe_collection(call, info), fields=format_replay_headers(call, outcome))
 
     @Operation(
         id="set_order",
@@ -271,7 +259,7 @@ class CollectionRoutes:
     async def delete_collection(self, call: Call) -> Response:
         database, name = validate_namespace(call.parameters)
         outcome = await self._database.drop_collection(call.request, database, name)
-        return Response(204, format_replay_headers(call, outcome, self._retention_ms), b"")
+        return Response(204, format_replay_headers(call, outcome), b"")
 
 
 def _is_order_entry(pair: object) -> bool:

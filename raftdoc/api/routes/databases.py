@@ -42,7 +42,7 @@ from raftdoc.api.routes.openapi_schemas import (
 from raftdoc.auth.permissions import require_whole_database
 from raftdoc.database.descriptions import DatabaseInfo
 from raftdoc.database.resharding.layouts import LayoutEndState
-from raftdoc.errors import InvalidRequest, UnknownOption, escape_pointer_token, format_for_message
+from raftdoc.errors import InvalidRequest, UnknownOption, escape_pointer_token, invalid_field_error
 from raftdoc.ids import Index
 from raftdoc.levels import Feature
 from raftdoc.limits import CHANGES_KEEP_MS_MAX, REPLICAS_MAX, SHARDS_MAX
@@ -199,7 +199,6 @@ SCHEMAS: Final[dict[str, Schema]] = {
 class DatabaseRoutes:
     def __init__(self, dependencies: RouteDependencies) -> None:
         self._database = dependencies.database
-        self._retention_ms = dependencies.settings.idempotency_retention_ms
         self._keep_ms_min = dependencies.settings.changes_keep_ms_min
 
     @Operation(
@@ -234,7 +233,7 @@ class DatabaseRoutes:
         policy = parse_policy(options.pop("placement", None))
         quota = parse_quota_change(options.pop("quota", {}), DATABASE_LIMITS)
         outcome, info = await self._database.create_database(call.request, name, options, policy, quota)
-        return put_response(call, _describe_database(info), outcome, self._retention_ms)
+        return put_response(call, _describe_database(info), outcome)
 
     @Operation(
         id="get_database",
@@ -283,7 +282,7 @@ class DatabaseRoutes:
         else:
             change = self._database.disable_change_log(call.request, name)
         outcome, info = await change
-        return json_response(_describe_database(info), fields=format_replay_headers(call, outcome, self._retention_ms))
+        return json_response(_describe_database(info), fields=format_replay_headers(call, outcome))
 
     @Operation(
         id="cancel_split",
@@ -298,7 +297,7 @@ class DatabaseRoutes:
     )
     async def cancel_split(self, call: Call) -> Response:
         outcome, info = await self._database.cancel_split(call.request, validate_database_name(call.parameters[0]))
-        return json_response(_describe_database(info), fields=format_replay_headers(call, outcome, self._retention_ms))
+        return json_response(_describe_database(info), fields=format_replay_headers(call, outcome))
 
     @Operation(
         id="list_layouts",
@@ -312,9 +311,7 @@ class DatabaseRoutes:
         errors=(409,),
     )
     async def list_layouts(self, call: Call) -> Response:
-        name, caller = validate_database_name(call.parameters[0]), call.request.caller
-        if caller is not None:
-            require_whole_database(caller, Verb.READ, name, "read")
+        name = _require_readable_database(call)
         return json_response(
             {"layouts": [*map(_describe_layout, await self._database.list_layout_ends(call.request, name))]}
         )
@@ -340,7 +337,7 @@ class DatabaseRoutes:
         )
         call.to = to
         outcome, info = await self._database.rename_database(call.request, name, to)
-        return json_response(_describe_database(info), fields=format_replay_headers(call, outcome, self._retention_ms))
+        return json_response(_describe_database(info), fields=format_replay_headers(call, outcome))
 
     @Operation(
         id="note_restore",
@@ -361,11 +358,9 @@ class DatabaseRoutes:
         name, body = validate_database_name(call.parameters[0]), parse_body_fields(call, ("above", "note"))
         note, above = body.get("note"), body.get("above", "0")
         if not isinstance(note, dict):
-            raise InvalidRequest(f"note must be an object, not {format_for_message(note)}", pointer="/note")
+            raise invalid_field_error("note", "an object", note)
         if not isinstance(above, str) or not above.isdecimal() or len(above) > 20 or int(above) >= 1 << 43:
-            raise InvalidRequest(
-                f"above must be a log index as a string of digits, not {format_for_message(above)}", pointer="/above"
-            )
+            raise invalid_field_error("above", "a log index as a string of digits", above)
         await self._database.record_restore(call.request, name, note, Index(int(above)) if "above" in body else None)
         return Response(204, "", b"")
 
@@ -381,9 +376,7 @@ class DatabaseRoutes:
         errors=(409,),
     )
     async def get_inventory(self, call: Call) -> Response:
-        name, caller = validate_database_name(call.parameters[0]), call.request.caller
-        if caller is not None:
-            require_whole_database(caller, Verb.READ, name, "read")
+        name = _require_readable_database(call)
         return json_response(
             {"collections": _describe_inventory(await self._database.read_inventory(call.request, name))}
         )
@@ -400,9 +393,7 @@ class DatabaseRoutes:
         errors=(409,),
     )
     async def get_checksums(self, call: Call) -> Response:
-        name, caller = validate_database_name(call.parameters[0]), call.request.caller
-        if caller is not None:
-            require_whole_database(caller, Verb.READ, name, "read")
+        name = _require_readable_database(call)
         checksums = await self._database.compute_checksums(call.request, name)
         # Sort by name, because a restore creates collections in another order, and callers compare two responses as
         # text.
@@ -419,13 +410,21 @@ class DatabaseRoutes:
     )
     async def delete_database(self, call: Call) -> Response:
         outcome = await self._database.drop_database(call.request, validate_database_name(call.parameters[0]))
-        return Response(204, format_replay_headers(call, outcome, self._retention_ms), b"")
+        return Response(204, format_replay_headers(call, outcome), b"")
+
+
+def _require_readable_database(call: Call) -> str:
+    """Return the name of the path's database, if the caller may read all of it."""
+    name = validate_database_name(call.parameters[0])
+    if call.request.caller is not None:
+        require_whole_database(call.request.caller, Verb.READ, name, "read")
+    return name
 
 
 def parse_new_name(body: dict[str, Any]) -> str:
     to = body.get("to")
     if not isinstance(to, str):
-        raise InvalidRequest(f"to must be the new name (a string), not {format_for_message(to)}", pointer="/to")
+        raise invalid_field_error("to", "the new name (a string)", to)
     return to
 
 
@@ -477,9 +476,9 @@ def _describe_database(info: DatabaseInfo) -> dict[str, Any]:
     return shown if info.changes is None else shown | {"changes": describe_change_log(info.changes)}
 
 
-def put_response(call: Call, shown: dict[str, Any], outcome: Outcome, retention_ms: int) -> Response:
+def put_response(call: Call, shown: dict[str, Any], outcome: Outcome) -> Response:
     """Return the response to a PUT that has created a database or a collection, or found that it exists."""
-    fields = format_replay_headers(call, outcome, retention_ms)
+    fields = format_replay_headers(call, outcome)
     if outcome.created:
         return json_response(shown, 201, f"Location: {call.path}\r\n{fields}")
     return json_response(shown, fields=fields)

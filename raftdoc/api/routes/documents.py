@@ -81,7 +81,6 @@ class DocumentRoutes:
         self._database = dependencies.database
         self._parser = dependencies.parser
         self._bytes_max = dependencies.settings.document_bytes_max
-        self._retention_ms = dependencies.settings.idempotency_retention_ms
 
     @Operation(
         id="get_document",
@@ -178,7 +177,7 @@ class DocumentRoutes:
         return map_result(outcome, self._build_put_response, name, call)
 
     def _build_put_response(self, name: DocumentId, call: Call, outcome: Outcome) -> Response:
-        fields = format_replay_headers(call, outcome, self._retention_ms)
+        fields = format_replay_headers(call, outcome)
         status = 200
         if outcome.created:
             status = 201
@@ -209,7 +208,7 @@ class DocumentRoutes:
         return map_result(outcome, self._build_delete_response, call)
 
     def _build_delete_response(self, call: Call, outcome: Outcome) -> Response:
-        return Response(204, format_replay_headers(call, outcome, self._retention_ms), b"")
+        return Response(204, format_replay_headers(call, outcome), b"")
 
 
 def build_write_response(status: int, id: DocumentId, revision: int, fields: str) -> Response:

@@ -289,7 +289,7 @@ class FileRoutes:
 
     def _format_replay_headers(self, call: Call, written: FileWriteResult) -> str:
         outcome = Outcome("ok", replayed=written.replayed, time_ms=written.time_ms)
-        return format_replay_headers(call, outcome, self._retention_ms)
+        return format_replay_headers(call, outcome)
 
 
 async def _prepend_chunk(first: bytes, rest: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

@@ -38,10 +38,9 @@ from raftdoc.auth.permissions import can_read_all
 from raftdoc.database.descriptions import IndexStatus
 from raftdoc.document import parse_json
 from raftdoc.document.names import parse_index_name
-from raftdoc.errors import InvalidName, format_for_message
+from raftdoc.errors import InvalidName, check_known_fields, format_for_message
 from raftdoc.levels import Feature
 from raftdoc.query.indexes.definition import build_invalid_index_error
-from raftdoc.query.reads.requests import check_known_fields
 from raftdoc.query.search_indexes.view import SearchIndexProgress
 
 INDEXES_PATH: Final = COLLECTION_PATH + "/indexes"
@@ -145,7 +144,6 @@ SCHEMAS: Final[dict[str, Schema]] = {
 class IndexRoutes:
     def __init__(self, dependencies: RouteDependencies) -> None:
         self._database = dependencies.database
-        self._retention_ms = dependencies.settings.idempotency_retention_ms
 
     @Operation(
         id="list_indexes",
@@ -183,7 +181,7 @@ class IndexRoutes:
             call.request, database, collection, parse_object(call.body)
         )
         outcome, status = await self._database.create_index(call.request, database, collection, specification)
-        fields = format_replay_headers(call, outcome, self._retention_ms)
+        fields = format_replay_headers(call, outcome)
         if not outcome.created:
             return json_response(_describe_index(call, status), 200, fields)
         fields += format_location_header(call.path, status.info.definition.name, parameter="name_type")
@@ -218,7 +216,7 @@ class IndexRoutes:
         ]
         made = await self._database.create_indexes(call.request, database, collection, specifications)
         described = {"indexes": [_describe_index(call, status) for status in made.indexes]}
-        fields = format_replay_headers(call, made.outcome, self._retention_ms)
+        fields = format_replay_headers(call, made.outcome)
         return json_response(described, 201 if made.outcome.created else 200, fields)
 
     @Operation(
@@ -238,9 +236,7 @@ class IndexRoutes:
     async def change(self, call: Call) -> Response:
         (database, collection), name = validate_namespace(call.parameters), _parse_index_name(call)
         done = await self._database.change_index(call.request, database, collection, name, parse_object(call.body))
-        return json_response(
-            _describe_index(call, done.status), 200, format_replay_headers(call, done.outcome, self._retention_ms)
-        )
+        return json_response(_describe_index(call, done.status), 200, format_replay_headers(call, done.outcome))
 
     @Operation(
         id="get_index",
@@ -271,7 +267,7 @@ class IndexRoutes:
     async def delete(self, call: Call) -> Response:
         (database, collection), name = validate_namespace(call.parameters), _parse_index_name(call)
         outcome = await self._database.drop_index(call.request, database, collection, name)
-        return Response(204, format_replay_headers(call, outcome, self._retention_ms), b"")
+        return Response(204, format_replay_headers(call, outcome), b"")
 
 
 def _parse_index_name(call: Call) -> str:

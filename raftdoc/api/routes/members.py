@@ -14,7 +14,7 @@ from raftdoc.api.operation import (
     Operation,
     ResponseSpec,
 )
-from raftdoc.api.protocol.bodies import parse_body_fields
+from raftdoc.api.protocol.bodies import get_flag, parse_body_fields
 from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.protocol.responses import format_catalog_replay_headers, json_response
 from raftdoc.api.routes.dependencies import RouteDependencies
@@ -34,7 +34,7 @@ from raftdoc.api.routes.openapi_schemas import (
 )
 from raftdoc.cluster.descriptions import JoiningNode, MembershipInfo, RebalancingStep
 from raftdoc.document import parse_name
-from raftdoc.errors import InvalidName, InvalidRequest, InvalidSettings, format_for_message
+from raftdoc.errors import InvalidName, InvalidRequest, InvalidSettings, format_for_message, invalid_field_error
 from raftdoc.ids import PROCESS_SEPARATOR, ClusterId, NodeId, StoreId
 from raftdoc.levels import CLUSTER_VERSION_MIN
 from raftdoc.transport.transport import parse_address
@@ -133,7 +133,7 @@ class MemberRoutes:
     )
     async def list(self, call: Call) -> Response:
         members = await self._database.list_members(call.request)
-        return json_response({"members": [_describe_member(member) for member in members]})
+        return json_response({"members": [member._asdict() for member in members]})
 
     @Operation(
         id="get_member",
@@ -145,9 +145,8 @@ class MemberRoutes:
         responses=(ResponseSpec(200, "Its current state.", "Membership"),),
     )
     async def get(self, call: Call) -> Response:
-        return json_response(
-            _describe_member(await self._database.get_member(call.request, _parse_member_id(call.parameters[0])))
-        )
+        member = await self._database.get_member(call.request, _parse_member_id(call.parameters[0]))
+        return json_response(member._asdict())
 
     @Operation(
         id="add_member",
@@ -205,7 +204,7 @@ class MemberRoutes:
     async def drain(self, call: Call) -> Response:
         """Drain a node. Example body: `{"node": "n2"}`. With `"undo": true`, it may hold replicas again."""
         body = parse_body_fields(call, ("node", "undo"))
-        undo = _read_bool_field(body, "undo")
+        undo = get_flag(body, "undo")
         node = _parse_member_id(_read_string_field(body, "node"), pointer="/node")
         return _build_change_response(call, "drain", await self._database.drain_member(call.request, node, undo=undo))
 
@@ -228,7 +227,7 @@ class MemberRoutes:
     )
     async def rebalance(self, call: Call) -> Response:
         """Rebalance the cluster. With `{"dry_run": true}`, only return the planned steps."""
-        dry_run = _read_bool_field(parse_body_fields(call, ("dry_run",)), "dry_run")
+        dry_run = get_flag(parse_body_fields(call, ("dry_run",)), "dry_run")
         info = await self._database.rebalance(call.request, dry_run=dry_run)
         steps = [_describe_step(step) for step in info.steps]
         shown = {"moves": len(steps), "steps": steps, "operation": info.operation}
@@ -260,10 +259,7 @@ def _parse_joining_node(call: Call) -> JoiningNode:
     except InvalidSettings as error:
         raise InvalidRequest(error.detail, pointer="/peer") from None
     if not texts["http"].startswith(("http://", "https://")):
-        raise InvalidRequest(
-            f"http must be a URL that begins with http:// or https://, not {format_for_message(texts['http'])}",
-            pointer="/http",
-        )
+        raise invalid_field_error("http", "a URL that begins with http:// or https://", texts["http"])
     return JoiningNode(
         id=_parse_node_name(texts["id"], pointer="/id"),
         store_id=StoreId(texts["store_id"]),
@@ -279,27 +275,14 @@ def _parse_joining_node(call: Call) -> JoiningNode:
 def _parse_max_version(body: dict[str, object]) -> int:
     level = body.get("level_max", CLUSTER_VERSION_MIN)
     if type(level) is not int or level < CLUSTER_VERSION_MIN:
-        raise InvalidRequest(
-            f"level_max must be an integer of at least {CLUSTER_VERSION_MIN}, not {format_for_message(level)}",
-            pointer="/level_max",
-        )
+        raise invalid_field_error("level_max", f"an integer of at least {CLUSTER_VERSION_MIN}", level)
     return level
 
 
 def _read_string_field(body: dict[str, object], name: str) -> str:
     value = body.get(name)
     if not isinstance(value, str) or not 0 < len(value) <= TEXT_CHARS_MAX:
-        raise InvalidRequest(
-            f"{name} must be a text of 1 to {TEXT_CHARS_MAX} characters, not {format_for_message(value)}",
-            pointer=f"/{name}",
-        )
-    return value
-
-
-def _read_bool_field(body: dict[str, object], name: str) -> bool:
-    value = body.get(name, False)
-    if not isinstance(value, bool):
-        raise InvalidRequest(f"{name} must be true or false, not {format_for_message(value)}", pointer=f"/{name}")
+        raise invalid_field_error(name, f"a text of 1 to {TEXT_CHARS_MAX} characters", value)
     return value
 
 
@@ -322,11 +305,7 @@ def _parse_node_name(text: str, pointer: str | None) -> NodeId:
 def _build_change_response(call: Call, kind: str, member: MembershipInfo, status: int = 202) -> Response:
     operation = f"{kind}-{member.id}"
     fields = f"Location: {OPERATIONS_PATH}/{operation}\r\n{format_catalog_replay_headers(call)}"
-    return json_response({"member": _describe_member(member), "operation": operation}, status, fields)
-
-
-def _describe_member(member: MembershipInfo) -> dict[str, Any]:
-    return member._asdict()
+    return json_response({"member": member._asdict(), "operation": operation}, status, fields)
 
 
 def _describe_step(step: RebalancingStep) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from raftdoc.api.operation import (
     ResponseSpec,
 )
 from raftdoc.api.protocol.exchange import Call, HandlerResult, Response
-from raftdoc.api.protocol.names import validate_collection_name, validate_database_name
+from raftdoc.api.protocol.names import validate_namespace
 from raftdoc.api.protocol.preconditions import revision_to_match
 from raftdoc.api.protocol.request_fields import media_type
 from raftdoc.api.protocol.responses import format_replay_headers
@@ -36,6 +36,7 @@ from raftdoc.errors import InvalidPatch, RaftdocError, format_for_message
 from raftdoc.limits import BODY_DEPTH_MAX
 from raftdoc.query.updates.update import parse_update
 from raftdoc.routing.fast_path import map_result
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.documents.update_steps import ChangeKind
 from raftdoc.statemachine.outcome import Outcome
 
@@ -68,7 +69,6 @@ class PatchRoutes:
         self._database = dependencies.database
         self._parser = dependencies.parser
         self._bytes_max = dependencies.settings.document_bytes_max
-        self._retention_ms = dependencies.settings.idempotency_retention_ms
 
     @Operation(
         id="patch_document",
@@ -99,45 +99,29 @@ class PatchRoutes:
         self, id_: DocumentId, if_match: int | None, call: Call, patch: tuple[ChangeKind | None, JsonValue]
     ) -> HandlerResult:
         kind, body = patch
+        database, collection = validate_namespace(call.parameters)
         if kind is None:
-            return map_result(
-                _rebase_error_pointers(self._run_guarded_update(call, id_, body, if_match)),
-                self._build_patch_response,
-                call,
-            )
-        return self._submit_patch(call, id_, kind, body, if_match)
-
-    def _submit_patch(
-        self, call: Call, id: DocumentId, kind: ChangeKind, body: JsonValue, if_match: int | None
-    ) -> HandlerResult:
-        database, collection, _ = call.parameters
-        outcome = self._database.patch_document(
-            call.request,
-            validate_database_name(database),
-            validate_collection_name(collection),
-            id,
-            kind=kind,
-            body=body,
-            if_match=if_match,
-            bytes_max=self._bytes_max,
-        )
-        return map_result(_rebase_error_pointers(outcome), self._build_patch_response, call)
-
-    async def _run_guarded_update(self, call: Call, id: DocumentId, body: JsonValue, if_match: int | None) -> Outcome:
-        """Run an update that the state machine cannot evaluate: compute it here, guarded by the revision."""
-        database, collection, _ = call.parameters
-        changed = await self._database.change_documents(
-            call.request,
-            validate_database_name(database),
-            validate_collection_name(collection),
-            UpdateSpec(
-                filter={"_id": id_to_json_value(id)},
-                update=body,
-                named=id,
+            outcome = self._run_guarded_update(call.request, database, collection, id_, body, if_match)
+        else:
+            outcome = self._database.patch_document(
+                call.request,
+                database,
+                collection,
+                id_,
+                kind=kind,
+                body=body,
                 if_match=if_match,
                 bytes_max=self._bytes_max,
-            ),
-        )
+            )
+        return map_result(_rebase_error_pointers(outcome), self._build_patch_response, call)
+
+    async def _run_guarded_update(
+        self, request: Request, database: str, collection: str, id: DocumentId, body: JsonValue, if_match: int | None
+    ) -> Outcome:
+        """Run an update that the state machine cannot evaluate: compute it here, guarded by the revision."""
+        filter = {"_id": id_to_json_value(id)}
+        spec = UpdateSpec(filter=filter, update=body, named=id, if_match=if_match, bytes_max=self._bytes_max)
+        changed = await self._database.change_documents(request, database, collection, spec)
         return Outcome("ok", changed.revision, replayed=changed.replayed, time_ms=changed.time_ms)
 
     def _build_patch_response(self, call: Call, outcome: Outcome) -> Response:
@@ -145,7 +129,7 @@ class PatchRoutes:
             200,
             parse_path_document_id(call),
             outcome.revision,
-            format_replay_headers(call, outcome, self._retention_ms),
+            format_replay_headers(call, outcome),
         )
 
 

@@ -307,7 +307,6 @@ class QueryRoutes:
         self._audit = dependencies.audit
         self._ids = dependencies.ids
         self._bytes_max = dependencies.settings.document_bytes_max
-        self._retention_ms = dependencies.settings.idempotency_retention_ms
         self._read_pending = partial(read_pending, bytes_max=dependencies.settings.document_bytes_max)
         self._parser = dependencies.parser
         self._arrow = ArrowStreams(dependencies)
@@ -568,7 +567,7 @@ class QueryRoutes:
             written = await outputs.write(call.request, output, run_pipeline, new_id=new_id, bytes_max=bytes_max)
         reply = await self._build_documents_reply(call, FindResult([], None, stats))
         outcome = Outcome("ok", replayed=written.replayed, time_ms=written.time_ms)
-        return reply._replace(fields=reply.fields + format_replay_headers(call, outcome, self._retention_ms))
+        return reply._replace(fields=reply.fields + format_replay_headers(call, outcome))
 
     def _new_id(self, call: Call, output: OutputStage, position: int) -> DocumentId:
         """Return the id for a pipeline's output document that has none."""

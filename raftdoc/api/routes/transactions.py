@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftdoc.api.operation import DATABASE_PATH, REPLAY_HEADERS, AccessKind, Audience, BodyKind, Operation, ResponseSpec
+from raftdoc.api.protocol.bodies import parse_request_fields
 from raftdoc.api.protocol.exchange import Call, HandlerResult, Reply, Response
 from raftdoc.api.protocol.names import validate_collection_name, validate_database_name
 from raftdoc.api.protocol.preconditions import revision_to_match
@@ -31,7 +32,6 @@ from raftdoc.api.routes.openapi_schemas import (
     ref,
     with_collection_field,
 )
-from raftdoc.api.routes.updates import BodyFields
 from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.database.writes.bulk_writes import BulkResult
@@ -43,8 +43,9 @@ from raftdoc.errors import (
     InvalidRequest,
     RaftdocError,
     TooLarge,
+    check_known_fields,
     format_for_message,
-    unknown_field_error,
+    invalid_field_error,
 )
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.ids import GroupId, Index
@@ -151,7 +152,6 @@ class TransactionRoutes:
         self._parser = dependencies.parser
         self._ids = dependencies.ids
         self._bytes_max = dependencies.settings.document_bytes_max
-        self._retention_ms = dependencies.settings.idempotency_retention_ms
 
     @Operation(
         id="commit_transaction",
@@ -207,15 +207,13 @@ class TransactionRoutes:
     def _build_commit_response(
         self, writes: list[TransactionWrite], call: Call, done: BulkResult[StepResult]
     ) -> Response:
-        fields = format_replay_headers(
-            call, Outcome("ok", replayed=done.replayed, time_ms=done.time_ms), self._retention_ms
-        )
+        fields = format_replay_headers(call, Outcome("ok", replayed=done.replayed, time_ms=done.time_ms))
         lines = [result_line(*write, result) for write, result in zip(writes, done.results, strict=True)]
         return json_response({"results": lines}, fields=fields)
 
 
 def _parse_transaction(body: bytes, *, identify: IdAssigner, bytes_max: int) -> _Transaction:
-    members = BodyFields(body, TRANSACTION_FIELDS)
+    members = parse_request_fields(body, TRANSACTION_FIELDS)
     LARGE_LIMITS.check_counts(len(_read_list_field(members, "checks")), len(_read_list_field(members, "writes")))
     transaction = _Transaction(
         [
@@ -223,7 +221,7 @@ def _parse_transaction(body: bytes, *, identify: IdAssigner, bytes_max: int) -> 
             for position, value in enumerate(_read_list_field(members, "checks"))
         ],
         parse_writes(_read_list_field(members, "writes"), "/writes", identify=identify, bytes_max=bytes_max),
-        _encode_stored_result(members.get_optional("answer")),
+        _encode_stored_result(members.get("answer")),
     )
     if not (transaction.checks or transaction.writes):
         raise InvalidRequest("a transaction must have writes, or checks, or both")
@@ -239,12 +237,12 @@ def _encode_stored_result(value: Any) -> bytes | None:
     return answer
 
 
-def _read_list_field(members: BodyFields, name: str) -> list[Any]:
-    value = members.get_optional(name)
+def _read_list_field(members: dict[str, Any], name: str) -> list[Any]:
+    value = members.get(name)
     if value is None:
         return []
     if not isinstance(value, list):
-        raise InvalidRequest(f"{name} must be an array, not {format_for_message(value)}", pointer=f"/{name}")
+        raise invalid_field_error(name, "an array", value)
     return value
 
 
@@ -273,7 +271,7 @@ def read_pending(value: Any, *, bytes_max: int, level: int) -> bytes:
         InvalidRequest: a write is invalid. The error's pointer is relative to the body.
     """
     if not isinstance(value, list):
-        raise InvalidRequest(f"pending must be an array of writes, not {format_for_message(value)}", pointer="/pending")
+        raise invalid_field_error("pending", "an array of writes", value)
     writes = parse_writes(value, "/pending", identify=_require_document_id, bytes_max=bytes_max)
     order = DraftOrder().encode() if level >= Feature.DRAFT_ORDER else None
     return encode_transaction([], writes, bytes_max=bytes_max, answer=order)
@@ -310,9 +308,7 @@ def _parse_write(value: Any, position: int, identify: IdAssigner, bytes_max: int
 def _parse_collection(value: dict[str, Any]) -> str:
     name = value.get("collection")
     if not isinstance(name, str):
-        raise InvalidRequest(
-            f"collection must be the name of a collection, not {format_for_message(name)}", pointer="/collection"
-        )
+        raise invalid_field_error("collection", "the name of a collection", name)
     try:
         return validate_collection_name(name)
     except RaftdocError as error:
@@ -324,9 +320,7 @@ def _parse_check(value: Any, pointer: str) -> TransactionCheck:
     try:
         if not isinstance(value, dict):
             raise InvalidRequest(f"a check must be an object, not {format_for_message(value)}")
-        for name in value:
-            if name not in CHECK_FIELDS:
-                raise unknown_field_error(name, CHECK_FIELDS)
+        check_known_fields(value, CHECK_FIELDS)
         if "since" in value:
             return _parse_since_check(value)
         conditions = [name for name in CHECK_CONDITIONS if name in value]
@@ -344,9 +338,7 @@ def _parse_check(value: Any, pointer: str) -> TransactionCheck:
 def _parse_since_check(value: dict[str, Any]) -> TransactionCheck:
     token = value["since"]
     if not isinstance(token, str) or not token.isascii():
-        raise InvalidRequest(
-            f"since must be the value of a Raftdoc-Index header, not {format_for_message(token)}", pointer="/since"
-        )
+        raise invalid_field_error("since", "the value of a Raftdoc-Index header", token)
     for name in ("id", "etag", "absent"):
         if name in value:
             raise InvalidRequest(f"a check with since is for many documents: it cannot have {name}", pointer=f"/{name}")
@@ -363,9 +355,7 @@ def _parse_since_check(value: dict[str, Any]) -> TransactionCheck:
 def _parse_condition(kind: str, value: Any, key: bytes) -> checks.Check:
     if kind == "etag":
         if not isinstance(value, str):
-            raise InvalidRequest(
-                f"etag must be an entity tag (a string), not {format_for_message(value)}", pointer="/etag"
-            )
+            raise invalid_field_error("etag", "an entity tag (a string)", value)
         revision = expected_revision(revision_to_match({b"if-match": value.encode()}))
         assert revision is not None
         return checks.revision_check(key, revision)

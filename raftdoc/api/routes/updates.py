@@ -17,7 +17,7 @@ from raftdoc.api.operation import (
     Operation,
     ResponseSpec,
 )
-from raftdoc.api.protocol.bodies import parse_object
+from raftdoc.api.protocol.bodies import get_flag, get_required, parse_request_fields
 from raftdoc.api.protocol.errors import describe_error
 from raftdoc.api.protocol.exchange import JSON_HEADER, Call, HandlerResult, Response
 from raftdoc.api.protocol.names import validate_namespace
@@ -42,8 +42,7 @@ from raftdoc.api.routes.openapi_schemas import (
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import FilterUpdateResult
 from raftdoc.document import DocumentId
-from raftdoc.errors import InvalidRequest, format_for_message, unknown_field_error
-from raftdoc.limits import BODY_DEPTH_MAX
+from raftdoc.errors import InvalidRequest, invalid_field_error
 from raftdoc.routing.cancellation import Cancellation
 from raftdoc.routing.fast_path import map_result
 from raftdoc.statemachine.documents.update_steps import ReturnDocument
@@ -136,7 +135,6 @@ class UpdateRoutes:
     def __init__(self, dependencies: RouteDependencies) -> None:
         self._database = dependencies.database
         self._parser = dependencies.parser
-        self._retention_ms = dependencies.settings.idempotency_retention_ms
         self._bytes_max = dependencies.settings.document_bytes_max
         self._ids = dependencies.ids
 
@@ -157,7 +155,7 @@ class UpdateRoutes:
         errors=(409, 413),
     )
     def update(self, call: Call) -> HandlerResult:
-        return self._parser.parse_then(call, partial(BodyFields, known=UPDATE_FIELDS), self._update)
+        return self._parser.parse_then(call, partial(parse_request_fields, known=UPDATE_FIELDS), self._update)
 
     @Operation(
         id="delete_documents",
@@ -173,7 +171,7 @@ class UpdateRoutes:
         errors=(409, 413),
     )
     def delete(self, call: Call) -> HandlerResult:
-        return self._parser.parse_then(call, partial(BodyFields, known=DELETE_FIELDS), self._delete)
+        return self._parser.parse_then(call, partial(parse_request_fields, known=DELETE_FIELDS), self._delete)
 
     @Operation(
         id="find_and_modify",
@@ -190,56 +188,60 @@ class UpdateRoutes:
         errors=(409, 410, 413),
     )
     def find_and_modify(self, call: Call) -> HandlerResult:
-        return self._parser.parse_then(call, partial(BodyFields, known=FIND_AND_MODIFY_FIELDS), self._find_and_modify)
+        return self._parser.parse_then(
+            call, partial(parse_request_fields, known=FIND_AND_MODIFY_FIELDS), self._find_and_modify
+        )
 
-    def _update(self, call: Call, members: BodyFields) -> HandlerResult:
+    def _update(self, call: Call, members: dict[str, Any]) -> HandlerResult:
         multi, atomic = _parse_multi_and_atomic(call, members)
         spec = UpdateSpec(
-            filter=members.get_required("filter"),
-            update=members.get_required("update"),
-            array_filters=members.get_optional("array_filters"),
+            filter=get_required(members, "filter"),
+            update=get_required(members, "update"),
+            array_filters=members.get("array_filters"),
             sort=_parse_sort(members, multi=multi),
-            upsert=members.get_flag("upsert"),
+            upsert=get_flag(members, "upsert"),
             multi=multi,
             atomic=atomic,
             new_id=self._new_id(call),
             bytes_max=self._bytes_max,
-            collation=members.get_optional("collation"),
+            collation=members.get("collation"),
         )
         return self._change_documents(call, spec, self._build_update_response)
 
-    def _delete(self, call: Call, members: BodyFields) -> HandlerResult:
+    def _delete(self, call: Call, members: dict[str, Any]) -> HandlerResult:
         multi, atomic = _parse_multi_and_atomic(call, members)
         sort = _parse_sort(members, multi=multi)
         spec = UpdateSpec(
-            filter=members.get_required("filter"),
+            filter=get_required(members, "filter"),
             is_delete=True,
             sort=sort,
             multi=multi,
             atomic=atomic,
-            collation=members.get_optional("collation"),
+            collation=members.get("collation"),
         )
         return self._change_documents(call, spec, self._build_delete_response)
 
-    def _find_and_modify(self, call: Call, members: BodyFields) -> HandlerResult:
-        is_delete = members.get_flag("delete")
+    def _find_and_modify(self, call: Call, members: dict[str, Any]) -> HandlerResult:
+        is_delete = get_flag(members, "delete")
         if is_delete:
-            members.reject_if_present(("update", "array_filters", "upsert", "return"), "cannot be used for a deletion")
-        answer = members.get_optional("return") or "before"
+            _reject_if_present(
+                members, ("update", "array_filters", "upsert", "return"), "cannot be used for a deletion"
+            )
+        answer = members.get("return") or "before"
         if not isinstance(answer, str) or answer not in RETURN_OPTIONS:
-            raise InvalidRequest(f"return must be before or after, not {format_for_message(answer)}", pointer="/return")
+            raise invalid_field_error("return", "before or after", answer)
         spec = UpdateSpec(
-            filter=members.get_required("filter"),
-            update=None if is_delete else members.get_required("update"),
-            array_filters=members.get_optional("array_filters"),
+            filter=get_required(members, "filter"),
+            update=None if is_delete else get_required(members, "update"),
+            array_filters=members.get("array_filters"),
             is_delete=is_delete,
-            upsert=members.get_flag("upsert"),
-            sort=members.get_optional("sort"),
-            projection=members.get_optional("projection"),
+            upsert=get_flag(members, "upsert"),
+            sort=members.get("sort"),
+            projection=members.get("projection"),
             answer=RETURN_OPTIONS[answer],
             new_id=self._new_id(call),
             bytes_max=self._bytes_max,
-            collation=members.get_optional("collation"),
+            collation=members.get("collation"),
         )
         return self._change_documents(call, spec, self._build_find_and_modify_response)
 
@@ -256,9 +258,7 @@ class UpdateRoutes:
         return derive_id(idempotency.key, call.path, 0, call.body)
 
     def _format_replay_headers(self, call: Call, changed: FilterUpdateResult) -> str:
-        return format_replay_headers(
-            call, Outcome("ok", replayed=changed.replayed, time_ms=changed.time_ms), self._retention_ms
-        )
+        return format_replay_headers(call, Outcome("ok", replayed=changed.replayed, time_ms=changed.time_ms))
 
     def _build_update_response(self, call: Call, changed: FilterUpdateResult) -> Response:
         body: dict[str, Any] = {
@@ -294,44 +294,9 @@ def _operation_field(changed: FilterUpdateResult) -> dict[str, Any]:
     return {} if changed.operation is None else {"operation": changed.operation}
 
 
-class BodyFields:
-    """The fields of a JSON request body."""
-
-    def __init__(self, body: bytes, known: frozenset[str]) -> None:
-        """Parse the body, and check that all its field names are known.
-
-        Raises:
-            MalformedJson, InvalidRequest: the body is not a JSON object.
-            UnknownOption: the body has an unknown field.
-        """
-        self._members: dict[str, Any] = parse_object(body, depth_max=BODY_DEPTH_MAX)
-        for name in self._members:
-            if name not in known:
-                raise unknown_field_error(name, known)
-
-    def get_required(self, name: str) -> Any:
-        if name not in self._members:
-            raise InvalidRequest(f"the member {name} is missing", pointer=f"/{name}")
-        return self._members[name]
-
-    def get_optional(self, name: str) -> Any:
-        return self._members.get(name)
-
-    def get_flag(self, name: str) -> bool:
-        value = self._members.get(name, False)
-        if not isinstance(value, bool):
-            raise InvalidRequest(f"{name} must be true or false, not {format_for_message(value)}", pointer=f"/{name}")
-        return value
-
-    def reject_if_present(self, names: tuple[str, ...], why: str) -> None:
-        for name in names:
-            if name in self._members:
-                raise InvalidRequest(f"{name} {why}", pointer=f"/{name}")
-
-
-def _parse_multi_and_atomic(call: Call, members: BodyFields) -> tuple[bool, bool]:
+def _parse_multi_and_atomic(call: Call, members: dict[str, Any]) -> tuple[bool, bool]:
     """Return the `multi` and `atomic` options of a request."""
-    multi, atomic = members.get_flag("multi"), read_flag(call.query, "atomic", default=False)
+    multi, atomic = get_flag(members, "multi"), read_flag(call.query, "atomic", default=False)
     if atomic and not multi:
         raise InvalidRequest(
             "atomic can only be used with multi: the update of one document is always atomic", pointer="/multi"
@@ -339,7 +304,13 @@ def _parse_multi_and_atomic(call: Call, members: BodyFields) -> tuple[bool, bool
     return multi, atomic
 
 
-def _parse_sort(members: BodyFields, *, multi: bool) -> Any:
+def _parse_sort(members: dict[str, Any], *, multi: bool) -> Any:
     if multi:
-        members.reject_if_present(("sort",), "chooses one of several documents: it cannot be used with multi")
-    return members.get_optional("sort")
+        _reject_if_present(members, ("sort",), "chooses one of several documents: it cannot be used with multi")
+    return members.get("sort")
+
+
+def _reject_if_present(members: dict[str, Any], names: tuple[str, ...], why: str) -> None:
+    for name in names:
+        if name in members:
+            raise InvalidRequest(f"{name} {why}", pointer=f"/{name}")

@@ -13,12 +13,11 @@ from raftdoc.document.shard_hash import shard_hash_ranges
 from raftdoc.errors import (
     Conflict,
     DeadlineExceeded,
-    InvalidRequest,
     NoLeader,
     NotFound,
     OutcomeUnknown,
     UpgradeUnfinished,
-    format_for_message,
+    invalid_field_error,
     unknown_field_error,
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
@@ -403,8 +402,5 @@ def validate_database_options(options: dict[str, Any], *, others: str = "") -> d
             raise unknown_field_error(name, ("parts", "placement", "quota"))
     shard_count = options.get("parts", 1)
     if type(shard_count) is not int or not 1 <= shard_count <= SHARDS_MAX:
-        raise InvalidRequest(
-            f"parts must be a number from 1 to {SHARDS_MAX}{others}, not {format_for_message(shard_count)}",
-            pointer="/parts",
-        )
+        raise invalid_field_error("parts", f"a number from 1 to {SHARDS_MAX}{others}", shard_count)
     return {} if shard_count == 1 else {"parts": shard_count}

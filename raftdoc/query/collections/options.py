@@ -15,7 +15,7 @@ from raftdoc.document.json_writer import encode_json
 from raftdoc.document.names import parse_collection_name
 from raftdoc.document.strict_json import is_too_deep
 from raftdoc.document.value import JsonValue
-from raftdoc.errors import InvalidRequest, TooLarge, unknown_field_error
+from raftdoc.errors import InvalidRequest, TooLarge, check_known_fields
 from raftdoc.levels import CLUSTER_VERSION_MIN, Feature
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, OPTIONS_BYTES_MAX, TTL_S_MAX
 from raftdoc.query.collections.views import check_view_pipeline
@@ -186,9 +186,7 @@ def check_options(options: Mapping[str, Any]) -> None:
         UnknownOption: there is no such option; the error names it.
         InvalidRequest: an option has an impossible value; `pointer` leads to it.
     """
-    for name in options:
-        if name not in OPTIONS:
-            raise unknown_field_error(name, tuple(OPTIONS))
+    check_known_fields(options, OPTIONS)
     if required_cluster_version(options) >= Feature.COLLECTION_KINDS:
         _check_size(dict(options), "the options of a collection")
     for name, value in options.items():

@@ -8,7 +8,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 from raftdoc.document import DocumentId, check_id, id_key
 from raftdoc.document.path import Path, split_path
 from raftdoc.document.value import JsonValue
-from raftdoc.errors import InvalidId, InvalidQuery, format_for_message, unknown_field_error
+from raftdoc.errors import InvalidId, InvalidQuery, check_known_fields, format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import (
@@ -105,17 +105,6 @@ class GetManyQuery:
     ids: tuple[DocumentId, ...]
     keys: tuple[bytes, ...]
     projection: Projection | None
-
-
-def check_known_fields(body: Body, known: tuple[str, ...]) -> None:
-    """Check that a body has only known members.
-
-    Raises:
-        UnknownOption: points to the first unknown member.
-    """
-    for name in body:
-        if name not in known:
-            raise unknown_field_error(name, known)
 
 
 def parse_find(
