@@ -7,7 +7,6 @@ from itertools import zip_longest
 from typing import Any, Final
 
 from raftdoc.document.path import MISSING, evaluate_field_path, is_object, parse_path
-from raftdoc.errors import escape_pointer_token, format_for_message
 from raftdoc.query.expressions.arrays import require_int32
 from raftdoc.query.expressions.charges import charge_comparison
 from raftdoc.query.expressions.compile import check_local_variable_name, compile_operand
@@ -22,7 +21,7 @@ from raftdoc.query.expressions.scope import (
 )
 from raftdoc.query.values.collation import with_collation
 from raftdoc.query.values.extent import TOO_LARGE_CODE, VALUES_MAX
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import check_members, child_pointer, invalid_query_error
 from raftdoc.query.values.numbers import as_exact_integer, is_number
 from raftdoc.query.values.order import bulk_sort_key, checked_bulk_sort_key, is_truthy
 from raftdoc.query.values.type_names import type_name
@@ -135,11 +134,7 @@ def _build_reduce(spec: Value, scope: ExpressionScope, pointer: str) -> Compiled
 def _build_zip(spec: Value, scope: ExpressionScope, pointer: str) -> CompiledExpression:
     if not is_object(spec):
         raise invalid_query_error(f"$zip needs an object, not {type_name(spec)}", pointer, 34460)
-    for name in spec:
-        if name not in ("inputs", "useLongestLength", "defaults"):
-            raise invalid_query_error(
-                f"$zip has no member {format_for_message(name)}", f"{pointer}/{escape_pointer_token(name)}", 34464
-            )
+    check_members("$zip", spec, ("inputs", "useLongestLength", "defaults"), pointer, 34464)
     inputs, defaults = _parse_zip_arguments(spec, pointer)
     is_longest = spec.get("useLongestLength", False)
     if not isinstance(is_longest, bool):
@@ -266,7 +261,7 @@ def parse_element_sorts(spec: Value, pointer: str) -> list[ElementSort]:
         raise invalid_query_error("sortBy must name at least one field path", pointer, 2942505)
     sorts = []
     for name, direction in spec.items():
-        below = f"{pointer}/{escape_pointer_token(name)}"
+        below = child_pointer(pointer, name)
         sorts.append((_make_path_getter(parse_path(name, below)), _is_descending(direction, below, 2942505)))
     return sorts
 

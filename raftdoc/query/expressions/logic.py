@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from raftdoc.document.path import MISSING, is_object
-from raftdoc.errors import escape_pointer_token, format_for_message
+from raftdoc.errors import escape_pointer_token
 from raftdoc.query.expressions.branches import make_candidate_finder
 from raftdoc.query.expressions.charges import order_key_with_charge
 from raftdoc.query.expressions.collated import collate_operands
@@ -29,7 +29,7 @@ from raftdoc.query.expressions.scope import (
     compile_constant,
     fold_constants,
 )
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import check_members, invalid_query_error, unknown_member_error
 from raftdoc.query.values.order import is_truthy
 from raftdoc.query.values.type_names import type_name
 
@@ -155,9 +155,7 @@ def _build_switch(spec: Value, scope: ExpressionScope, pointer: str) -> Compiled
         if name == "branches":
             branches = _compile_branches(member, scope, f"{pointer}/branches")
         elif name != "default":
-            raise invalid_query_error(
-                f"$switch has no member {format_for_message(name)}", f"{pointer}/{escape_pointer_token(name)}", 40067
-            )
+            raise unknown_member_error("$switch", name, pointer, 40067)
     if not branches:
         raise invalid_query_error("$switch needs at least one branch", pointer, 40068)
     default = compile_operand(spec["default"], scope, f"{pointer}/default") if "default" in spec else None
@@ -175,13 +173,7 @@ def _compile_branches(
         below = f"{pointer}/{offset}"
         if not is_object(branch):
             raise invalid_query_error(f"a branch of $switch must be an object, not {type_name(branch)}", below, 40062)
-        for name in branch:
-            if name not in ("case", "then"):
-                raise invalid_query_error(
-                    f"a branch of $switch has no member {format_for_message(name)}",
-                    f"{below}/{escape_pointer_token(name)}",
-                    40063,
-                )
+        check_members("a branch of $switch", branch, ("case", "then"), below, 40063)
         if "case" not in branch:
             raise invalid_query_error("a branch of $switch needs the member case", below, 40064)
         if "then" not in branch:
@@ -220,11 +212,7 @@ def _build_branch_selector(
 def _build_let(spec: Value, scope: ExpressionScope, pointer: str) -> CompiledExpression:
     if not is_object(spec):
         raise invalid_query_error(f"$let needs an object, not {type_name(spec)}", pointer, 16874)
-    for name in spec:
-        if name not in ("vars", "in"):
-            raise invalid_query_error(
-                f"$let has no member {format_for_message(name)}", f"{pointer}/{escape_pointer_token(name)}", 16875
-            )
+    check_members("$let", spec, ("vars", "in"), pointer, 16875)
     if "vars" not in spec:
         raise invalid_query_error("$let needs the member vars", pointer, 16876)
     if "in" not in spec:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from raftdoc.document.path import MISSING, is_object
-from raftdoc.errors import escape_pointer_token, format_for_message
+from raftdoc.errors import format_for_message
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.compile import compile_operand
 from raftdoc.query.expressions.scope import (
@@ -19,7 +19,7 @@ from raftdoc.query.expressions.scope import (
     fold_constants,
 )
 from raftdoc.query.values.collation import Collation
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import check_members, child_pointer, invalid_query_error
 from raftdoc.query.values.type_names import type_name
 
 WRONG_OPERAND_COUNT: Final = 16020
@@ -164,9 +164,7 @@ def compile_named_arguments(
         InvalidQuery: it is not an object, has an unknown member, or lacks a required one.
     """
     check_named_arguments(spec, pointer, names=names, not_object=not_object, unknown=unknown)
-    return {
-        name: compile_operand(member, scope, f"{pointer}/{escape_pointer_token(name)}") for name, member in spec.items()
-    }
+    return {name: compile_operand(member, scope, child_pointer(pointer, name)) for name, member in spec.items()}
 
 
 def check_named_arguments(
@@ -181,13 +179,7 @@ def check_named_arguments(
         raise invalid_query_error(
             f"this operator needs an object of named members, not {type_name(spec)}", pointer, not_object
         )
-    for name in spec:
-        if name not in names:
-            raise invalid_query_error(
-                f"this operator has no member {format_for_message(name)}",
-                f"{pointer}/{escape_pointer_token(name)}",
-                unknown,
-            )
+    check_members("this operator", spec, names, pointer, unknown)
     for name, absent in names.items():
         if absent is not None and name not in spec:
             raise invalid_query_error(f"the member {format_for_message(name)} is missing", pointer, absent)

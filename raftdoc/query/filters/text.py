@@ -18,7 +18,7 @@ from raftdoc.errors import format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.query.metadata import SCORE, TEXT_SCORE
 from raftdoc.query.values.languages import SEGMENTED_LANGUAGES, find_language
-from raftdoc.query.values.literals import child_pointer, invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, unknown_member_error
 from raftdoc.query.values.type_names import type_name
 
 SEARCH_LENGTH_MAX: Final = 16_384
@@ -64,9 +64,7 @@ def parse_text_search(spec: JsonValue, pointer: str) -> TextSearch:
         raise invalid_query_error("$text needs the member $search", pointer, NO_SUCH_KEY)
     for name, value in spec.items():
         if name not in _TEXT_FIELD_TYPES:
-            raise invalid_query_error(
-                f"$text has no member {format_for_message(name)}", child_pointer(pointer, name), BAD_VALUE
-            )
+            raise unknown_member_error("$text", name, pointer, BAD_VALUE)
         if type(value) is not _TEXT_FIELD_TYPES[name]:
             wanted = "a string" if _TEXT_FIELD_TYPES[name] is str else "true or false"
             raise invalid_query_error(

@@ -11,7 +11,7 @@ import orjson
 
 from raftdoc.document import encode_key
 from raftdoc.document.path import MISSING, is_object
-from raftdoc.errors import escape_pointer_token, format_for_message
+from raftdoc.errors import format_for_message
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.expressions.scope import Value
@@ -30,7 +30,7 @@ from raftdoc.query.stages.stage import (
     with_periodic_pauses,
 )
 from raftdoc.query.values.collation import Collation, with_collation
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import check_members, invalid_query_error
 from raftdoc.query.values.numbers import as_exact_integer, as_float, is_nan, is_number, is_zero
 from raftdoc.query.values.type_names import INT32_MAX, INT32_MIN, type_name
 
@@ -160,13 +160,7 @@ def build_bucket_auto(spec: Value, pointer: str, setting: StageParseContext) -> 
     """Parse `$bucketAuto`: an object with groupBy and buckets. Raises InvalidQuery if it is invalid."""
     if not is_object(spec):
         raise invalid_query_error(f"$bucketAuto needs an object, not {type_name(spec)}", pointer, 40240)
-    for name in spec:
-        if name not in _ALLOWED_FIELDS:
-            raise invalid_query_error(
-                f"$bucketAuto has no member {format_for_message(name)}",
-                f"{pointer}/{escape_pointer_token(name)}",
-                40245,
-            )
+    check_members("$bucketAuto", spec, _ALLOWED_FIELDS, pointer, 40245)
     if "groupBy" in spec and not is_path_or_expression(spec["groupBy"]):
         raise invalid_query_error(
             f"groupBy must be a field path or an expression, not {type_name(spec['groupBy'])}",

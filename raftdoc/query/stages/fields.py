@@ -8,7 +8,7 @@ from typing import Final
 
 from raftdoc.document.field_names import is_operator_name
 from raftdoc.document.path import MISSING, is_object, parse_path
-from raftdoc.errors import escape_pointer_token, format_for_message
+from raftdoc.errors import format_for_message
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.computed import ElementFieldEvaluator, evaluate_computed_field
 from raftdoc.query.expressions.expression import Expression
@@ -16,7 +16,7 @@ from raftdoc.query.expressions.scope import Value
 from raftdoc.query.metadata import METADATA_FIELD, with_metadata
 from raftdoc.query.stages.plain import Project, parse_stage_projection
 from raftdoc.query.stages.stage import Document, DocumentStream, StageBuilder, StageParseContext, create_frame
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import check_members, child_pointer, invalid_query_error
 from raftdoc.query.values.type_names import type_name
 
 
@@ -112,7 +112,7 @@ def build_set(spec: Value, pointer: str, setting: StageParseContext) -> SetStage
         raise invalid_query_error(f"$set needs an object, not {type_name(spec)}", pointer, 40272)
     root = FieldExpressionTree()
     for name, value in spec.items():
-        below = f"{pointer}/{escape_pointer_token(name)}"
+        below = child_pointer(pointer, name)
         _add_expression(root, parse_path(name, below), value, below, setting)
     return SetStage(root.compile())
 
@@ -125,7 +125,7 @@ def _add_expression(
         root.put(path, setting.compile_expression(value, pointer), pointer)
         return
     for name, member in value.items():
-        below = f"{pointer}/{escape_pointer_token(name)}"
+        below = child_pointer(pointer, name)
         if "." in name:
             raise invalid_query_error(
                 f"the name {format_for_message(name)} in an object cannot contain a '.'", below, 40183
@@ -190,13 +190,7 @@ def build_replace_root(spec: Value, pointer: str, setting: StageParseContext) ->
     """Parse `$replaceRoot`: an object with newRoot. Raises InvalidQuery if it is invalid."""
     if not is_object(spec):
         raise invalid_query_error(f"$replaceRoot needs an object, not {type_name(spec)}", pointer, 40229)
-    for name in spec:
-        if name != "newRoot":
-            raise invalid_query_error(
-                f"$replaceRoot has no member {format_for_message(name)}",
-                f"{pointer}/{escape_pointer_token(name)}",
-                40415,
-            )
+    check_members("$replaceRoot", spec, ("newRoot",), pointer, 40415)
     if "newRoot" not in spec:
         raise invalid_query_error("$replaceRoot needs the member newRoot", pointer, 40414)
     return build_replace_with(spec["newRoot"], f"{pointer}/newRoot", setting)

@@ -13,7 +13,7 @@ from typing import Final
 
 from raftdoc.document.path import MISSING, Path, is_object, parse_path
 from raftdoc.document.tagged import double_value
-from raftdoc.errors import escape_pointer_token, format_for_message
+from raftdoc.errors import format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.expression import Expression, evaluate
@@ -30,7 +30,7 @@ from raftdoc.query.stages.fields import SetStage
 from raftdoc.query.stages.plain import Match
 from raftdoc.query.stages.sort import SortStage
 from raftdoc.query.stages.stage import CompositeStage, Stage, StageParseContext
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import check_members, invalid_query_error
 from raftdoc.query.values.order import is_truthy
 from raftdoc.query.values.type_names import type_name
 
@@ -58,12 +58,7 @@ def build_geo_near(spec: Value, pointer: str, setting: StageParseContext) -> Com
         raise invalid_query_error(f"$geoNear needs an object, not {type_name(spec)}", pointer, code)
     if "near" not in spec:
         raise invalid_query_error("$geoNear needs the member near", pointer, 5860400)
-    if unknown := [name for name in spec if name not in _ALLOWED_FIELDS]:
-        raise invalid_query_error(
-            f"$geoNear has no member {format_for_message(unknown[0])}",
-            f"{pointer}/{escape_pointer_token(unknown[0])}",
-            BAD_VALUE,
-        )
+    check_members("$geoNear", spec, _ALLOWED_FIELDS, pointer, BAD_VALUE)
     if not setting.is_first:
         raise invalid_query_error("$geoNear must be the first stage of a pipeline", pointer, NOT_FIRST_STAGE_CODE)
     stages: tuple[Stage, ...] = (_build_near_match(spec, pointer, setting), SortStage(SORT_BY_DISTANCE, pointer))

@@ -14,7 +14,6 @@ from typing import Final, NamedTuple
 
 from raftdoc.document.path import MISSING, Path, elements_at, is_object, parse_path, values_at
 from raftdoc.document.tagged import long_value
-from raftdoc.errors import escape_pointer_token, format_for_message
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
 from raftdoc.limits import KIB
 from raftdoc.query.context import EvaluationContext
@@ -39,7 +38,7 @@ from raftdoc.query.stages.stage import (
 from raftdoc.query.stages.unwind import with_value
 from raftdoc.query.values.collation import Collation, with_collation
 from raftdoc.query.values.extent import estimate_json_bytes
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, unknown_member_error
 from raftdoc.query.values.numbers import as_comparable, as_exact_integer, is_number
 from raftdoc.query.values.order import identity_key
 from raftdoc.query.values.type_names import type_name
@@ -233,11 +232,7 @@ def build_graph_lookup(spec: Value, pointer: str, setting: StageParseContext) ->
     collection = parse_collection_name(spec, "from", pointer)
     for name, member in spec.items():
         if name not in _ALLOWED_FIELDS:
-            raise invalid_query_error(
-                f"$graphLookup has no member {format_for_message(name)}",
-                f"{pointer}/{escape_pointer_token(name)}",
-                40104,
-            )
+            raise unknown_member_error("$graphLookup", name, pointer, 40104)
         if name in (*_PATH_FIELDS, "depthField") and not isinstance(member, str):
             raise invalid_query_error(f"{name} must be a string, not {type_name(member)}", f"{pointer}/{name}", 40103)
     for name in (*_PATH_FIELDS, "startWith"):

@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from raftdoc.document.path import Path, is_object, parse_path
-from raftdoc.errors import escape_pointer_token, format_for_message
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, INVALID_NAMESPACE, TYPE_MISMATCH
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.compile import check_outer_variable_name
@@ -25,7 +24,7 @@ from raftdoc.query.stages.stage import (
 )
 from raftdoc.query.stages.unwind import Unwind, with_value
 from raftdoc.query.values.extent import encode_result
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import check_members, child_pointer, invalid_query_error
 from raftdoc.query.values.type_names import type_name
 
 _REFERENCE_BYTES: Final = 8
@@ -73,11 +72,7 @@ def build_lookup(spec: Value, pointer: str, setting: StageParseContext) -> Looku
         raise invalid_query_error(
             "$lookup needs the member from, or a pipeline that begins with $documents", pointer, FAILED_TO_PARSE
         )
-    for name in spec:
-        if name not in _LOOKUP_FIELDS:
-            raise invalid_query_error(
-                f"$lookup has no member {format_for_message(name)}", f"{pointer}/{escape_pointer_token(name)}", 40415
-            )
+    check_members("$lookup", spec, _LOOKUP_FIELDS, pointer, 40415)
     spec = {name: member for name, member in spec.items() if member is not None or name in ("from", "pipeline")}
     target = _parse_string_field(spec, "as", pointer, absent=40414)
     local, foreign = (_parse_string_field(spec, name, pointer) for name in ("localField", "foreignField"))
@@ -195,7 +190,7 @@ def _parse_let(spec: dict[str, Value], pointer: str, setting: StageParseContext)
         raise invalid_query_error(f"let must be an object, not {type_name(variables)}", below, TYPE_MISMATCH)
     made = []
     for name, value in variables.items():
-        at = f"{below}/{escape_pointer_token(name)}"
+        at = child_pointer(below, name)
         made.append((check_outer_variable_name(name, at), setting.compile_expression(value, at)))
     return tuple(made)
 
@@ -220,11 +215,7 @@ def build_union_with(spec: Value, pointer: str, setting: StageParseContext) -> U
         raise invalid_query_error(
             f"$unionWith needs the name of a collection or an object, not {type_name(spec)}", pointer, FAILED_TO_PARSE
         )
-    for name in spec:
-        if name not in ("coll", "pipeline"):
-            raise invalid_query_error(
-                f"$unionWith has no member {format_for_message(name)}", f"{pointer}/{escape_pointer_token(name)}", 40415
-            )
+    check_members("$unionWith", spec, ("coll", "pipeline"), pointer, 40415)
     if "coll" not in spec and "pipeline" not in spec:
         raise invalid_query_error("$unionWith needs a collection", pointer, FAILED_TO_PARSE)
     collection = parse_collection_name(spec, "coll", pointer) if "coll" in spec else None

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftdoc.document.path import Path, is_object, parse_path
-from raftdoc.errors import escape_pointer_token, format_for_message
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, TYPE_MISMATCH
 from raftdoc.query.expressions.scope import Value
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import check_members, invalid_query_error
 from raftdoc.query.values.type_names import type_name
 
 
@@ -22,11 +21,7 @@ def check_stage_fields(
     """
     if not is_object(spec):
         raise invalid_query_error(f"{owner} needs an object, not {type_name(spec)}", pointer, FAILED_TO_PARSE)
-    for name in spec:
-        if name not in required + optional:
-            raise invalid_query_error(
-                f"{owner} has no member {format_for_message(name)}", f"{pointer}/{escape_pointer_token(name)}", 40415
-            )
+    check_members(owner, spec, required + optional, pointer, 40415)
     for name in required:
         if spec.get(name) is None:
             raise invalid_query_error(f"{owner} needs the member {name}", pointer, 40414)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftdoc.document.path import MISSING, is_object
-from raftdoc.errors import escape_pointer_token, format_for_message
+from raftdoc.errors import format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.limits import INTEGER_MAX
 from raftdoc.query.context import EvaluationContext
@@ -20,7 +20,7 @@ from raftdoc.query.filters.text import TEXT_METADATA
 from raftdoc.query.projections.projection import Projection, parse_projection
 from raftdoc.query.stages.sort import add_document, sorted_documents
 from raftdoc.query.stages.stage import Document, DocumentStream, StageBuilder, StageParseContext, with_periodic_pauses
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, unknown_member_error
 from raftdoc.query.values.numbers import as_exact_integer, clamp_to_long, is_number, untag_number
 from raftdoc.query.values.type_names import type_name
 
@@ -215,9 +215,7 @@ def build_sample(spec: Value, pointer: str, setting: StageParseContext) -> Sampl
     size = None
     for name, value in spec.items():
         if name != "size":
-            raise invalid_query_error(
-                f"$sample has no member {format_for_message(name)}", f"{pointer}/{escape_pointer_token(name)}", 28748
-            )
+            raise unknown_member_error("$sample", name, pointer, 28748)
         size = _parse_sample_size(value, f"{pointer}/size")
     if size is None:
         raise invalid_query_error("$sample needs the member size", pointer, 28749)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Container, Iterable
 from decimal import Decimal
 
 from raftdoc.document.tagged import tag_of, tagged_number_of
 from raftdoc.document.types import NUMBER_TAGS, check_tagged
 from raftdoc.document.value import JsonValue
-from raftdoc.errors import InvalidDocument, InvalidQuery, escape_pointer_token
+from raftdoc.errors import InvalidDocument, InvalidQuery, escape_pointer_token, format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 
@@ -21,6 +22,19 @@ def invalid_query_error(detail: str, pointer: str, mongo_code: int) -> InvalidQu
 def child_pointer(pointer: str, name: str) -> str:
     """Return the JSON Pointer of a member or, by its position, of an element (RFC 6901)."""
     return f"{pointer}/{escape_pointer_token(name)}"
+
+
+def unknown_member_error(owner: str, name: str, pointer: str, mongo_code: int) -> InvalidQuery:
+    """Return the error for an unknown field of `owner`, such as `$lookup`, whose specification is at `pointer`."""
+    detail = f"{owner} has no member {format_for_message(name)}"
+    return invalid_query_error(detail, child_pointer(pointer, name), mongo_code)
+
+
+def check_members(owner: str, spec: Iterable[str], known: Container[str], pointer: str, mongo_code: int) -> None:
+    """Raise `unknown_member_error` for the first field of `spec` that is not in `known`."""
+    for name in spec:
+        if name not in known:
+            raise unknown_member_error(owner, name, pointer, mongo_code)
 
 
 def check_literal(value: JsonValue, pointer: str) -> None:
