@@ -9,11 +9,6 @@ from functools import partial
 
 from raftdoc.access.quotas import QuotaChange
 from raftdoc.cluster.descriptions import (
-    ClusterStatus,
-    JoiningNode,
-    MembershipInfo,
-    OperationInfo,
-    RebalancingInfo,
     UpgradeInfo,
 )
 from raftdoc.database import rpcs
@@ -22,15 +17,14 @@ from raftdoc.database.descriptions import DatabaseInfo
 from raftdoc.database.files.files import FileService
 from raftdoc.database.outputs.outputs import PipelineOutputWriter
 from raftdoc.database.reads.cursors import CursorKey, get_cursor_key
-from raftdoc.database.resharding.layouts import LayoutEndState, combine_inventories
+from raftdoc.database.resharding.layouts import combine_inventories
 from raftdoc.database.store import DocumentStore
 from raftdoc.errors import TRANSIENT_ERRORS, NoLeader, RaftdocError
-from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId, Term
+from raftdoc.ids import CATALOG_GROUP, NodeId, Term
 from raftdoc.levels import Feature
 from raftdoc.placement import NO_POLICY, PlacementPolicy, PolicyChange
 from raftdoc.routing.outcomes import mark_errors_applied
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine.catalog.machine import DatabaseRecord, NodeRecord
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.resharding.inventory import InventoryCollection, decode_inventory
 
@@ -51,8 +45,23 @@ class Database(DocumentStore):
         self.tenants = components.node.tenants
         self.files = FileService(self, components.random)
         self.outputs = PipelineOutputWriter(self)
-
-    # Databases and the cluster --------------------------------------------------------------------
+        # The operations that one component does on its own.
+        self.record_restore = components.restores.record_progress
+        self.list_records = components.catalog.list_records
+        self.get_default_placement = components.policies.get_default
+        self.change_default_placement = components.policies.change_default
+        self.list_layout_ends = components.layouts.list_end_states
+        self.cluster_status = components.status.cluster_status
+        self.unready_reasons = components.status.not_ready_reasons
+        self.known_nodes = components.directory.nodes
+        self.transfer_leader = components.membership.transfer_leadership
+        self.list_members = components.membership.list_members
+        self.get_member = components.membership.get_member
+        self.add_member = components.membership.add
+        self.remove_member = components.membership.remove
+        self.drain_member = components.membership.drain
+        self.rebalance = components.rebalancing.begin
+        self.get_operation = components.operations.get
 
     async def create_database(
         self,
@@ -96,16 +105,6 @@ class Database(DocumentStore):
             await self.components.quota_changes.finish_rename(request, name, to)
         return renamed
 
-    async def record_restore(
-        self, request: Request, database: str, note: dict[str, object], above: Index | None
-    ) -> None:
-        """See `RestoreService.record_progress`."""
-        await self.components.restores.record_progress(request, database, note, above)
-
-    async def list_records(self, request: Request) -> list[DatabaseRecord]:
-        """Return the open databases, including those that the caller may not see."""
-        return await self.components.catalog.list_records(request)
-
     async def list_databases(self, request: Request) -> list[DatabaseInfo]:
         caller, databases = request.caller, await self.components.catalog.list(request)
         return databases if caller is None else [info for info in databases if caller.rights.can_see(info.name)]
@@ -131,13 +130,6 @@ class Database(DocumentStore):
         write = partial(self.components.policies.change, change=change)
         return await self._retries.run_bound(self._update_settings, request, name, write)
 
-    async def get_default_placement(self, request: Request) -> PlacementPolicy:
-        return await self.components.policies.get_default(request)
-
-    async def change_default_placement(self, request: Request, change: PolicyChange) -> tuple[Outcome, PlacementPolicy]:
-        """See `PlacementPolicies.change_default`."""
-        return await self.components.policies.change_default(request, change)
-
     async def change_quota(self, request: Request, name: str, change: QuotaChange) -> tuple[Outcome, DatabaseInfo]:
         """See `QuotaChanges.change`."""
         return await self._update_settings(request, name, partial(self.components.quota_changes.change, change=change))
@@ -145,9 +137,6 @@ class Database(DocumentStore):
     async def cancel_split(self, request: Request, name: str) -> tuple[Outcome, DatabaseInfo]:
         """See `SplitService.cancel`."""
         return await self._retries.run_bound(self._update_settings, request, name, self.components.splits.cancel)
-
-    async def list_layout_ends(self, request: Request, name: str) -> list[LayoutEndState]:
-        return await self.components.layouts.list_end_states(request, name)
 
     async def _update_settings(
         self, request: Request, name: str, write: Callable[[Request, str], Awaitable[Outcome]]
@@ -169,13 +158,6 @@ class Database(DocumentStore):
             return ()
         return self.components.status.urls_of(self._directory.database_record(database))
 
-    def cluster_status(self, *, is_brief: bool = False) -> ClusterStatus:
-        return self.components.status.cluster_status(is_brief=is_brief)
-
-    def known_nodes(self) -> dict[NodeId, NodeRecord]:
-        """Return the nodes of the cluster that this node knows of. Empty if the cluster has only just been started."""
-        return self._directory.nodes()
-
     def connected_peers(self) -> list[NodeId]:
         """Return the nodes that respond, and to which this node has an open connection on every lane."""
         return [node for node in self.known_nodes() if node != self.node and self._node.is_peer_responsive(node)]
@@ -188,9 +170,6 @@ class Database(DocumentStore):
     @property
     def is_stopping(self) -> bool:
         return self._node.is_draining
-
-    def unready_reasons(self) -> list[str]:
-        return self.components.status.not_ready_reasons()
 
     def node_unready_reasons(self) -> list[str]:
         """Return why this process, or another process of its node, is not ready.
@@ -212,32 +191,5 @@ class Database(DocumentStore):
             raise NoLeader("the catalog is not initialised yet", retry_after_ms=200)
         return get_cursor_key(secret, self.level)
 
-    # Members ----------------------------------------------------------------------------------------
-
-    async def transfer_leader(self, group: GroupId, target: NodeId | None, deadline_ns: int | None = None) -> None:
-        """Start a leadership transfer for a group, whichever node currently leads it."""
-        await self.components.membership.transfer_leadership(group, target, deadline_ns)
-
-    async def list_members(self, request: Request) -> list[MembershipInfo]:
-        return await self.components.membership.list_members(request)
-
-    async def get_member(self, request: Request, node: NodeId) -> MembershipInfo:
-        return await self.components.membership.get_member(request, node)
-
-    async def add_member(self, request: Request, joining: JoiningNode) -> tuple[Outcome, MembershipInfo]:
-        return await self.components.membership.add(request, joining)
-
-    async def remove_member(self, request: Request, node: NodeId) -> MembershipInfo:
-        return await self.components.membership.remove(request, node)
-
-    async def drain_member(self, request: Request, node: NodeId, *, undo: bool) -> MembershipInfo:
-        return await self.components.membership.drain(request, node, undo=undo)
-
-    async def rebalance(self, request: Request, *, dry_run: bool) -> RebalancingInfo:
-        return await self.components.rebalancing.begin(request, dry_run=dry_run)
-
     async def finish_upgrade(self, request: Request) -> UpgradeInfo:
         return await self.components.upgrade.finish(request.deadline_ns)
-
-    async def get_operation(self, request: Request, id: str) -> OperationInfo:
-        return await self.components.operations.get(request, id)

@@ -37,7 +37,6 @@ class ExternalSorter:
     def __init__(self, row_count: int | None, pointer: str, context: EvaluationContext) -> None:
         """Keep only the first `row_count` rows, or all rows if it is None."""
         self._row_count = row_count
-        self._pointer = pointer
         self._context = context
         spill = context.budget.spill
         self._after_bytes = None if spill is None else spill.threshold_bytes

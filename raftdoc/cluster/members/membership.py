@@ -188,7 +188,7 @@ class Membership:
             return progress._replace(detail=f"{progress.detail}; {advice}")
         return progress
 
-    async def transfer_leadership(self, group: GroupId, target: NodeId | None, deadline_ns: int | None) -> None:
+    async def transfer_leadership(self, group: GroupId, target: NodeId | None, deadline_ns: int | None = None) -> None:
         """Start a leadership transfer, whichever node leads the group. The new leader is pinned for a while.
 
         Raises:

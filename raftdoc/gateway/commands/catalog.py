@@ -252,10 +252,6 @@ def _format_collection(info: CollectionInfo) -> Body:
     return shown if "clustered" in options else shown | {"idIndex": ID_INDEX}
 
 
-def build_single_batch_response(documents: list[Any], namespace: str) -> Body:
-    return {"cursor": {"firstBatch": documents, "id": Int64(0), "ns": namespace}, "ok": 1.0}
-
-
 def _check_listing_allowed(command: MongoCommand) -> None:
     """Reject the listing if the caller has no privilege on the database or on the named collection.
 

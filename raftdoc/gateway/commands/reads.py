@@ -123,7 +123,6 @@ class ReadCommands:
     ) -> None:
         self._usage = usage
         self._database = database
-        self._bytes_max = settings.document_bytes_max
         self._outputs = OutputStageRunner(database, settings)
         self._transactions = transactions
         self._cursors = cursors

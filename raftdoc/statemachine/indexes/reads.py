@@ -134,11 +134,6 @@ class IndexView:
         return prefix + start, prefix_stop(prefix) if stop is None else prefix + stop
 
 
-def upper_bound_of(key: bytes) -> bytes:
-    """Return an exclusive upper bound for all entries whose value key starts with `key`."""
-    return prefix_stop(key)
-
-
 def list_running_builds(collections: Iterable[Collection]) -> list[IndexBuild]:
     """Return the running builds."""
     return [

@@ -18,10 +18,9 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import find_differing_names, recompute_digest
 from raftdoc.statemachine.indexes.maintenance import SKIPPED_DUPLICATES_MAX
-from raftdoc.statemachine.indexes.reads import upper_bound_of
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.reader import CollectionReader
-from raftdoc.storage.keyspace import HEAD_BYTES, KeyKind
+from raftdoc.storage.keyspace import HEAD_BYTES, KeyKind, prefix_stop
 from raftdoc.storage.memory import MemoryEngine
 from tests.long import scale_example_count
 from tests.query.unindexable import TOO_MANY_VALUES
@@ -544,7 +543,7 @@ def test_range_of_an_index_is_what_a_sorted_scan_gives(unique, reverse, numbers,
     expected = sorted((n for n in numbers if compare(n, edge) >= 0), key=encode_key, reverse=reverse)
     assert found == expected
     assert collection.estimate(of, key, None) == len(expected)
-    assert collection.estimate(of, b"", upper_bound_of(key)) == sum(compare(n, edge) <= 0 for n in numbers)
+    assert collection.estimate(of, b"", prefix_stop(key)) == sum(compare(n, edge) <= 0 for n in numbers)
     assert collection.estimate(of, b"", None) == len(numbers)
 
 
