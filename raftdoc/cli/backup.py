@@ -29,10 +29,6 @@ from raftdoc.limits import SHARDS_MAX
 from raftdoc.tools.console import EXIT_FAILURE, EXIT_USAGE, print_error
 
 if TYPE_CHECKING:
-    pass
-
-
-if TYPE_CHECKING:
     from raftdoc.client.client import AsyncClient
     from raftdoc.tools.backup.archive import BackupArchive
     from raftdoc.tools.backup.target import Target
@@ -203,14 +199,11 @@ def run(arguments: argparse.Namespace) -> int:
     from raftdoc.client.errors import RaftdocError
     from raftdoc.errors import InvalidRequest
     from raftdoc.server.config import set_object_store_timeouts
-    from raftdoc.tools.backup.manifest import ArchiveError
 
     set_object_store_timeouts()
     act: Callable[[argparse.Namespace], int] = ACTIONS[arguments.action]
     try:
         return act(arguments)
-    except ArchiveError as error:
-        print_error(str(error))
     except RaftdocError as error:
         print_error(format_client_error(arguments, error))
     except InvalidRequest as error:

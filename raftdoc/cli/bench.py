@@ -170,21 +170,17 @@ def _show_progress(progress: LoadProgress) -> None:
 
 
 def _run_neighbours(arguments: argparse.Namespace) -> int:
-    from raftdoc.tools.bench.neighbours import NeighboursFailed, run_neighbours
+    from raftdoc.tools.bench.neighbours import run_neighbours
     from raftdoc.tools.bench.report import as_dict, describe_neighbours
 
-    try:
-        rows = run_neighbours(
-            resolve_urls(arguments),
-            arguments.database,
-            key_count=arguments.keys,
-            only=arguments.only,
-            options=build_client_options(arguments),
-            on_row=_show_row,
-        )
-    except NeighboursFailed as error:
-        print_error(str(error))
-        return EXIT_FAILURE
+    rows = run_neighbours(
+        resolve_urls(arguments),
+        arguments.database,
+        key_count=arguments.keys,
+        only=arguments.only,
+        options=build_client_options(arguments),
+        on_row=_show_row,
+    )
     print(json.dumps([as_dict(row) for row in rows], indent=2) if arguments.json else describe_neighbours(rows))
     return EXIT_FAILURE if any(_has_disturbed_neighbours(row) for row in rows) else 0
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import argparse
-from http import HTTPStatus
-from typing import TYPE_CHECKING
 
 from raftdoc.cli.commands import Subparsers, add_group, integer_in_range
 from raftdoc.cli.connection import add_admin_command, get_admin_client
@@ -14,13 +12,9 @@ from raftdoc.tools.membership import (
     MEMBERS,
     await_member,
     follow,
-    report_rejection,
-    run_change,
+    require_success,
     send_request,
 )
-
-if TYPE_CHECKING:
-    pass
 
 DESCRIPTION = """\
 To add a node, start it with an empty data directory, a name that no node ever had, and the URL of any node:
@@ -190,9 +184,7 @@ def _split(arguments: argparse.Namespace) -> int:
 
 def _show_status(arguments: argparse.Namespace) -> int:
     response = send_request(get_admin_client(arguments), "GET", MEMBERS)
-    if response.status >= HTTPStatus.BAD_REQUEST:
-        return report_rejection(response)
-    members = response.json()["members"]
+    members = require_success(response)["members"]
     rows = [
         (
             m["id"],
@@ -246,9 +238,7 @@ def _rebalance(arguments: argparse.Namespace) -> int:
     response = get_admin_client(arguments).call_any_node(
         "POST", "/v1/cluster/rebalance", {"dry_run": is_dry}, is_dry=is_dry, has_key=not is_dry
     )
-    if response.status >= HTTPStatus.BAD_REQUEST:
-        return report_rejection(response)
-    begun = response.json()
+    begun = require_success(response)
     if not begun["steps"]:
         print("every replica and every leadership is in its place")
         return 0
@@ -262,9 +252,7 @@ def _rebalance(arguments: argparse.Namespace) -> int:
 
 def _finish_upgrade(arguments: argparse.Namespace) -> int:
     response = send_request(get_admin_client(arguments), "POST", "/v1/cluster/finish-upgrade", {})
-    if response.status >= HTTPStatus.BAD_REQUEST:
-        return report_rejection(response)
-    finished = response.json()
+    finished = require_success(response)
     print(
         f"the cluster is at cluster version {finished['level']}" + ("" if finished["raised"] else ", as it was before")
     )
@@ -285,7 +273,6 @@ def _rebuild_collated_indexes(arguments: argparse.Namespace) -> int:
 
 def _transfer_leader(arguments: argparse.Namespace) -> int:
     body = {"group": arguments.group, "to": arguments.to}
-    code = run_change(get_admin_client(arguments), "POST", "/v1/cluster/transfer-leader", body, wait_s=None)
-    if code == 0:
-        print(f"group {arguments.group} is being handed over; `raftdoc status` shows its leader")
-    return code
+    require_success(send_request(get_admin_client(arguments), "POST", "/v1/cluster/transfer-leader", body))
+    print(f"group {arguments.group} is being handed over; `raftdoc status` shows its leader")
+    return 0

@@ -95,7 +95,6 @@ def _parse_database_name(text: str) -> str:
 
 def run(arguments: argparse.Namespace) -> int:
     from raftdoc.client.errors import RaftdocError
-    from raftdoc.tools.backup.manifest import ArchiveError
 
     if arguments.database.startswith(from_mongodb.MONGODB_URI_SCHEMES):
         if arguments.to:
@@ -109,9 +108,6 @@ def run(arguments: argparse.Namespace) -> int:
     try:
         with Progress("records") as progress:
             asyncio.run(_copy(arguments, progress))
-    except ArchiveError as error:
-        print_error(str(error))
-        return EXIT_FAILURE
     except RaftdocError as error:
         print_error(format_client_error(arguments, error))
         return EXIT_FAILURE

@@ -155,7 +155,7 @@ def _run_cluster(directory: DevDirectory, regions: SimulatedRegions | None) -> i
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from raftdoc.tools.dev.directory import CERTIFICATES, CannotStart, open_directory, taken_ports
+    from raftdoc.tools.dev.directory import CERTIFICATES, open_directory, taken_ports
 
     data = Path(tempfile.mkdtemp(prefix="raftdoc-dev-")) if arguments.ephemeral else arguments.data
     try:
@@ -184,9 +184,6 @@ def run(arguments: argparse.Namespace) -> int:
         if code == 0 and not arguments.ephemeral:
             print_error(f"stopped. The same command starts the cluster again, with the data in {arguments.data}")
         return code
-    except CannotStart as error:
-        print_error(str(error))
-        return EXIT_FAILURE
     finally:
         if arguments.ephemeral:
             shutil.rmtree(data, ignore_errors=True)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftdoc.cli.connection import build_client_options, resolve_urls
 from raftdoc.platform.extras import format_extra_hint
-from raftdoc.tools.console import EXIT_FAILURE, CannotRun, format_count, print_best_effort, print_error
+from raftdoc.tools.console import EXIT_FAILURE, CannotRun, format_count, print_best_effort
 from raftdoc.tools.progress import Progress
 
 if TYPE_CHECKING:
@@ -29,7 +29,6 @@ def add_skip_incompatible_option(group: argparse._ArgumentGroup) -> None:
 def copy(arguments: argparse.Namespace, until_signal: Callable[[], asyncio.Event]) -> int:
     """Run `raftdoc copy URI NAME`, and return its exit code."""
     _require_extra()
-    from raftdoc.tools.backup.manifest import ArchiveError
     from raftdoc.tools.mongodb.address import parse_address
     from raftdoc.tools.mongodb.moving import MigrationJob, check_compatibility, migrate_database
     from raftdoc.tools.mongodb.source import open_source
@@ -47,12 +46,8 @@ def copy(arguments: argparse.Namespace, until_signal: Callable[[], asyncio.Event
 
     if not arguments.dry_run:
         return _run_with_target(arguments, arguments.name, copy_to, arguments.placement)
-    try:
-        with Progress("documents") as progress:
-            return 0 if asyncio.run(check_source(progress)) else EXIT_FAILURE
-    except ArchiveError as error:
-        print_error(str(error))
-        return EXIT_FAILURE
+    with Progress("documents") as progress:
+        return 0 if asyncio.run(check_source(progress)) else EXIT_FAILURE
 
 
 def import_folder(arguments: argparse.Namespace, database: str, given: Path) -> int:
@@ -81,7 +76,6 @@ def _run_with_target(
     work: Callable[[MigrationTarget, Progress], Awaitable[int]],
     placement: Mapping[str, Any] | None = None,
 ) -> int:
-    from raftdoc.tools.backup.manifest import ArchiveError
     from raftdoc.tools.mongodb.target import MigrationTarget
     from raftdoc.tools.reporting_client import ReportingClient
 
@@ -91,12 +85,8 @@ def _run_with_target(
             with target.new.add_resume_hint():
                 return await work(target, progress)
 
-    try:
-        with Progress("documents") as progress:
-            count = asyncio.run(fill_target(progress))
-    except ArchiveError as error:
-        print_error(str(error))
-        return EXIT_FAILURE
+    with Progress("documents") as progress:
+        count = asyncio.run(fill_target(progress))
     print_best_effort(
         f"{name}: {format_count(count, 'document')}, compared with their source. The application can use it now"
     )

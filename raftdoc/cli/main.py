@@ -26,6 +26,7 @@ from raftdoc.tools.console import (
     EXIT_READER_GONE,
     EXIT_USAGE,
     CannotRun,
+    CommandFailed,
     discard_output,
     print_error,
     require_output,
@@ -132,6 +133,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     except CannotRun as error:
         print_error(str(error))
         return EXIT_USAGE
+    except CommandFailed as error:
+        print_error(*map(str, error.args))
+        return EXIT_FAILURE
     except Unreachable as error:
         return report_unavailable(error)
     except RaftdocError as error:

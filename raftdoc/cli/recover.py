@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import argparse
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from raftdoc.cli.commands import Subparsers, WarnIfRepeated, add_command, parse_path_argument
 from raftdoc.errors import Fatal
 from raftdoc.ids import NodeId
 from raftdoc.tools.console import EXIT_CONFIGURATION, print_error
-
-if TYPE_CHECKING:
-    pass
 
 DESCRIPTION = """\
 THIS LOSES DATA. Use it only if groups have lost a majority of their nodes for good. As long as a lost

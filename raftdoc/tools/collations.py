@@ -3,45 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from http import HTTPStatus
 from time import sleep
 from typing import Any, Final
 
 from raftdoc.client.call import build_path
-from raftdoc.client.control import AdminClient, AdminResponse
+from raftdoc.client.control import AdminClient
 from raftdoc.tools.console import print_error, show
-from raftdoc.tools.membership import report_rejection
+from raftdoc.tools.membership import require_success
 
 POLL_S: Final = 0.2
-
-
-class _RequestRejected(Exception):
-    def __init__(self, response: AdminResponse) -> None:
-        self.response = response
 
 
 def change_all(control: AdminClient, *, is_suspended: bool) -> int:
     """Suspend the indexes, or rebuild them one at a time. Return the exit code."""
     count = failed_count = 0
-    try:
-        for name, path, listed in _collated_indexes(control):
-            index = _wait_until_built(control, path, listed)
-            # Safety: don't revive a failed index implicitly. If it has an expiry time, it would start deleting
-            # documents.
-            if index["state"] != "failed":
-                index = _wait_until_built(
-                    control, path, _request_json(control, "PATCH", path, {"suspended": is_suspended})
-                )
-            if index["state"] == "failed":
-                print_error(
-                    f"{name} has failed, and is not in force: {index['failure']}. Mend that, and create it again"
-                )
-                failed_count += 1
-            else:
-                show(f"{name} is suspended" if is_suspended else f"{name} has the tables of ICU {index['tables']}")
-                count += 1
-    except _RequestRejected as refusal:
-        return report_rejection(refusal.response)
+    for name, path, listed in _collated_indexes(control):
+        index = _wait_until_built(control, path, listed)
+        # Safety: don't revive a failed index implicitly. If it has an expiry time, it would start deleting
+        # documents.
+        if index["state"] != "failed":
+            index = _wait_until_built(control, path, _request_json(control, "PATCH", path, {"suspended": is_suspended}))
+        if index["state"] == "failed":
+            print_error(f"{name} has failed, and is not in force: {index['failure']}. Mend that, and create it again")
+            failed_count += 1
+        else:
+            show(f"{name} is suspended" if is_suspended else f"{name} has the tables of ICU {index['tables']}")
+            count += 1
     show(f"indexes with a collation that are {'suspended' if is_suspended else 'ready'}: {count}")
     return 1 if failed_count else 0
 
@@ -67,9 +54,5 @@ def _wait_until_built(control: AdminClient, path: str, index: dict[str, Any]) ->
     return index
 
 
-def _request_json(control: AdminClient, method: str, path: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
-    response = control.call_any_node(method, path, body)
-    if response.status >= HTTPStatus.BAD_REQUEST:
-        raise _RequestRejected(response)
-    found: dict[str, Any] = response.json()
-    return found
+def _request_json(control: AdminClient, method: str, path: str, body: dict[str, Any] | None = None) -> Any:
+    return require_success(control.call_any_node(method, path, body))

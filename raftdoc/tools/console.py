@@ -32,6 +32,10 @@ class CannotRun(RuntimeError):
     """The command cannot run as it was invoked. The message says why, and how to fix it."""
 
 
+class CommandFailed(RuntimeError):
+    """The command could not do its work. Each argument is a line that says why. `raftdoc` exits with EXIT_FAILURE."""
+
+
 def program_command() -> str:
     """Return the shell command that starts this program the way it was started now, since it may not be on PATH."""
     started = Path(sys.argv[0])

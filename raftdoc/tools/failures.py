@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raftdoc.tools.console import (
     EXIT_UNAVAILABLE,
     print_error,
 )
-
-if TYPE_CHECKING:
-    pass
 
 
 def outcome_lines(outcome: str | None) -> list[str]:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from raftdoc.ids import node_of_process
-from raftdoc.tools.console import EXIT_FAILURE, EXIT_UNAVAILABLE, print_error, show
+from raftdoc.tools.console import EXIT_FAILURE, EXIT_UNAVAILABLE, CommandFailed, print_error, show
 from raftdoc.tools.failures import outcome_lines
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ def await_member(control: AdminClient, node: str, wait_s: int, *, must_answer: b
         if response.status >= HTTPStatus.BAD_REQUEST and response.status != HTTPStatus.NOT_FOUND:
             # The cluster may be electing a leader.
             if shown[-1:] != [NO_ANSWER]:
-                report_rejection(response)
+                print_error(*describe_rejection(response))
                 shown.append(NO_ANSWER)
             return False
         state = str(response.json()["state"]) if response.status < HTTPStatus.BAD_REQUEST else UNKNOWN
@@ -65,16 +65,6 @@ def _poll(deadline: float, is_over: Callable[[], bool]) -> bool:
     return True
 
 
-def run_change(
-    control: AdminClient, method: str, path: str, body: dict[str, Any] | None = None, *, wait_s: int | None
-) -> int:
-    """Start a change, and follow its operation until it finishes. If `wait_s` is None, don't follow any operation."""
-    response = send_request(control, method, path, body)
-    if response.status >= HTTPStatus.BAD_REQUEST:
-        return report_rejection(response)
-    return 0 if wait_s is None else follow(control, response.json()["operation"], wait_s)
-
-
 def remove(control: AdminClient, node: str, wait_s: int) -> int:
     """Remove a node with all its processes, or one additional process of a node."""
     response = send_request(control, "DELETE", _path_of(node))
@@ -84,37 +74,36 @@ def remove(control: AdminClient, node: str, wait_s: int) -> int:
     is_early = response.status == HTTPStatus.BAD_REQUEST
     members = _processes(send_request(control, "GET", MEMBERS), node) if is_early else []
     if len(members) < 2:
-        return report_rejection(response)
+        raise CommandFailed(*describe_rejection(response))
     # Drain all processes first. Otherwise each one's replicas would move to the node's other processes.
     for member in members:
-        if member["alive"] and member["state"] == "member" and (code := _drain(control, member["id"], undo=False)):
-            return code
+        if member["alive"] and member["state"] == "member":
+            _drain(control, member["id"], undo=False)
     for member in reversed(members):
-        if code := run_change(control, "DELETE", _path_of(member["id"]), wait_s=wait_s):
+        removal = require_success(send_request(control, "DELETE", _path_of(member["id"])))
+        if code := follow(control, removal["operation"], wait_s):
             return code
     return 0
 
 
 def drain(control: AdminClient, node: str, wait_s: int, *, undo: bool) -> int:
     """Drain a node with all its processes, or one additional process of a node."""
-    if code := _drain(control, node, undo=undo):
-        return code
+    _drain(control, node, undo=undo)
     listed = send_request(control, "GET", MEMBERS)
     later = [member["id"] for member in _processes(listed, node)[1:]]
     for id in later:
-        if code := _drain(control, id, undo=undo):
-            return code
+        _drain(control, id, undo=undo)
     for id in () if undo else (node, *later):
         if code := follow(control, f"drain-{id}", wait_s):
             return code
     if listed.status != HTTPStatus.OK:
-        print_error(f"it is not known whether {node} has more processes: run the command again")
-        return report_rejection(listed)
+        hint = f"it is not known whether {node} has more processes: run the command again"
+        raise CommandFailed(hint, *describe_rejection(listed))
     return 0
 
 
-def _drain(control: AdminClient, id: str, *, undo: bool) -> int:
-    return run_change(control, "POST", "/v1/cluster/drain", {"node": id, "undo": undo}, wait_s=None)
+def _drain(control: AdminClient, id: str, *, undo: bool) -> None:
+    require_success(send_request(control, "POST", "/v1/cluster/drain", {"node": id, "undo": undo}))
 
 
 def _processes(listed: AdminResponse, node: str) -> list[dict[str, Any]]:
@@ -127,10 +116,16 @@ def _path_of(member: str) -> str:
     return f"{MEMBERS}/{quote(member, safe='')}"
 
 
-def report_rejection(response: AdminResponse) -> int:
+def describe_rejection(response: AdminResponse) -> list[str]:
     problem = response.json()
-    print_error(f"{problem['code']}: {problem['detail']}", *outcome_lines(problem.get("outcome")))
-    return EXIT_FAILURE
+    return [f"{problem['code']}: {problem['detail']}", *outcome_lines(problem.get("outcome"))]
+
+
+def require_success(response: AdminResponse) -> Any:
+    """Return the body of a response. Raises CommandFailed if the cluster has rejected the request."""
+    if response.status >= HTTPStatus.BAD_REQUEST:
+        raise CommandFailed(*describe_rejection(response))
+    return response.json()
 
 
 def follow(control: AdminClient, operation: str, wait_s: int) -> int:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
 from raftdoc.tools.console import format_table, show
-from raftdoc.tools.membership import report_rejection, send_request
+from raftdoc.tools.membership import require_success, send_request
 
 if TYPE_CHECKING:
     from raftdoc.client.control import AdminClient
@@ -35,9 +34,7 @@ def show_or_change(control: AdminClient, database: str | None, change: dict[str,
         )
     else:
         response = send_request(control, "GET", path)
-    if response.status >= HTTPStatus.BAD_REQUEST:
-        return report_rejection(response)
-    info = response.json()
+    info = require_success(response)
     if database is None:
         show(format_table(("FIELD", "DEFAULT"), [(name, _format_field(info, name)) for name in UNSET_VALUES]))
     else:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import time
-from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
 from raftdoc.tools.console import print_error, show
-from raftdoc.tools.membership import report_rejection, send_request
+from raftdoc.tools.membership import require_success, send_request
 from raftdoc.tools.progress import Progress
 
 if TYPE_CHECKING:
@@ -25,9 +24,7 @@ def split(control: AdminClient, database: str, parts: int | str | None, wait_s: 
         response = control.call_any_node("DELETE", f"{path}/split", has_key=True)
     else:
         response = send_request(control, "PATCH", path, {"parts": parts})
-    if response.status >= HTTPStatus.BAD_REQUEST:
-        return report_rejection(response)
-    info, until_s = response.json(), time.monotonic() + wait_s
+    info, until_s = require_success(response), time.monotonic() + wait_s
     if parts == "auto":
         show(f"{_describe_shards(info)}, and gets more when it needs them")
         return 0
@@ -41,9 +38,7 @@ def split(control: AdminClient, database: str, parts: int | str | None, wait_s: 
                 progress.show(under_way["done"], under_way["done"] / under_way["total"])
             time.sleep(POLL_S)
             response = send_request(control, "GET", path)
-            if response.status >= HTTPStatus.BAD_REQUEST:
-                return report_rejection(response)
-            info = response.json()
+            info = require_success(response)
     if under_way is not None and under_way["state"] not in FINAL_STATES:
         show(f"the split of {database} is {under_way['state']}, and continues. {under_way['detail']}".strip())
         return 1 if wait_s else 0

@@ -22,6 +22,7 @@ from raftdoc.tools.backup.layouts import (
     spans_layouts,
 )
 from raftdoc.tools.backup.renames import Rename
+from raftdoc.tools.console import CommandFailed
 
 NEWEST_FORMAT: Final = 2
 """The newest manifest format. Only a chain that has continued after a split, or a manifest with one of
@@ -37,7 +38,7 @@ TIME_STOP_MS: Final = 253_402_300_800_000
 COLLECTION_ID_STOP: Final = 1 << 32
 
 
-class ArchiveError(Exception):
+class ArchiveError(CommandFailed):
     """A backup file is missing, corrupt, or from a later release. The message says which, and what to do."""
 
 

@@ -24,6 +24,7 @@ from raftdoc.tools.bench.connection import LoadConnection, run_on_fast_loop
 from raftdoc.tools.bench.heavy_requests import HEAVY, HeavyCollection, HeavyRequest, heavy_collections
 from raftdoc.tools.bench.histogram import Histogram
 from raftdoc.tools.bench.workload import Requests, Target, Workload
+from raftdoc.tools.console import CommandFailed
 
 PERIOD_S: Final = 0.01
 WATCHED_S_MIN: Final = 1.0
@@ -62,7 +63,7 @@ class HeavyResult(NamedTuple):
     leaders_changed: bool
 
 
-class NeighboursFailed(RuntimeError):
+class NeighboursFailed(CommandFailed):
     """The benchmark could not start. The message says why."""
 
 

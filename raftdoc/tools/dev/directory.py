@@ -20,7 +20,7 @@ from raftdoc.server.cores.processes import discover_processes
 from raftdoc.server.crash import describe_bind_error
 from raftdoc.storage.folders import check_no_dangling_links, write_private_file
 from raftdoc.tls.store import Store
-from raftdoc.tools.console import program_command
+from raftdoc.tools.console import CommandFailed, program_command
 
 LOOPBACK = "127.0.0.1"
 IDENTITY = "dev.json"
@@ -34,7 +34,7 @@ DRAIN_TIMEOUT_MS = 1000
 """Short, because when all nodes stop together, no node can take over a leadership."""
 
 
-class CannotStart(RuntimeError):
+class CannotStart(CommandFailed):
     """The cluster cannot be started. The message says why, and how to fix it."""
 
 
