@@ -20,10 +20,10 @@ from raftdoc.api.protocol.exchange import Call
 from raftdoc.api.protocol.heads import ResponseHeadCache
 from raftdoc.api.protocol.known_header import CachedHeader
 from raftdoc.api.protocol.outbox import Outbox
-from raftdoc.api.protocol.proxies import Networks
 from raftdoc.errors import MalformedHttp, RaftdocError
 from raftdoc.http.bodies import NO_BODY, BodyBuffer
 from raftdoc.http.fields import parse_header
+from raftdoc.http.proxies import Networks
 from raftdoc.http.requests import RequestHead, RequestParser
 from raftdoc.http.responses import STATUSES_WITHOUT_BODY
 from raftdoc.limits import HTTP_FIRST_REQUEST_S, HTTP_PIPELINE_MAX, LOOP_BLOCK_MS_MAX, NS_PER_MS

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raftdoc import limits
-from raftdoc.api.protocol.proxies import Networks
+from raftdoc.http.proxies import Networks
 from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
 

@@ -7,6 +7,7 @@
     lines       splits a body into lines
     codings     gzip and zstd
     urls        the URL of a node
+    proxies     the address of a client behind trusted proxies
     traceparent  the header that continues a trace
 
 Where to find the logic for:

@@ -14,7 +14,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
 from raftdoc import limits
-from raftdoc.api.protocol.proxies import Networks
+from raftdoc.http.proxies import Networks
 from raftdoc.ids import ClusterId, NodeId
 from raftdoc.server import setting_values as values
 from raftdoc.server.setting_values import Address

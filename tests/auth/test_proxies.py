@@ -13,9 +13,9 @@ import pytest
 from aiohttp import encode_basic_auth
 
 from raftdoc.api import server as server_module
-from raftdoc.api.protocol.proxies import find_forwarded_address
 from raftdoc.api.server import HttpServer, HttpSettings
 from raftdoc.auth.login_backoff import FAILURES_BEFORE_BACKOFF
+from raftdoc.http.proxies import find_forwarded_address
 from raftdoc.server.setting_values import parse_networks
 from raftdoc.telemetry.metrics import Registry
 from tests.api.wire import Wire

@@ -8,7 +8,6 @@
     credentials     reads `Authorization`
     sessions        the cookie of the admin page
     origin_checks   Host and Origin checks, and CORS
-    proxies         the address of a client behind trusted proxies
     rights          compares the caller's privileges with what a route needs
     preconditions   entity tags, `If-Match` and `If-None-Match`
     idempotency     the fingerprint of a request with an idempotency key

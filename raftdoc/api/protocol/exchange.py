@@ -12,10 +12,10 @@ from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Verb
 from raftdoc.api.operation import Audience, BodyKind
 from raftdoc.api.protocol.known_header import CachedHeader
-from raftdoc.api.protocol.proxies import Networks, find_forwarded_address
 from raftdoc.api.protocol.targets import EMPTY_QUERY, split_target
 from raftdoc.http.bodies import BodyBuffer as Payload
 from raftdoc.http.fields import HeaderFields
+from raftdoc.http.proxies import Networks, find_forwarded_address
 from raftdoc.http.requests import RequestHead
 from raftdoc.levels import CLUSTER_VERSION_MIN
 from raftdoc.node.tenants import UsageAccount
