@@ -327,5 +327,7 @@ class Feature:
     """`$out` checks that its target is unchanged, and a large one switches the target to a staging collection."""
     EXPIRY_LAG_REPORTS: Final = 5
     """Nodes report to each other how far the deletion of expired documents is behind."""
+    TRANSACTION_TURNS: Final = 5
+    """Transactions that conflict wait in line by age, and nodes report the documents that they compete for."""
     NORMALIZED_SEARCH: Final = 5
     """Search indexes find words without their accents and compounds by their parts, and have an Arabic analyzer."""

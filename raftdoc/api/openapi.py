@@ -205,6 +205,7 @@ def _problem_field_schemas() -> Schema:
             )
         ),
         "limit": COUNT_SCHEMA | {"description": "The limit that the request exceeds."},
+        "turn": STRING_SCHEMA | {"description": "For `Prefer: turn=...` in the next commit of the transaction."},
         "leader": NODE_OR_NULL,
         "first": COUNT_SCHEMA | {"description": "The oldest change that is kept."},
         "retry_after_ms": COUNT_SCHEMA | {"description": "How long until the rate quota admits a request."},
@@ -223,6 +224,7 @@ def _problem_field_schemas() -> Schema:
 _OPTIONAL_PROBLEM_FIELDS: Final = (
     "errors",
     "limit",
+    "turn",
     "leader",
     "first",
     "retry_after_ms",

@@ -9,11 +9,11 @@
 
     order_id = await shop.transaction(buy)
 
-The server holds no state and no locks while the function runs. The client records each read as a check, and buffers the
+The server holds no state and no locks during the first run. The client records each read as a check, and buffers the
 writes. Buffered writes are sent with each later read that can depend on them, so that the read sees them as if they
-were applied. The commit is one request that contains the checks and the writes. If a check fails, the function runs
-again. If the commit's response is lost, the same request is resent with the same idempotency key, without running the
-function again.
+were applied. The commit is one request that contains the checks and the writes. If a check fails, the server queues
+the transaction, and responds when the function can run again. If the commit's response is lost, the same request is
+resent with the same idempotency key, without running the function again.
 
 Under snapshot isolation, all reads use the same snapshot instead, and the commit checks only the written documents.
 """
@@ -23,6 +23,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Coroutine, Iterator, Mapping, Sequence
+from contextlib import suppress
 from inspect import CORO_CLOSED, getcoroutinestate
 from io import IOBase
 from random import Random
@@ -80,6 +81,10 @@ class AsyncTransaction:
 
 CONFLICT_DOUBLINGS_MAX: Final = 2
 """The maximum number of times that the backoff after a conflict doubles."""
+RUN_S_MIN: Final = 0.02
+"""With less time left than this, a conflict is reported, because another run would probably time out."""
+RELEASE_TIMEOUT_S: Final = 0.5
+"""After this long, a turn has expired by itself."""
 LAZY_TYPES: Final = (Coroutine, asyncio.Future, Iterator, AsyncGenerator)
 """The types of values that can run code later. Any iterator may wrap a generator, as `zip` does."""
 
@@ -108,6 +113,8 @@ class TransactionAttempts:
         """The number of runs under the caller's key that are known to have been rejected."""
         self._reused: tuple[str, RaftdocError] | None = None
         """The key of the last run that was rejected because the key had already been used, and that error."""
+        self._turn = ""
+        """The ticket of the turn that the cluster has given the next run, if any."""
         self.answer: Any = None
         """The function's result, if an earlier call committed the transaction."""
 
@@ -154,16 +161,19 @@ class TransactionAttempts:
             raise run.refusal
         # With a caller's key, the result of a run without writes is stored too, if the run read anything.
         if not run.writes and (not run.checks if is_named else run.moment_count < 2):
+            await self._release_turn()
             return True
         await run.wait_for_earlier_runs()
         options, kept = run.next_call_options(), None
         if is_named:
             kept = pack_result(answer, typed=options.typed)
             options = options.changed({"idempotency_key": self._next_run_key()})
+        turn, self._turn = self._turn, ""
         try:
-            await commit(self._caller, self._database, options, run.writes, run.all_checks(), answer=kept)
+            await commit(self._caller, self._database, options, run.writes, run.all_checks(), answer=kept, turn=turn)
         except TransactionConflict as conflict:
             self._run_count += 1
+            self._turn = (conflict.problem or {}).get("turn", "")
             await self._back_off(conflict)
             return False
         except (InvalidRequest, OutcomeUnknown) as error:
@@ -192,6 +202,7 @@ class TransactionAttempts:
         """
         run = transaction.run
         run.is_over = True
+        await self._release_turn()
         try:
             has_read = run.moment_count or run.snapshot is not None
             if self._options.idempotency_key is not None and has_read and await self._has_committed(run):
@@ -221,15 +232,23 @@ class TransactionAttempts:
             return False
         return False
 
+    async def _release_turn(self) -> None:
+        """Give up the turn of a transaction that ends without a commit, so that the next one need not wait."""
+        turn, self._turn = self._turn, ""
+        if turn:
+            options = self._options.changed({"idempotency_key": None}).with_time_left(RELEASE_TIMEOUT_S)
+            with suppress(RaftdocError):
+                await commit(self._caller, self._database, options, [], [], turn=turn)
+
     async def _back_off(self, conflict: RaftdocError) -> None:
         """Sleep before the next run, or raise `conflict` if there is no time left for one.
 
-        A conflict means that another transaction committed, not that the cluster is overloaded. The backoff is kept
-        short, because long waits would starve a transaction that keeps losing to others.
+        A run that has its turn starts immediately. Any other backoff is kept short, because a conflict does not mean
+        that the cluster is overloaded, and long waits would starve a transaction that keeps losing to others.
         """
         assert self._deadline_s is not None
-        delay_s = retry_delay_s(min(self._count, CONFLICT_DOUBLINGS_MAX), conflict, self._random)
-        if asyncio.get_running_loop().time() + delay_s >= self._deadline_s:
+        delay_s = 0 if self._turn else retry_delay_s(min(self._count, CONFLICT_DOUBLINGS_MAX), conflict, self._random)
+        if asyncio.get_running_loop().time() + max(delay_s, RUN_S_MIN) >= self._deadline_s:
             raise conflict
         self._count += 1
         await asyncio.sleep(delay_s)
@@ -313,13 +332,18 @@ async def commit(
     checks: Sequence[Mapping[str, Any]],
     *,
     answer: object = None,
+    turn: str | None = None,
 ) -> list[JsonObject]:
-    """Send a commit request in the format of the HTTP API, and return the result of each write."""
+    """Send a commit request in the format of the HTTP API, and return the result of each write.
+
+    With a `turn`, which is empty in the first run, a conflict is reported when the next run has its turn.
+    """
     members = {"checks": checks, "writes": writes} | ({} if answer is None else {"answer": answer})
     body = encode(members, typed=options.typed)
     path = build_path("dbs", database, "txn")
+    prefer = [] if turn is None else [("Prefer", f"turn={turn}" if turn else "turn")]
     done = await caller.call(
-        "POST", path, options, is_write=True, is_check_only=not writes, database=database, body=body
+        "POST", path, options, is_write=True, is_check_only=not writes, database=database, body=body, conditions=prefer
     )
     results: list[JsonObject] = done.member("results", list)
     return [decode_typed(result) for result in results] if options.typed else results

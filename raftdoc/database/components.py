@@ -59,6 +59,7 @@ from raftdoc.database.transactions.intents import WriteIntents
 from raftdoc.database.transactions.janitor import TransactionJanitor
 from raftdoc.database.transactions.precommit_checks import PrecommitChecks
 from raftdoc.database.transactions.transactions import TransactionCommitter
+from raftdoc.database.transactions.turns import TransactionTurns
 from raftdoc.database.updates.holds import DocumentHolds
 from raftdoc.database.updates.reservation import DocumentHoldClient
 from raftdoc.database.updates.shard_search import ShardedSearch
@@ -140,7 +141,15 @@ class DatabaseComponents:
         self.views = views = PlacementViewBuilder(directory, leaders, node.loads, status.is_responsive, node.can_lead)
         locality = LocalitySurvey(node, directory, views, platform.registry)
         self.diagnostics = Diagnostics(
-            node, directory, self.dispatcher, status, self.background_tasks, locality, groups_max, platform.libraries
+            node,
+            directory,
+            self.dispatcher,
+            status,
+            self.background_tasks,
+            locality,
+            platform.registry,
+            groups_max,
+            platform.libraries,
         )
         self.catalog = DatabaseCatalog(node, directory, router, views, leaders, settings.replica_count, groups_max)
         self.policies = PlacementPolicies(directory, router, views, settings.replica_count)
@@ -207,6 +216,18 @@ class DatabaseComponents:
         self.statuses = RequestStatusLookup(directory, reads, router, node.time_lower_bound_ms)
         self.document_holds = DocumentHolds(node)
         self.hold_rpcs = hold_rpcs = DocumentHoldClient(node, directory, dispatcher, janitor.start_task)
+        self.turns = TransactionTurns(
+            node,
+            directory,
+            placements,
+            dispatcher,
+            leaders,
+            self.intents,
+            hold_rpcs,
+            self.diagnostics.contention,
+            janitor.start_task,
+            self.random,
+        )
         self.updates = UpdateService(hold_rpcs, writes, reads, queries, placements, dispatcher)
         self.change_settings = ChangeLogSettings(directory, placements, dispatcher, reads, writes, self.primary)
         self.feeds = FeedService(node, directory, reads, router, queries)
@@ -219,7 +240,7 @@ class DatabaseComponents:
         reads, queries, writes, janitor = self.reads, self.queries, self.writes, self.transaction_janitor
         retries = self.retries
         cross_shard = CrossShardTransactions(
-            node, directory, router, placements, primary, janitor, queries, self.random, writes.chunk_access
+            node, directory, router, placements, primary, janitor, queries, self.random, writes.chunk_access, self.turns
         )
         self.transactions = TransactionCommitter(
             dispatcher, reads, queries, writes, placements, cross_shard, self.predecessors

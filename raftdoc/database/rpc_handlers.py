@@ -75,6 +75,7 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         rpcs.PIN_STATE: RpcHandlers(the.snapshots.holds.pin),
         rpcs.RELEASE_PINS: RpcHandlers(the.snapshots.holds.release_pins),
         GROUP_SIZE: RpcHandlers(the.size_quotas.get_group_size),
+        rpcs.WAIT_FOR_UNLOCK: RpcHandlers(the.transaction_janitor.wait_for_unlock_here),
         SEARCH_SHARD: RpcHandlers(the.sharded_search.search_here),
         RESERVE_DOCUMENTS: RpcHandlers(the.document_holds.acquire),
         ADMIT_HOLDER_COMMAND: RpcHandlers(the.document_holds.admit_next_command),
@@ -94,6 +95,9 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         rpcs.CLOSE_RESULT: RpcHandlers(the.results.close_here),
         rpcs.TAKE_WRITE_INTENTS: RpcHandlers(the.intents.acquire_here),
         rpcs.ARE_OWNERS_WRITING: RpcHandlers(the.intents.is_any_writing_here),
+        rpcs.TAKE_TURN: RpcHandlers(the.turns.take_here),
+        rpcs.ADMIT_TURN: RpcHandlers(the.turns.admit_here),
+        rpcs.RELEASE_TURN: RpcHandlers(the.turns.release_here),
         REPORT_TRAFFIC: RpcHandlers(the.traffic.receive_report),
         DIAGNOSE: RpcHandlers(the.diagnostics.nodes.diagnose_locally),
     }

@@ -14,6 +14,8 @@
     ARE_READS_OUTDATED        what a transaction has read, and when -> whether it has changed since
     TAKE_WRITE_INTENTS        an open transaction, and its documents -> whether no other transaction is writing them
     ARE_OWNERS_WRITING        open transactions -> whether one of them is still open on the node
+    TAKE_TURN ...             a transaction, ... -> see `transactions.turns`
+    WAIT_FOR_UNLOCK           a prepared transaction -> nothing, once the group has finished it
     DOCUMENT_SIZES            collection, id keys, a budget -> the sizes of the documents, until they exceed it
     GROUP_STATE               () -> the last entry of a group: see `history`
     INDEX_AT_TIME             an operation time -> the group's last entry as of that time
@@ -231,6 +233,10 @@ UNIQUE_KEY_HOLDERS: Final[RpcKind[Sequence[bytes | None]]] = RpcKind("holders", 
 DOCUMENT_SIZES: Final[RpcKind[Sequence[int]]] = RpcKind("document_sizes", passthrough, passthrough)
 TAKE_WRITE_INTENTS: Final[RpcKind[bool]] = RpcKind("intend", passthrough, passthrough, is_of_node=True)
 ARE_OWNERS_WRITING: Final[RpcKind[bool]] = RpcKind("are_writing", passthrough, passthrough, is_of_node=True)
+TAKE_TURN: Final[RpcKind[bool]] = RpcKind("take_turn", passthrough, passthrough, is_of_node=True)
+ADMIT_TURN: Final[RpcKind[None]] = RpcKind("admit_turn", passthrough, passthrough, is_of_node=True)
+RELEASE_TURN: Final[RpcKind[None]] = RpcKind("release_turn", passthrough, passthrough, is_of_node=True)
+WAIT_FOR_UNLOCK: Final[RpcKind[None]] = RpcKind("wait_for_unlock", passthrough, passthrough)
 TAKE_SNAPSHOT: Final[RpcKind[ConsistentSnapshot]] = RpcKind(
     "cut",
     passthrough,

@@ -29,6 +29,7 @@ from raftdoc.database.reads.documents import DocumentPage
 from raftdoc.database.reads.views import SUPPORTED_READ_KINDS as VIEWED_KINDS
 from raftdoc.database.reads.views import ViewReader
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
+from raftdoc.database.transactions.turns import Turn
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import FilterUpdateResult
 from raftdoc.database.writes.bulk_writes import (
@@ -111,6 +112,7 @@ class DocumentStore:
         self.shared_puts = components.shared_puts
         self.history = components.history
         self.intents = components.intents
+        self.turns = components.turns
         self.precommit_checks = components.precommit_checks
         # Bind these methods instead of wrapping them, to save one call for every GET, every PUT and every document of a
         # query.
@@ -221,17 +223,19 @@ class DocumentStore:
         bytes_max: int,
         answer: bytes | None = None,
         session: bytes = b"",
+        turn: Turn | None = None,
     ) -> BulkResult[StepResult]:
         """Apply all writes if all checks hold. `answer` is JSON that is stored with the idempotency key.
+
+        With a `turn`, the transaction queues for contended documents: see `TransactionTurns.commit`.
 
         Raises:
             TransactionConflict: a check does not hold.
             RaftdocError: a write was rejected, and nothing was applied.
         """
-        commit = self.components.transactions.commit
-        return await self._retries.run(
-            commit, request, database, checks, writes, bytes_max=bytes_max, answer=answer, session=session
-        )
+        commit = partial(self.components.transactions.commit, bytes_max=bytes_max, answer=answer, session=session)
+        send = partial(self._retries.run, commit, request, database, checks, writes, turn=turn)
+        return await (send() if turn is None else self.turns.commit(turn, request, checks, writes, send))
 
     async def get_or_store_value(self, request: Request, database: str, value: str) -> str:
         """Store `value` under the request's key unless one is already stored. Return the stored value."""

@@ -173,6 +173,8 @@ class TransactionConflict(Conflict):
     def __init__(self, detail: str, *, failed: tuple[tuple[int, str], ...] = ()) -> None:
         super().__init__(detail)
         self.failed = failed
+        self.turn: str | None = None
+        """The ticket of the turn that the transaction has for its next run, if it asked for one."""
 
 
 class MembershipRefused(Conflict):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from random import Random
@@ -12,6 +12,7 @@ from typing import Final
 from raftdoc.access.grants import Verb
 from raftdoc.auth.audit import AuditLog
 from raftdoc.database.database import Database
+from raftdoc.database.transactions.spec import TransactionRead, TransactionWrite
 from raftdoc.errors import AccessDenied, Cancelled, DeadlineExceeded, LoginRequired, RaftdocError, StalenessNotMet
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.gateway.accounts.roles import RoleCommands
@@ -73,7 +74,8 @@ from raftdoc.gateway.request.retries import check_retry_key
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.topology.sharded_cluster import SYSTEM_DATABASES, EmulatedShardedCluster
 from raftdoc.gateway.transactions.open_transactions import OpenTransaction, TransactionRegistry
-from raftdoc.gateway.transactions.write_conflicts import back_off, check_conflicts
+from raftdoc.gateway.transactions.reruns import begin_run, record_conflict
+from raftdoc.gateway.transactions.write_conflicts import check_conflicts
 from raftdoc.gateway.writes.inserts import InsertRunner
 from raftdoc.levels import Feature
 from raftdoc.limits import COLLECTION_NAME_BYTES_MAX, NS_PER_S
@@ -357,8 +359,12 @@ class CommandDispatcher:
         if transaction is None:
             return await maybe_await(row.handle(command))
         await self._acquire_turn(command, transaction)
+        reads, writes = transaction.reads, transaction.writes
         try:
             return await maybe_await(row.handle(command))
+        except RaftdocError as error:
+            await self._prepare_rerun(command, transaction, error, reads, writes)
+            raise
         finally:
             transaction.turn.release()
 
@@ -369,6 +375,8 @@ class CommandDispatcher:
             DeadlineExceeded: the wait timed out. This aborts the transaction, unless the command is its commit.
         """
         left_s = (command.request.deadline_ns - self._database.now_ns()) / NS_PER_S
+        if transaction.idle_since_ns and command.started_ns - transaction.idle_since_ns > transaction.idle_ns_max:
+            transaction.idle_ns_max = command.started_ns - transaction.idle_since_ns
         transaction.waiting_count += 1
         try:
             # There is almost never a wait, and creating a timer costs more than the rest of this function.
@@ -417,14 +425,28 @@ class CommandDispatcher:
         try:
             # One of the earlier commands may have ended the transaction.
             transaction.check_open()
+            reads, writes = transaction.reads, transaction.writes
             try:
                 return await self._run_or_abort(command, row, transaction)
             except RaftdocError as error:
-                if mongo_code_of(error) == WRITE_CONFLICT:
-                    await back_off(transaction, command, self._database.now_ns(), self._random)
+                await self._prepare_rerun(command, transaction, error, reads, writes)
                 raise
         finally:
+            transaction.idle_since_ns = self._database.now_ns()
             transaction.turn.release()
+
+    async def _prepare_rerun(
+        self,
+        command: MongoCommand,
+        transaction: OpenTransaction,
+        error: RaftdocError,
+        reads: Sequence[TransactionRead],
+        writes: Sequence[TransactionWrite],
+    ) -> None:
+        """Note an error that has ended a run. The transaction itself no longer has its `reads` and `writes`."""
+        transaction.will_rerun = is_transient(error)
+        if mongo_code_of(error) == WRITE_CONFLICT:
+            await record_conflict(self._database, transaction, command, reads, writes, self._random)
 
     async def _run_or_abort(self, command: MongoCommand, row: CommandSpec, transaction: OpenTransaction) -> Body:
         """Run a command, and abort its transaction if it fails.
@@ -470,6 +492,7 @@ class CommandDispatcher:
         transaction.check_database(database)
         if is_first:
             transaction.caller = transaction.caller or command.request.caller
+            await begin_run(self._database, transaction, command)
             await self._commits.prepare_transaction(command, transaction, collection)
         transaction.check_same_rights(command.request.caller)
         command.request.at = transaction.snapshot

@@ -197,7 +197,9 @@ class ProposalQueue:
             waits = [hold.should_block(proposal.command) for proposal in queued]
             blocked = [*compress(queued, waits)]
             # The chunks of a bulk that wait for a large command come after those that are blocked here.
-            held[:0] = self._reject_prepares(blocked) if hold.covers_collection else blocked
+            held[:0] = self._reject_prepares(blocked) if hold.covers_collection or hold.is_turn else blocked
+            if blocked and hold.on_block is not None:
+                hold.on_block(min([proposal.deadline_ns for proposal in blocked]))
             queued = [*compress(queued, map(not_, waits))]
         if estimate is not None:
             queued = self._throttle_long_commands(queued, estimate)

@@ -120,6 +120,7 @@ REACHED_BY: dict[str, list[object]] = {
     "set_slow": [AsyncClient.call],
     "list_all_indexes": [AsyncClient.call],
     "get_usage": [AsyncClient.call],
+    "list_hot_documents": [AsyncClient.call],
     "livez": [AsyncClient.call],
     "readyz": [AsyncClient.call],
     "metrics": [AsyncClient.call],

@@ -13,13 +13,13 @@ import pytest_asyncio
 from pymongo import AsyncMongoClient
 
 from raftdoc.access.grants import parse_grants
-from raftdoc.database.transactions import intents
+from raftdoc.database.transactions import intents, turns
 from raftdoc.errors import OutcomeUnknown
 from raftdoc.gateway.commands.commits import CommitCommands
 from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions import held_writes, write_conflicts
+from raftdoc.gateway.transactions import held_writes
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
 
@@ -85,6 +85,12 @@ async def wait_for_primary_shard_leader(world: InProcessCluster) -> str:
     home = world.database("n1").primary_shard_of("shop")
     await world.wait_until("the nodes know the leader", lambda: len(leaders()) == 1 and None not in leaders())
     return leaders().pop()
+
+
+@pytest.fixture(autouse=True)
+def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Most of these tests leave a transaction open, for which a rerun would wait a second."""
+    monkeypatch.setattr(turns, "WAIT_NS_MAX", turns.WAIT_NS_MAX // 20)
 
 
 @pytest_asyncio.fixture(params=[1, 3], ids=["one part", "three parts"])
@@ -251,22 +257,6 @@ async def test_transaction_that_ends_during_its_write_blocks_no_other_writer(
     assert await other.begin(update_command("ink")) == await other.commit() == DONE
 
 
-@pytest.mark.usual_cases(1)
-async def test_session_backoff_grows_with_each_consecutive_conflict(
-    programs: list[WireSession], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    one, other = programs
-    bounds: list[float] = []
-    monkeypatch.setattr(write_conflicts, "COMMANDS_PER_COMPETITOR", 0)
-    monkeypatch.setattr(other.server._dispatcher._random, "uniform", lambda _, most: bounds.append(most) or 0)
-    assert await one.begin(update_command("ink")) == DONE
-    for _ in range(9):
-        assert await other.begin(update_command("ink")) == CONFLICT
-    assert await other.begin(update_command("pen")) == await other.commit() == DONE
-    assert await other.begin(update_command("ink")) == CONFLICT
-    assert bounds == [0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.28, 2.56, 4, 0.02]
-
-
 async def test_session_retrying_on_another_node_does_not_conflict_with_itself(programs: list[WireSession]) -> None:
     one, other = programs
     assert await one.begin(update_command("ink")) == DONE
@@ -342,18 +332,12 @@ async def test_transaction_that_repeats_a_query_while_its_database_is_renamed_ca
 
 
 @pytest.mark.usual_cases(1)
-async def test_session_backs_off_when_an_error_is_caused_by_a_conflict(
-    programs: list[WireSession], monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_error_that_is_caused_by_an_outdated_read_is_reported_as_a_conflict(programs: list[WireSession]) -> None:
     one, other = programs
-    bounds: list[float] = []
-    monkeypatch.setattr(write_conflicts, "COMMANDS_PER_COMPETITOR", 0)
-    monkeypatch.setattr(one.server._dispatcher._random, "uniform", lambda _, most: bounds.append(most) or 0)
     for failing in (insert_command("pen"), {"find": "stock", "filter": {"$expr": {"$divide": ["$qty", 0]}}}):
         assert await one.begin({"find": "stock"}) == DONE
         await other.wire.command(**update_command("ink"))
         assert await one.run_command(failing) == CONFLICT
-    assert bounds == [0.02, 0.04]
 
 
 @pytest.mark.usual_cases(1)

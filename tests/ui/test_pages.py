@@ -36,6 +36,7 @@ PAGES = {
     "live/{}/goods": "Follow the changes",
     "members": "Leaders",
     "operations/requests": "Operations",
+    "operations/contention": "have competed for",
     "operations/usage": "Summed over all nodes",
     "data/{}?tab=files": "This database has no file",
     "operations/slow": "or longer, grouped by shape",

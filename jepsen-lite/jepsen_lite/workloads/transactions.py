@@ -41,6 +41,7 @@ class ListAppendWorkload:
     def __init__(self) -> None:
         self._count = 0
         self._keys: set[str] = set()
+        self._turns: list[str] = []
 
     async def prepare(self, client: Client) -> None:
         await send_with_retries(client, Request("PUT", command_path(LISTS_COLLECTION, "").rstrip("/"), {}))
@@ -65,7 +66,11 @@ class ListAppendWorkload:
                 checks.append({"collection": LISTS_COLLECTION, "id": key, **found})
             writes = [_build_append(key, value) for f, key, value in steps if f == "append"]
             body = {"checks": checks, "writes": writes}
-            answer = await client.send(Request("POST", f"{DATABASE_PATH}/txn", body, headers))
+            # After a conflict, the next transaction of any client takes over the turn. Older nodes ignore the header.
+            prefer = {"Prefer": f"turn={self._turns.pop()}" if self._turns else "turn"}
+            answer = await client.send(Request("POST", f"{DATABASE_PATH}/txn", body, headers | prefer))
+            if isinstance(answer.body, dict) and "turn" in answer.body:
+                self._turns.append(answer.body["turn"])
             return answer._replace(body=_fill_read_results(steps, lists)) if answer.outcome == "ok" else answer
 
         await client.perform_as_one_operation("txn", None, steps, act, id=headers["Idempotency-Key"])

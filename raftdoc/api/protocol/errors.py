@@ -125,6 +125,8 @@ def _error_attributes(error: RaftdocError) -> dict[str, Any]:
     """Return the error's machine-readable attributes."""
     if isinstance(error, errors.TooLarge):
         return {"limit": error.limit}
+    if isinstance(error, errors.TransactionConflict) and error.turn is not None:
+        return {"turn": error.turn}
     if isinstance(error, errors.NotLeader):
         return {"leader": error.leader}
     if isinstance(error, errors.RateLimited):

@@ -125,6 +125,17 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "bytes_sent": _AMOUNT_SCHEMA,
         }
     ),
+    "HotDocuments": object_of({"documents": array_of(ref("HotDocument")), "unreachable": _UNREACHABLE_NODES_SCHEMA}),
+    "HotDocument": object_of(
+        {
+            "database": _TEXT_OR_NULL,
+            "collection": _TEXT_OR_NULL,
+            "document": {"description": "The id. Null: the user may not read it. Missing: no single document."},
+            "waits": COUNT_SCHEMA,
+            "conflicts": COUNT_SCHEMA,
+        },
+        optional=("document",),
+    ),
     "History": object_of(
         {
             "step_ms": COUNT_SCHEMA,
@@ -270,6 +281,19 @@ class DiagnosticsRoutes:
     async def get_usage(self, call: Call) -> Response:
         summary = await self._diagnostics.usage.summarize(call.request, call.query.get("database"))
         return json_response(summary._asdict())
+
+    @Operation(
+        id="list_hot_documents",
+        method="GET",
+        path=DIAGNOSTICS_PATH + "/contention",
+        summary="List the documents that transactions have recently competed for.",
+        access=AccessKind.LOCAL,
+        needs=MONITOR,
+        responses=(ResponseSpec(200, "The last one to two minutes. The hottest first.", "HotDocuments"),),
+        level=Feature.TRANSACTION_TURNS,
+    )
+    async def list_hot_documents(self, call: Call) -> Response:
+        return json_response(await self._diagnostics.contention.summarize(call.request))
 
     @Operation(
         id="list_requests",

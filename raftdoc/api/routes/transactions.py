@@ -5,6 +5,7 @@ POST /v1/dbs/{db}/snapshots: returns a snapshot that the reads of a transaction 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable
 from contextlib import suppress
 from functools import partial
@@ -34,6 +35,7 @@ from raftdoc.api.routes.openapi_schemas import (
 )
 from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
+from raftdoc.database.transactions.turns import Turn
 from raftdoc.database.writes.bulk_writes import BulkResult
 from raftdoc.document import DocumentId, check_id, encode_json, id_key, with_id
 from raftdoc.document.document import ParsedDocument
@@ -43,6 +45,7 @@ from raftdoc.errors import (
     InvalidRequest,
     RaftdocError,
     TooLarge,
+    TransactionConflict,
     check_known_fields,
     format_for_message,
     invalid_field_error,
@@ -65,6 +68,7 @@ from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 TRANSACTION_FIELDS: Final = frozenset({"checks", "writes", "answer"})
 CHECK_CONDITIONS: Final = ("etag", "absent", "filter")
 CHECK_FIELDS: Final = frozenset({"collection", "id", "since", *CHECK_CONDITIONS})
+_PREFERS_TURN: Final = re.compile(r"(?:^|,)\s*turn(?:=(\w{1,64}))?\s*(?:,|$)", re.IGNORECASE)
 
 
 def _schema_for_check(properties: Schema) -> Schema:
@@ -186,18 +190,29 @@ class TransactionRoutes:
         return json_response({"at": ",".join(f"{group}:{index}" for group, index in call.request.indexes)})
 
     def _commit(self, call: Call, transaction: _Transaction) -> HandlerResult:
-        database = validate_database_name(call.parameters[0])
-        done = self._database.commit_transaction(
-            call.request,
-            database,
-            transaction.checks,
-            transaction.writes,
-            bytes_max=self._bytes_max,
-            answer=transaction.answer,
-        )
+        done = self._commit_in_turn(call, validate_database_name(call.parameters[0]), transaction)
         if len(transaction.writes) > ON_LOOP_STEPS_MAX:
             return self._build_response_in_thread(call, transaction.writes, done)
         return map_result(done, self._build_commit_response, transaction.writes, call)
+
+    async def _commit_in_turn(self, call: Call, database: str, transaction: _Transaction) -> BulkResult[StepResult]:
+        """Commit a transaction. With `Prefer: turn`, report a conflict only when the next run has its turn."""
+        preference = _PREFERS_TURN.search(call.header(b"prefer"))
+        ticket, (checked, writes, answer) = (preference and preference[1]) or "", transaction
+        turn = Turn(database, call.request.user, ticket, is_granted=bool(ticket), will_rerun=preference is not None)
+        if not (checked or writes):
+            if not ticket:
+                raise InvalidRequest("a transaction must have writes, or checks, or both")
+            self._database.turns.release(turn)
+            return BulkResult([])
+        try:
+            return await self._database.commit_transaction(
+                call.request, database, checked, writes, bytes_max=self._bytes_max, answer=answer, turn=turn
+            )
+        except TransactionConflict as conflict:
+            if conflict.turn is not None and not call.channel.is_open:
+                self._database.turns.release(turn)
+            raise
 
     async def _build_response_in_thread(
         self, call: Call, writes: list[TransactionWrite], done: Awaitable[BulkResult[StepResult]]
@@ -215,7 +230,7 @@ class TransactionRoutes:
 def _parse_transaction(body: bytes, *, identify: IdAssigner, bytes_max: int) -> _Transaction:
     members = parse_request_fields(body, TRANSACTION_FIELDS)
     LARGE_LIMITS.check_counts(len(_read_list_field(members, "checks")), len(_read_list_field(members, "writes")))
-    transaction = _Transaction(
+    return _Transaction(
         [
             _parse_check(value, f"/checks/{position}")
             for position, value in enumerate(_read_list_field(members, "checks"))
@@ -223,9 +238,6 @@ def _parse_transaction(body: bytes, *, identify: IdAssigner, bytes_max: int) -> 
         parse_writes(_read_list_field(members, "writes"), "/writes", identify=identify, bytes_max=bytes_max),
         _encode_stored_result(members.get("answer")),
     )
-    if not (transaction.checks or transaction.writes):
-        raise InvalidRequest("a transaction must have writes, or checks, or both")
-    return transaction
 
 
 def _encode_stored_result(value: Any) -> bytes | None:

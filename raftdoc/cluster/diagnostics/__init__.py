@@ -8,6 +8,7 @@
     locality      compares the groups with the regions, the zones and their placement policies
     activity      the requests that the nodes are working on
     usage         what each database and user has used, summed over the nodes
+    contention    the waits and conflicts of transactions, and the hottest documents
     slow          the slow log
     sources       the collections that a request reads, and what a caller may learn about the request
     redaction     removes from a request's record what the viewer may not see (no I/O)

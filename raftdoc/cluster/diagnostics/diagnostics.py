@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from raftdoc.cluster.diagnostics.activity import CANCEL_TOPIC, REQUESTS_TOPIC, RequestActivity
+from raftdoc.cluster.diagnostics.contention import CONTENTION_TOPIC, ContentionStatistics
 from raftdoc.cluster.diagnostics.health import REPORT_TOPIC, ClusterHealth
 from raftdoc.cluster.diagnostics.indexes import INDEXES_TOPIC, IndexOverview
 from raftdoc.cluster.diagnostics.libraries import LIBRARIES_TOPIC
@@ -30,6 +31,7 @@ from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.requests import Request
 from raftdoc.telemetry.history import MetricsHistory
+from raftdoc.telemetry.metrics import Registry
 
 HISTORY_TOPIC = "history"
 
@@ -43,6 +45,7 @@ class Diagnostics:
         status: StatusReporter,
         background_tasks: BackgroundTasks,
         locality: LocalitySurvey,
+        registry: Registry,
         node_groups_max: int = NODE_GROUPS_MAX,
         libraries: Collection[str] = (),
     ) -> None:
@@ -54,12 +57,14 @@ class Diagnostics:
         self.storage = CollectionStorage(node, directory, self.nodes)
         self.slow = SlowLog(node.node, node.clock, directory, self.nodes)
         self.usage = ClusterUsage(node, directory, self.nodes)
+        self.contention = ContentionStatistics(node.clock, self.nodes, registry)
         self.history = MetricsHistory()
         """This node's metrics over time. The server records the samples and advances the intervals."""
         self.nodes.topics = {
             REPORT_TOPIC: Topic(self.health.local_report, is_same_for_all=True),
             HISTORY_TOPIC: Topic(self._local_history, is_same_for_all=True),
             USAGE_TOPIC: Topic(self.usage.local_usage, is_same_for_all=True),
+            CONTENTION_TOPIC: Topic(self.contention.list_local_counts, is_same_for_all=True),
             REQUESTS_TOPIC: Topic(self.activity.list_local_requests),
             CANCEL_TOPIC: Topic(self.activity.cancel_local_request),
             INDEXES_TOPIC: Topic(self.indexes.list_local_indexes),

@@ -159,11 +159,11 @@ _PLAN_FIELDS: Final[Mapping[str, Redactor]] = {
 _RECORD_FIELDS: Final[Mapping[str, tuple[DisclosureLevel, Redactor]]] = {
     **dict.fromkeys(("id", "request_id", "node", "operation", "user", "address"), (DisclosureLevel.NOTHING, _keep)),
     **dict.fromkeys(("started_ms", "age_ms", "took_ms", "can_cancel"), (DisclosureLevel.NOTHING, _keep)),
-    **dict.fromkeys(("status", "code", "returned", "trace_id"), (DisclosureLevel.NOTHING, _keep)),
+    **dict.fromkeys(("status", "code", "returned", "trace_id", "waits", "conflicts"), (DisclosureLevel.NOTHING, _keep)),
     **dict.fromkeys(("database", "collection"), (DisclosureLevel.NAMES, _keep)),
     "query": (DisclosureLevel.NAMES, partial(_redact_known_fields, _QUERY_FIELDS)),
     **dict.fromkeys(("docs_examined", "keys_examined"), (DisclosureLevel.COSTS, _keep)),
     "plan": (DisclosureLevel.COSTS, _redact_plan),
-    **dict.fromkeys(("rejected", "advice"), (DisclosureLevel.VALUES, _keep)),
+    **dict.fromkeys(("rejected", "advice", "document"), (DisclosureLevel.VALUES, _keep)),
 }
 """For each field of a record: the level required to see it, and the function that redacts its values."""

@@ -16,11 +16,13 @@ and the primary shard records the decision. How the commands are applied is in `
     found             updates one document that a filter finds in any shard
     bulks             atomic and ordered bulks across shards
     intents           tracks which open driver transaction is writing a document
+    turns             queues the transactions that have lost a conflict, oldest first
     precommit_checks  detects early what the commit would reject
 
 Where to find the logic for:
 
 - whether a transaction is one entry or a two-phase commit: `transactions.TransactionCommitter.commit`
 - whether a write in a driver's transaction fails with a conflict: `intents`
+- which transaction gets a contended document next: `turns.TransactionTurns.take_here`
 - where an ordered bulk across shards stops: `bulks.CrossShardBulks._write_chunk`
 """

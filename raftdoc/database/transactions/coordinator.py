@@ -110,6 +110,10 @@ class DistributedTransaction(NamedTuple):
     """Encodes a large command in a thread. None if no thread is available."""
     claimer: UniqueKeyClaimer | None = None
     """Obtains the permits for unique indexes, which `ask` attaches to the commands."""
+    take_turn: Callable[[], Awaitable[bool]] | None = None
+    """Waits in line for the transaction's documents. Returns False unless it has just got its turn."""
+    wait_for_unlock: Callable[[GroupId, bytes], Awaitable[None]] | None = None
+    """Waits until a group has finished a prepared transaction. None below `Feature.TRANSACTION_TURNS`."""
 
     @property
     def step_count(self) -> int:
@@ -201,7 +205,8 @@ class TwoPhaseCoordinator:
                     is_unsettled |= lost.is_unsettled
                     if not is_unsettled and work.validates_search and lost.code in (LOCKED, *work.undecided):
                         return TwoPhaseDecision(Outcome(lost.code), {})
-                    await self._sleep_backoff(attempt, deadline_ns, str(lost))
+                    if lost.code == ABORTED or work.take_turn is None or not await work.take_turn():
+                        await self._sleep_backoff(attempt, deadline_ns, str(lost))
                 attempt += 1
         except RaftdocError as error:
             if is_unsettled:
@@ -305,6 +310,9 @@ class TwoPhaseCoordinator:
         """Retry a group's PREPARE until none of its documents is locked, and return the vote."""
         attempt, first = 0, b""
         while (vote := await work.ask(group, command, deadline_ns)).code == LOCKED:
+            if work.wait_for_unlock is not None and vote.data is not None:
+                await work.wait_for_unlock(group, vote.data["transaction"])
+                continue
             await self._sleep_backoff(attempt, deadline_ns, "a document is locked by another transaction")
             attempt += 1
             if len(command) > EAGER_RETRY_BYTES_MAX and vote.data is not None:

@@ -39,11 +39,13 @@ from raftdoc.database.transactions.coordinator import (
 from raftdoc.database.transactions.janitor import TransactionJanitor
 from raftdoc.database.transactions.permits import keys_to_claim_in_advance
 from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
+from raftdoc.database.transactions.turns import TransactionTurns, Turn
 from raftdoc.database.writes.bulk_writes import encode_items
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId
 from raftdoc.errors import KeyExpired, Moved, PreconditionFailed, RaftdocError, Resharded
 from raftdoc.ids import GroupId
+from raftdoc.levels import Feature
 from raftdoc.node.node import Node
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.sharded.targets import candidate_shard_sets
@@ -80,7 +82,10 @@ class CrossShardTransactions:
         queries: QueryRunner,
         random: Random,
         chunk_access: ChunkAccess,
+        turns: TransactionTurns,
     ) -> None:
+        self._turns = turns
+        self._janitor = janitor
         self._chunk_access = chunk_access
         self._directory = directory
         self._router = router
@@ -104,6 +109,7 @@ class CrossShardTransactions:
         last_refused: StepResult | None = None,
         skips_missing: bool = False,
         session: bytes = b"",
+        turn: Turn | None = None,
     ) -> Outcome:
         """Commit a transaction and return its outcome. A rejection refers to positions in the request.
 
@@ -112,6 +118,8 @@ class CrossShardTransactions:
 
         `last_refused` is the result of the last write, if that write was already rejected. The write is skipped, and
         this result is recorded under the key together with the others. For the other options, see `ParticipantShare`.
+
+        With a `turn`, a two-phase commit queues for documents that others have locked. The caller has to release it.
 
         Raises:
             TooLarge: a group's share is too large for one command.
@@ -135,7 +143,7 @@ class CrossShardTransactions:
                 results[-1] = encode_results([last_refused])[0]
             async with self._admit_writes(request, database, collections, writes) as permitted:
                 outcome, answers = await self._commit_two_phase(
-                    permitted, database, record.group, participants, results, bytes_max, answer, undecided
+                    permitted, database, record.group, participants, results, bytes_max, answer, undecided, turn
                 )
             if outcome.code != Moved.code:
                 for group, vote in answers.items():
@@ -240,6 +248,7 @@ class CrossShardTransactions:
         bytes_max: int,
         answer: bytes | None,
         undecided: Collection[str],
+        turn: Turn | None,
     ) -> TwoPhaseDecision:
         # Only the deciding entry determines a transaction's time, so do not record the entries of the votes.
         voting = request if request.written is None else replace(request, written=None)
@@ -260,11 +269,28 @@ class CrossShardTransactions:
             # Claim the key concurrently with preparing the shards, so that it adds no latency.
             claiming = asyncio.ensure_future(self._primary.claim_in_shards(to_claim, voting, database))
             ask, undecided = partial(_request_vote_during_claim, claiming, primary, ask), (NOT_ATTEMPTED_CODE,)
+        take_turn = None if turn is None else partial(self._turns.take_once, turn, request, [*participants.values()])
+        if take_turn is not None and self._turns.has_queues:
+            await take_turn(only_if_queued=True)
         own = participants.pop(primary, ParticipantShare())
         decisive = key or self._router.new_idempotency_key(primary)
         aside = self._queries.run_in_thread
+        can_wait = self._directory.cluster_version >= Feature.TRANSACTION_TURNS
+        wait = partial(self._janitor.wait_for_unlock, database, request.deadline_ns) if can_wait else None
         work = DistributedTransaction(
-            primary, own, participants, results, bytes_max, decisive, ask, answer, undecided, aside, claimer
+            primary,
+            own,
+            participants,
+            results,
+            bytes_max,
+            decisive,
+            ask,
+            answer,
+            undecided,
+            aside,
+            claimer,
+            take_turn,
+            wait,
         )
         if wants := keys_to_claim_in_advance(self._directory, participants):
             await claimer.claim_in_advance(wants)

@@ -11,10 +11,10 @@ from collections.abc import Collection, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from raftdoc.database.rpcs import TRANSACTION_DECISIONS
+from raftdoc.database.rpcs import TRANSACTION_DECISIONS, WAIT_FOR_UNLOCK
 from raftdoc.database.transactions.intent_resolver import ABANDONED_AFTER_MS, resolve_abandoned, resolve_prepared
 from raftdoc.database.transactions.reading import SharedResolutionPasses, make_committed_visible
-from raftdoc.ids import GroupId
+from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_MS, TRANSACTION_MS
 from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.node import Node
@@ -110,6 +110,17 @@ class TransactionJanitor:
     async def send_command(self, group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
         """Send an idempotent transaction command to a group, and return its outcome."""
         return await self._router.write(group, command, deadline_ns, has_key=True, waits=False)
+
+    async def wait_for_unlock(self, database: str, deadline_ns: int, group: GroupId, holder: bytes) -> None:
+        """Wait until a group has finished the prepared transaction `holder`."""
+        own = self._dispatcher.internal_request(deadline_ns)
+        await self._dispatcher.dispatch_to_leader(group, WAIT_FOR_UNLOCK, own, database, holder)
+
+    async def wait_for_unlock_here(self, request: Request, _: str, holder: bytes) -> None:
+        assert request.shard is not None
+        replica = await self._router.read_barrier(request.shard, request.deadline_ns)
+        while self._node.is_hosting(replica) and holder in database_machine(replica).transactions.locked:
+            await self._node.wait_applied(replica, Index(replica.machine.applied_index + 1), request.deadline_ns)
 
     async def make_committed_visible(self, request: Request, replica: Replica, waiting: Sequence[bytes]) -> bool:
         """Make those `waiting` transactions that committed before this call visible in a local replica.

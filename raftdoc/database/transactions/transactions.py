@@ -22,6 +22,7 @@ from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
+from raftdoc.database.transactions.turns import Turn
 from raftdoc.database.writes.bulk_writes import BulkResult, encode_items, restrict_items_to_rights
 from raftdoc.database.writes.predecessors import PreSplitAttempt, PreSplitKeyLookup
 from raftdoc.database.writes.writes import CommandWriter, ErrorBuilder
@@ -85,11 +86,12 @@ class TransactionCommitter:
         bytes_max: int,
         answer: bytes | None = None,
         session: bytes = b"",
+        turn: Turn | None = None,
     ) -> BulkResult[StepResult]:
         """Apply all writes if all checks hold, and return a result for each. `bytes_max` limits the size of a document.
 
         `answer` is JSON that is stored with the idempotency key, and returned with the request's status. For `session`,
-        see `LoggedChange`.
+        see `LoggedChange`. With a `turn`, a commit across shards queues for documents that others have locked.
 
         Raises:
             TransactionConflict: a check does not hold. Nothing was applied.
@@ -127,7 +129,7 @@ class TransactionCommitter:
                     request, database, await beside(encode, checks, writes), refusal=refusal
                 )
             outcome = await self._over_groups.commit(
-                request, database, checks, writes, bytes_max=bytes_max, answer=answer, session=session
+                request, database, checks, writes, bytes_max=bytes_max, answer=answer, session=session, turn=turn
             )
             if not outcome.is_ok:
                 raise refusal(outcome)

@@ -1,6 +1,7 @@
 """The leader's side of a `DocumentReservation`: holds back other writes to a few documents, for one holder at a time.
 
-A holder may be on another node, and may fail. So each hold expires after HOLD_NS_MAX.
+A holder may be on another node, and may fail. So each hold expires after HOLD_NS_MAX, or as soon as a write has spent
+half of its remaining time waiting for it.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, TypeAlias
 
 from raftdoc.errors import DeadlineExceeded
@@ -36,6 +38,7 @@ class _DocumentHold:
     timer: asyncio.TimerHandle | None = None
     """The expiry timer, or None while the hold is still waiting for earlier holds."""
     began_ns: int = 0
+    end_ns: int = 0
 
 
 class DocumentHolds:
@@ -47,7 +50,9 @@ class DocumentHolds:
         """The holds by number, in order of arrival."""
         self._count = 0
 
-    async def acquire(self, request: Request, _: str, collection: str, id_keys: Sequence[bytes]) -> HoldTicket | None:
+    async def acquire(
+        self, request: Request, _: str, collection: str, id_keys: Sequence[bytes], is_turn: bool = False
+    ) -> HoldTicket | None:
         """Hold documents, or else the whole collection, and wait for their in-flight writes.
 
         Return None if this node is not the leader.
@@ -58,7 +63,7 @@ class DocumentHolds:
         replica = None if request.shard is None else self._node.replicas.get(request.shard)
         if replica is None or not replica.is_leader:
             return None
-        held = _DocumentHold(replica, DocumentHold(collection, id_keys))
+        held = _DocumentHold(replica, DocumentHold(collection, id_keys, is_turn=is_turn))
         earlier = [each for each in self._held.values() if each.replica is replica and each.hold.overlaps(held.hold)]
         number = self._count = self._count + 1
         self._held[number] = held
@@ -71,8 +76,11 @@ class DocumentHolds:
                 # it was held, or transactions would starve between consecutive holds.
                 await asyncio.sleep((self._node.clock.now_ns() - last.began_ns) / NS_PER_S)
             held.began_ns = self._node.clock.now_ns()
+            for other in replica.proposals.document_holds:
+                held.hold.let_waiting_commands_pass(other)
             replica.proposals.document_holds.append(held.hold)
-            held.timer = asyncio.get_running_loop().call_later(HOLD_NS_MAX / NS_PER_S, self._end_hold, number)
+            held.hold.on_block = partial(self._expire_in_time, number)
+            self._expire_in_time(number, held.began_ns + 2 * HOLD_NS_MAX)
             # Ignore a timeout: the attempt may still succeed, and it checks the request's deadline itself.
             with suppress(DeadlineExceeded):
                 await self._wait_for_in_flight_writes(replica, collection, id_keys, request.deadline_ns)
@@ -81,7 +89,9 @@ class DocumentHolds:
             raise
         return self._node.node, number
 
-    async def admit_next_command(self, _: Request, __: str, number: int, id_key: bytes, revision: int) -> None:
+    async def admit_next_command(
+        self, _: Request, __: str, number: int, id_key: bytes | str, revision: int | None
+    ) -> None:
         """Let the holder's next command pass. The command is recognized by the document revision that it expects."""
         if (held := self._held.get(number)) is not None:
             held.hold.allow_revision(id_key, revision)
@@ -89,6 +99,16 @@ class DocumentHolds:
     async def release(self, _: Request, __: str, number: int) -> None:
         """Let the other writes continue."""
         self._end_hold(number)
+
+    def _expire_in_time(self, number: int, deadline_ns: int) -> None:
+        """Make a hold expire halfway to a deadline at the latest."""
+        held, now_ns = self._held[number], self._node.clock.now_ns()
+        end_ns = (now_ns + deadline_ns) // 2
+        if held.timer is None or end_ns < held.end_ns:
+            if held.timer is not None:
+                held.timer.cancel()
+            held.timer = asyncio.get_running_loop().call_later((end_ns - now_ns) / NS_PER_S, self._end_hold, number)
+            held.end_ns = end_ns
 
     async def _wait_for_earlier_holds(self, earlier: Sequence[_DocumentHold], deadline_ns: int) -> None:
         try:

@@ -62,14 +62,21 @@ class DocumentHoldClient:
         self._begin = begin
 
     async def acquire(
-        self, request: Request, database: str, group: GroupId, collection: str, id_keys: Sequence[bytes]
+        self,
+        request: Request,
+        database: str,
+        group: GroupId,
+        collection: str,
+        id_keys: Sequence[bytes],
+        *,
+        is_turn: bool = False,
     ) -> HoldHandle | None:
         own = self._dispatcher.internal_request(min(request.deadline_ns, self._node.clock.now_ns() + WAIT_NS_MAX))
         ticket = None
         with suppress(RaftdocError):
             if self._directory.cluster_version >= Feature.RESERVATIONS:
                 ticket = await self._dispatcher.dispatch_to_leader(
-                    group, RESERVE_DOCUMENTS, own, database, collection, id_keys
+                    group, RESERVE_DOCUMENTS, own, database, collection, id_keys, *([True] if is_turn else [])
                 )
             else:
                 me = self._node.node
@@ -78,7 +85,7 @@ class DocumentHoldClient:
                 )
         return None if ticket is None else HoldHandle(database, group, ticket)
 
-    async def admit(self, request: Request, reserved: HoldHandle, id_key: bytes | str, revision: int) -> None:
+    async def admit(self, request: Request, reserved: HoldHandle, id_key: bytes | str, revision: int | None) -> None:
         await self._send(ADMIT_HOLDER_COMMAND, reserved, request.deadline_ns, id_key, revision)
 
     def release(self, reserved: HoldHandle) -> None:

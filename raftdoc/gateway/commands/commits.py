@@ -10,6 +10,7 @@ from typing import Final
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
+from raftdoc.database.transactions.turns import TURN_DOCUMENTS_MAX
 from raftdoc.errors import (
     Conflict,
     DeadlineExceeded,
@@ -355,7 +356,14 @@ class CommitCommands:
     async def _commit(self, request: Request, transaction: OpenTransaction, writes: Sequence[TransactionWrite]) -> None:
         request.bound_to = transaction.record
         session = encode_session(transaction.key) if self._database.level >= Feature.TRANSACTION_SESSIONS else b""
-        await self._send_commit(request, transaction.database, transaction.checks, writes, session)
+        checked = transaction.checks
+        if transaction.holding_turn is not None:
+            await self._database.turns.admit(transaction.holding_turn, request)
+        try:
+            await self._send_commit(request, transaction.database, checked, writes, session)
+        except TransactionConflict as conflict:
+            transaction.failed_checks = [checked[position] for position, _ in conflict.failed[:TURN_DOCUMENTS_MAX]]
+            raise
 
     async def _send_commit(
         self,

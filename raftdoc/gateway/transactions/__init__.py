@@ -8,6 +8,7 @@
     pending            lets the reads of a transaction see its buffered writes
     first_committer    detects the write conflicts of snapshot isolation
     write_conflicts    reports a conflict at the write, as MongoDB does
+    reruns             queues the next run after a conflict
 
 The commit itself is in `gateway.commands.commits`.
 """

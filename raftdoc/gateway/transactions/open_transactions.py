@@ -22,6 +22,8 @@ from typing import Any, Final
 from raftdoc.access.caller import Caller, has_same_rights
 from raftdoc.database.reads.queries import rejected_write_position
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead, TransactionWrite
+from raftdoc.database.transactions.turns import DocumentKey, Turn
+from raftdoc.database.wait_queues import Age
 from raftdoc.document import DocumentId, JsonValue, encode_json
 from raftdoc.errors import Conflict, OverBudget, RaftdocError, TooLarge
 from raftdoc.gateway.protocol.failures import (
@@ -69,6 +71,22 @@ class UncheckedAccesses:
     statement_count: int = 0
 
 
+@dataclass(slots=True)
+class LostRuns:
+    """The consecutive runs of one transaction that have ended in a conflict. See `reruns`."""
+
+    age: Age
+    count: int = 0
+    outdated_count: int = 0
+    """The number of runs that lost because a read was outdated, and not to a write intent."""
+    self_conflict_count: int = 0
+    ended_ns: int = 0
+    documents: Sequence[DocumentKey] = ()
+    """What the next run has to queue for."""
+    idle_ns_by_step_count: dict[int, int] = field(default_factory=dict)
+    """The lowest `OpenTransaction.idle_ns_max` of the runs that lost after each number of reads and writes."""
+
+
 @dataclass(slots=True, weakref_slot=True)
 class OpenTransaction:
     key: str
@@ -114,9 +132,22 @@ class OpenTransaction:
 
     None before the first write, and after a commit or an abort was requested.
     """
-    conflicts_before: int = 0
-    """How many consecutive transactions of this session ended in a conflict on this node just before this one."""
-    has_conflict: bool = False
+    on_stop: list[Callable[[], None]] = field(default_factory=list)
+    """The functions to call when the transaction stops writing."""
+    age: Age = ()
+    """When the first run began. Empty below `Feature.TRANSACTION_TURNS`."""
+    lost: LostRuns | None = None
+    """The conflicts of the earlier runs, and of this one once it has had one."""
+    will_rerun: bool = False
+    """Whether the transaction has ended with an error after which drivers run it again."""
+    rejected_keys: Sequence[DocumentKey] = ()
+    """The keys on which the transaction could not take write intents."""
+    failed_checks: Sequence[TransactionCheck] = ()
+    holding_turn: Turn | None = None
+    """The turn of a rerun, if it holds back other writes."""
+    idle_since_ns: int = 0
+    idle_ns_max: int = 0
+    """The longest time that the driver has taken to send the next command."""
     collations: dict[str, dict[str, Any] | None] = field(default_factory=dict)
     """The default collations of the collections that the transaction has used."""
     written: dict[str, WriteSet] = field(default_factory=dict)
@@ -189,6 +220,12 @@ class OpenTransaction:
     @property
     def step_count(self) -> int:
         return len(self.reads) + len(self.writes)
+
+    def stop_writing(self) -> None:
+        """Release the write intents and the turn."""
+        self.has_driver = None
+        while self.on_stop:
+            self.on_stop.pop()()
 
     def is_read_from_own_database(self, read: Request) -> bool:
         """Return whether a read was served by this transaction's database, and by no other."""
@@ -272,10 +309,10 @@ class TransactionRegistry:
             raise CommandRefused("a command of a transaction must have an lsid and a txnNumber", ILLEGAL_OPERATION)
         number, known = command.body["txnNumber"], self._known.get(session)
         if command.body.get("startTransaction") and (known is None or known.number < number):
-            conflicts = known.conflicts_before + 1 if known is not None and known.has_conflict else 0
-            return self._begin(
-                session, OpenTransaction(key, number, database, self._now_ns(), session[1], conflicts_before=conflicts)
-            )
+            begun = OpenTransaction(key, number, database, self._now_ns(), session[1])
+            if known is not None and known.will_rerun and known.database == database:
+                begun.lost = known.lost
+            return self._begin(session, begun)
         found = self.find(command)
         if found is None:
             raise no_such_transaction_error(key)
@@ -424,7 +461,7 @@ class TransactionRegistry:
         """
         found = self.find(command)
         if found is not None:
-            found.has_driver = None
+            found.stop_writing()
 
     def fail(self, command: MongoCommand, failure: str) -> None:
         """Abort a command's transaction because of a non-retryable error."""
@@ -472,7 +509,8 @@ class TransactionRegistry:
         transaction.writes, transaction.written, transaction.made = [], {}, []
         transaction.reads, transaction.queries, transaction.revisions = [], {}, {}
         transaction.byte_count = transaction.written_bytes = transaction.checks_bytes = transaction.made_bytes = 0
-        transaction.has_driver = transaction.unchecked = None
+        transaction.unchecked = None
+        transaction.stop_writing()
 
 
 def no_such_transaction_error(key: str) -> CommandRefused:

@@ -6,18 +6,16 @@ omit their writes when the transaction is retried.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from random import Random
 from typing import Final
 
 from raftdoc.database.database import Database
+from raftdoc.database.transactions.turns import TURN_DOCUMENTS_MAX
 from raftdoc.errors import Conflict, NotFound
 from raftdoc.gateway.request.command import ConnectionSession, MongoCommand
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import OpenTransaction, write_conflict_error
 from raftdoc.limits import NS_PER_S
-from raftdoc.primitives.backoff import exponential_backoff
 
 RECHECKED_READ_COUNT: Final = 16
 """A write rechecks its own reads, and this many of the transaction's first and last reads.
@@ -28,13 +26,6 @@ RECHECKED_FILTER_BYTES_MAX: Final = 4096
 """A longer filter is checked only at the commit, because each write would have to parse it again."""
 SECONDARY_INTENT_TTL_NS: Final = 2 * NS_PER_S
 """How long write intents last after a write, unless this node stays the replica set's primary."""
-BACKOFF_S_MIN: Final = 0.02
-BACKOFF_S_MAX: Final = 4.0
-COMMANDS_PER_COMPETITOR: Final = 4
-"""A short competing transaction takes about as long as this many failed commands.
-
-The backoff is based on the command's duration, so it grows with the load.
-"""
 
 
 def make_driver_liveness_check(
@@ -67,6 +58,7 @@ async def acquire_write_intents(database: Database, transaction: OpenTransaction
     written, unchecked.keys = unchecked.keys, {}
     for collection, keys in written.items():
         if not await database.intents.acquire(transaction, primary, collection, keys, command.request.deadline_ns):
+            transaction.rejected_keys = [(collection, key) for key in keys[:TURN_DOCUMENTS_MAX]]
             detail = f"another open transaction has written the same document or unique value in {collection}"
             raise write_conflict_error(Conflict(detail))
     # Drop the cached read barriers, so that the next read sees what the previous holder of the intents has committed.
@@ -97,16 +89,3 @@ async def check_conflicts(database: Database, transaction: OpenTransaction, comm
     if is_outdated:
         raise write_conflict_error(Conflict("documents that the transaction has read may have changed since"))
     transaction.passed.update(unchecked.reached)
-
-
-async def back_off(transaction: OpenTransaction, command: MongoCommand, now_ns: int, random: Random) -> None:
-    """Delay the error of a transaction that was aborted by a conflict, to avoid livelock.
-
-    Many drivers retry immediately. Transactions that write the same documents in different orders would then keep
-    taking each other's next document, and hardly any would commit.
-    """
-    transaction.has_conflict = True
-    first_s = max(BACKOFF_S_MIN, COMMANDS_PER_COMPETITOR * (now_ns - command.started_ns) / NS_PER_S)
-    left_s = (command.request.deadline_ns - now_ns) / NS_PER_S
-    most_s = exponential_backoff(first_s, transaction.conflicts_before, bound=min(BACKOFF_S_MAX, left_s / 2))
-    await asyncio.sleep(random.uniform(0, most_s))

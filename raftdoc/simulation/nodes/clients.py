@@ -21,6 +21,7 @@ import orjson
 from raftdoc.database.database import Database
 from raftdoc.database.store import get_document_or_none
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
+from raftdoc.database.transactions.turns import Turn
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, JsonValue, id_key
@@ -272,6 +273,10 @@ class Client:
             self._record_completion(
                 invoked, "info" if answer.may_have_happened else "fail", None, error=error_code_of(answer)
             )
+
+    def _build_turn(self, database: str) -> Turn:
+        """Return the turn for a commit. After a conflict, the client's next transaction uses it or lets it expire."""
+        return Turn(database, "", f"client{self._number}" if self._number % 2 else "", will_rerun=True)
 
     def _build_put(self, key: str, body: bytes, revision: int | None) -> DatabaseAction:
         return lambda on, request: on.put_document(

@@ -48,7 +48,9 @@ class DutyClient(Client):
         await self._send_and_record(
             invoked,
             idempotency,
-            lambda on, request: on.commit_transaction(request, DATABASE, [check], [write], bytes_max=MIB),
+            lambda on, request: on.commit_transaction(
+                request, DATABASE, [check], [write], bytes_max=MIB, turn=self._build_turn(DATABASE)
+            ),
         )
 
     async def _read_on_duty(

@@ -46,7 +46,9 @@ class ListClient(Client):
         await self._send_and_record(
             invoked,
             idempotency,
-            lambda on, request: on.commit_transaction(request, self.database, conditions, writes, bytes_max=MIB),
+            lambda on, request: on.commit_transaction(
+                request, self.database, conditions, writes, bytes_max=MIB, turn=self._build_turn(self.database)
+            ),
             result=_fill_in_read_results(steps, lists),
         )
 

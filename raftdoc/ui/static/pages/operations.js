@@ -1,4 +1,4 @@
-/** The Operations page: running and slow requests, the usage of tenants and indexes, backups, users and tokens. */
+/** The Operations page: running and slow requests, hot documents, the usage of tenants and indexes, backups, users and tokens. */
 
 import { h, loading } from "../core/dom.js";
 import { link } from "../core/router.js";
@@ -9,6 +9,7 @@ import { link } from "../core/router.js";
 const PARTS = [
   ["requests", "Requests", () => import("./operations/requests.js")],
   ["usage", "Usage", () => import("./operations/usage.js")],
+  ["contention", "Hot documents", () => import("./operations/contention.js")],
   ["slow", "Slow", () => import("./operations/slow.js")],
   ["indexes", "Indexes", () => import("./operations/indexes.js")],
   ["backups", "Backups", () => import("./operations/backups.js")],

@@ -1,0 +1,308 @@
+"""Turns: a transaction that has lost a conflict waits in line for its documents before it runs again.
+
+The leader of the primary shard has one queue for each contended document. The oldest transaction goes first, and a
+rerun keeps its age. While a transaction has its turn, younger driver transactions cannot take write intents on its
+documents (`intents`), and the shards' leaders can hold back other writes to them (`updates.holds`).
+
+    await turns.take(turn, ...)    wait in line, then run the transaction again
+    await turns.admit(turn, ...)   then send its commit
+    turns.release(turn)
+
+Turns are advisory, because the checks at commit decide. So they are kept only in memory, every wait and every turn has
+a time limit, and a transaction runs without a turn if it gets none. A transaction without a conflict never gets here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import islice
+from random import Random
+from typing import Any, Final, TypeAlias
+
+from raftdoc.access.grants import Verb
+from raftdoc.cluster.diagnostics.contention import ContentionStatistics
+from raftdoc.database.rpcs import ADMIT_TURN, RELEASE_TURN, TAKE_TURN
+from raftdoc.database.transactions.intents import WriteIntents, digest_document
+from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
+from raftdoc.database.updates.holds import HOLD_NS_MAX
+from raftdoc.database.updates.reservation import DocumentHoldClient, HoldHandle
+from raftdoc.database.wait_queues import Age, QueuePlace, wait_for_event
+from raftdoc.document.shard_hash import hash_of, shard_of
+from raftdoc.errors import TRANSIENT_ERRORS, NotFound, TransactionConflict
+from raftdoc.ids import GroupId
+from raftdoc.levels import Feature
+from raftdoc.limits import NS_PER_S
+from raftdoc.node.node import Node
+from raftdoc.routing.directory import ClusterDirectory
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.fan_out import SpawnTask, fan_out
+from raftdoc.routing.leaders import LeaderTracker
+from raftdoc.routing.placement import PlacementResolver
+from raftdoc.routing.requests import Request
+from raftdoc.routing.rpc.encoding import Result, RpcKind
+from raftdoc.statemachine.commands import ParticipantShare
+from raftdoc.statemachine.documents.update_steps import StepKind
+
+WAIT_NS_MAX: Final = NS_PER_S
+"""The longest wait in line. After it, a transaction tries its luck, and queues again with its age if it loses. So the
+places of dead clients are gone within this time, however many there are.
+"""
+RESPONSE_NS_MAX: Final = 2 * WAIT_NS_MAX
+"""The time for a call to the leader, which also has to acquire the holds."""
+TURNS_MAX: Final = 4096
+"""The number of transactions that a node queues or remembers the age of. The least recently queued one is evicted."""
+TURN_DOCUMENTS_MAX: Final = 64
+"""The number of documents of one turn. The leader searches each held-back command for all of them."""
+TICKET_BYTES: Final = 12
+
+DocumentKey: TypeAlias = tuple[str, bytes]
+"""A collection, and the key of an id or of a unique value. An empty key stands for the whole collection."""
+
+
+def select_documents(
+    failed: Sequence[TransactionCheck],
+    checks: Sequence[TransactionCheck],
+    writes: Iterable[TransactionWrite],
+    *,
+    has_lost_before: bool,
+) -> list[DocumentKey]:
+    """Return what the rerun of a transaction should queue for. `failed` is empty if the failed checks are unknown.
+
+    These are the documents that have changed, and those that it both reads and writes. Holding more delays more writes.
+    So the other documents that it reads, and the collections of its queries, are added only if that is not enough.
+    """
+    read, suspects = dict.fromkeys(map(_subject_of, checks)), [*map(_subject_of, failed or checks)]
+    written = ((name, item.step[1]) for name, item in writes if item.step[0] != StepKind.INSERT)
+    documents = [each for each in suspects if failed and each[1]]
+    documents += [each for each in written if each in read or (each[0], b"") in read]
+    if has_lost_before or not documents:
+        documents = [*documents[:1], *suspects, *documents, *(each for each in read if each[1])]
+    return [*islice(dict.fromkeys(documents), TURN_DOCUMENTS_MAX)]
+
+
+def _subject_of(check: TransactionCheck) -> DocumentKey:
+    return check.collection, b"" if check.id is None else check.check[1]
+
+
+@dataclass(slots=True)
+class Turn:
+    """Identifies one transaction in the queues of its database."""
+
+    database: str
+    user: str
+    ticket: str = ""
+    """Empty until the transaction has queued."""
+    is_granted: bool = False
+    will_rerun: bool = False
+    """Whether the client runs the transaction again after a conflict, and sends the ticket with that commit."""
+
+
+@dataclass(slots=True)
+class _QueuedTransaction:
+    place: QueuePlace
+    holds: list[HoldHandle] = field(default_factory=list)
+    timer: asyncio.TimerHandle | None = None
+
+
+class TransactionTurns:
+    """This node's access to the queues, and the queues of the databases whose primary shard it leads."""
+
+    def __init__(
+        self,
+        node: Node,
+        directory: ClusterDirectory,
+        placements: PlacementResolver,
+        dispatcher: RpcDispatcher,
+        leaders: LeaderTracker,
+        intents: WriteIntents,
+        holds: DocumentHoldClient,
+        statistics: ContentionStatistics,
+        begin: SpawnTask,
+        random: Random,
+    ) -> None:
+        self._node = node
+        self._now_ns = node.clock.now_ns
+        self._directory = directory
+        self._placements = placements
+        self._dispatcher = dispatcher
+        self._leaders = leaders
+        self._intents = intents
+        self._holds = holds
+        self._begin = begin
+        self._random = random
+        self.statistics = statistics
+        self._queues = intents.turns
+        self._queued: dict[str, _QueuedTransaction] = {}
+        """The transactions by ticket and user. One whose turn has expired stays here, so that it keeps its age."""
+
+    async def commit(
+        self,
+        turn: Turn,
+        request: Request,
+        checks: Sequence[TransactionCheck],
+        writes: Sequence[TransactionWrite],
+        send: Callable[[], Awaitable[Result]],
+    ) -> Result:
+        """Send a commit, and release its turn. If it will be rerun, report a conflict only once it has a new turn."""
+        is_rerun, keeps_turn = bool(turn.ticket), False
+        try:
+            if is_rerun:
+                await self.admit(turn, request)
+            return await send()
+        except TransactionConflict as conflict:
+            failed = [checks[position] for position, _ in conflict.failed]
+            documents = select_documents(failed, checks, writes, has_lost_before=is_rerun)
+            self.statistics.record("conflicts", turn.database, *documents[0])
+            if turn.will_rerun and writes and await self.take(turn, request, documents, holds_writes=True):
+                conflict.turn, keeps_turn = turn.ticket, True
+            raise
+        finally:
+            if turn.ticket and not keeps_turn:
+                self.release(turn)
+
+    async def take(
+        self,
+        turn: Turn,
+        request: Request,
+        documents: Sequence[DocumentKey],
+        *,
+        holds_writes: bool = False,
+        age: Age | None = None,
+    ) -> bool:
+        """Wait in line for these documents, for a limited time. Return False if there is no queue to wait in.
+
+        Only a driver's transaction has an `age`, and it also waits for the owners of write intents. The age of any
+        other transaction starts with its first wait.
+        """
+        if not documents or self._directory.cluster_version < Feature.TRANSACTION_TURNS:
+            return False
+        turn.ticket, caller = turn.ticket or self._random.randbytes(TICKET_BYTES).hex(), request.caller
+        # A user must not delay the writes to a collection that it may only read.
+        held = [
+            each
+            for each in (documents if holds_writes else ())
+            if caller is None or caller.rights.is_allowed(Verb.WRITE, turn.database, each[0])
+        ]
+        is_granted = await self._send(TAKE_TURN, turn, request.deadline_ns, turn.database, documents, held, age)
+        turn.is_granted = bool(is_granted)
+        return is_granted is not None
+
+    @property
+    def has_queues(self) -> bool:
+        return bool(self._queues)
+
+    async def take_once(
+        self, turn: Turn, request: Request, shares: Iterable[ParticipantShare], *, only_if_queued: bool = False
+    ) -> bool:
+        """Wait in line for the documents that a two-phase commit changes, unless it has its turn already.
+
+        With `only_if_queued`, wait only if this node knows of a queue for one of them. Return whether it got the turn.
+        """
+        changed = ((name, step[1]) for share in shares for name, step in share.writes if step[0] != StepKind.INSERT)
+        documents, record = [*islice(changed, TURN_DOCUMENTS_MAX)], self._directory.database_record(turn.database)
+        if turn.is_granted or record is None:
+            return False
+        if only_if_queued and not any(self._queues.first(digest_document(record.group, *each)) for each in documents):
+            return False
+        # No client takes part in this wait, so it needs no limit other than the deadline.
+        while self._now_ns() + HOLD_NS_MAX < request.deadline_ns and await self.take(turn, request, documents):
+            if turn.is_granted:
+                return True
+        return False
+
+    async def admit(self, turn: Turn, request: Request) -> None:
+        """Let the request's commit pass the holds of a turn."""
+        key = "" if request.idempotency is None else request.idempotency.key
+        await self._send(ADMIT_TURN, turn, request.deadline_ns, key)
+
+    def release(self, turn: Turn) -> None:
+        """Give a turn to the next transaction."""
+        self._begin(self._send_release(turn))
+
+    async def _send_release(self, turn: Turn) -> None:
+        await self._send(RELEASE_TURN, turn, self._now_ns() + HOLD_NS_MAX)
+
+    async def _send(self, kind: RpcKind[Result], turn: Turn, deadline_ns: int, *arguments: Any) -> Result | None:
+        """Call the node that has the queues of a turn's database. Return None if it does not respond."""
+        record = self._directory.database_record(turn.database)
+        leader = None if record is None else self._leaders.best_guess(record.group)
+        if leader is not None and self._directory.cluster_version >= Feature.TRANSACTION_TURNS:
+            own = self._dispatcher.internal_request(min(deadline_ns, self._now_ns() + RESPONSE_NS_MAX))
+            with suppress(NotFound, *TRANSIENT_ERRORS):
+                return await self._dispatcher.dispatch_to_node(
+                    leader, kind, own, f"{turn.ticket}:{turn.user}", *arguments
+                )
+        return None
+
+    async def take_here(
+        self,
+        request: Request,
+        name: str,
+        database: str,
+        documents: Sequence[DocumentKey],
+        held: Sequence[DocumentKey],
+        age: Age | None,
+    ) -> bool:
+        """Wait for a turn, and then hold back other writes to the `held` documents. Return False on timeout."""
+        primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
+        began_ns, digests = self._now_ns(), [digest_document(primary, *each) for each in documents]
+        # Leave the caller time for its run.
+        end_ns = began_ns + min(WAIT_NS_MAX, (request.deadline_ns - began_ns) // 2)
+        busy = [each for each, key in zip(documents, digests, strict=True) if self._queues.first(key)]
+        self.statistics.record("waits", database, *(busy or documents)[0])
+        # Join before leaving the earlier place, so that no younger transaction gets in between.
+        earlier = self._queued.get(name)
+        since = tuple(age or (self._node.time_ms(), began_ns)) if earlier is None else earlier.place.age
+        queued = _QueuedTransaction(self._queues.join(digests, since))
+        self._remove(name)
+        self._queued[name] = queued
+        if len(self._queued) > TURNS_MAX:
+            self._remove(next(iter(self._queued)))
+        try:
+            if await wait_for_event(queued.place.has_turn, end_ns - began_ns) and (
+                age is None or await self._intents.wait_until_free(digests, end_ns)
+            ):
+                await self._hold_writes(request, database, held, queued.holds)
+                if self._queued.get(name) is queued:
+                    loop = asyncio.get_running_loop()
+                    queued.timer = loop.call_later(HOLD_NS_MAX / NS_PER_S, self._end_turn, queued)
+        finally:
+            if queued.timer is None:
+                self._end_turn(queued)
+        return queued.timer is not None
+
+    async def _hold_writes(
+        self, request: Request, database: str, held: Sequence[DocumentKey], handles: list[HoldHandle]
+    ) -> None:
+        keys: dict[tuple[str, GroupId], list[bytes]] = {}
+        for collection, key in held:
+            shards = self._placements.shard_placements(database, collection)
+            near = self._placements.distribution(database, collection).near
+            for shard in [shards[shard_of(hash_of(key, near), len(shards))]] if key else shards:
+                keys.setdefault((collection, shard.group), []).append(key)
+        # All turns acquire their holds in the same order, so that they cannot deadlock.
+        for (collection, group), some in sorted(keys.items()):
+            id_keys = some if all(some) else ()
+            if handle := await self._holds.acquire(request, database, group, collection, id_keys, is_turn=True):
+                handles.append(handle)
+
+    async def admit_here(self, request: Request, name: str, key: str) -> None:
+        if (queued := self._queued.get(name)) is not None:
+            await fan_out(self._holds.admit(request, each, key, None) for each in queued.holds)
+
+    async def release_here(self, _: Request, name: str) -> None:
+        self._remove(name)
+
+    def _remove(self, name: str) -> None:
+        if (queued := self._queued.pop(name, None)) is not None:
+            self._end_turn(queued)
+
+    def _end_turn(self, queued: _QueuedTransaction) -> None:
+        if queued.timer is not None:
+            queued.timer.cancel()
+        while queued.holds:
+            self._holds.release(queued.holds.pop())
+        self._queues.leave(queued.place)

@@ -1,0 +1,104 @@
+"""Queues the rerun of a driver's transaction after a conflict (`database.transactions.turns`).
+
+The protocol does not mark a rerun. So a session's next transaction is taken for one if it begins soon after a conflict.
+It keeps the age of the first run, and its first command waits for the documents that the lost run competed for. A wrong
+guess only costs that wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+from random import Random
+from typing import Final
+
+from raftdoc.database.database import Database
+from raftdoc.database.transactions.spec import TransactionRead, TransactionWrite
+from raftdoc.database.transactions.turns import TURN_DOCUMENTS_MAX, Turn, select_documents
+from raftdoc.database.updates.holds import HOLD_NS_MAX
+from raftdoc.gateway.protocol.failures import ILLEGAL_OPERATION, CommandRefused
+from raftdoc.gateway.request.command import MongoCommand
+from raftdoc.gateway.transactions.open_transactions import LostRuns, OpenTransaction
+from raftdoc.levels import Feature
+from raftdoc.limits import NS_PER_S
+from raftdoc.primitives.backoff import exponential_backoff
+
+RERUN_WITHIN_NS: Final = 5 * NS_PER_S
+"""A transaction that begins later than this after a conflict is a new one. Drivers back off for at most 0.5 s."""
+SELF_CONFLICTS_MAX: Final = 3
+SELF_CONFLICT_MESSAGE: Final = (
+    "the transaction keeps conflicting with a write that its own function makes outside the transaction, and each run "
+    "has applied that write: pass the session to every write in the function"
+)
+BACKOFF_S_MIN: Final = 0.02
+BACKOFF_S_MAX: Final = 4.0
+"""The bounds of the random delay that replaces the queue below `Feature.TRANSACTION_TURNS`."""
+
+
+async def begin_run(database: Database, transaction: OpenTransaction, command: MongoCommand) -> None:
+    """Give a new transaction its age. If it is a rerun, wait for its turn."""
+    lost = transaction.lost
+    if lost is not None and command.started_ns - lost.ended_ns > RERUN_WITHIN_NS:
+        lost = transaction.lost = None
+    if transaction.age or database.level < Feature.TRANSACTION_TURNS:
+        return
+    transaction.age = (lost and lost.age) or (database.wall_ms(), transaction.started_ns)
+    if lost is None:
+        return
+    turn = Turn(transaction.database, transaction.user)
+    try:
+        await database.turns.take(
+            turn, command.request, lost.documents, holds_writes=lost.outdated_count > 0, age=transaction.age
+        )
+    finally:
+        transaction.on_stop.append(partial(database.turns.release, turn))
+        if transaction.is_over or command.session.is_gone:
+            transaction.stop_writing()
+    transaction.holding_turn = turn if lost.outdated_count else None
+
+
+async def record_conflict(
+    database: Database,
+    transaction: OpenTransaction,
+    command: MongoCommand,
+    reads: Sequence[TransactionRead],
+    writes: Sequence[TransactionWrite],
+    random: Random,
+) -> None:
+    """Record what the rerun of an aborted transaction has to wait for.
+
+    Raises:
+        CommandRefused: every rerun would have the same conflict.
+    """
+    lost = transaction.lost = transaction.lost or LostRuns(transaction.age)
+    checks, rejected = [read.check for read in reads], transaction.rejected_keys
+    lost.outdated_count += not rejected
+    has_lost_before = lost.outdated_count > 1 and not rejected
+    found = select_documents(transaction.failed_checks, checks, writes, has_lost_before=has_lost_before)
+    # A run that was aborted early has not reached all documents of the earlier runs.
+    lost.documents = [*dict.fromkeys([*rejected, *found, *lost.documents])][:TURN_DOCUMENTS_MAX]
+    if lost.documents:
+        database.turns.statistics.record("conflicts", transaction.database, *lost.documents[0])
+    if not rejected and _count_self_conflicts(transaction, lost, len(reads) + len(writes)) >= SELF_CONFLICTS_MAX:
+        transaction.lost = None
+        raise CommandRefused(SELF_CONFLICT_MESSAGE, ILLEGAL_OPERATION)
+    if not transaction.age and command.name != "commitTransaction":
+        # Without a delay, transactions that write in different orders would keep aborting each other.
+        left_s = (command.request.deadline_ns - database.now_ns()) / NS_PER_S
+        most_s = exponential_backoff(BACKOFF_S_MIN, lost.count, bound=min(BACKOFF_S_MAX, left_s / 2))
+        await asyncio.sleep(random.uniform(0, most_s))
+    lost.count, lost.ended_ns = lost.count + 1, database.now_ns()
+
+
+def _count_self_conflicts(transaction: OpenTransaction, lost: LostRuns, step_count: int) -> int:
+    """Return how many consecutive runs appear to have lost to a write of their own function.
+
+    The hold of a turn delays such a write, and the function waits for it. So the run stalls until the hold expires, and
+    then loses at the same step as a run that did not stall. Other clients' writes do not make a function slower.
+    """
+    fastest_ns = lost.idle_ns_by_step_count.get(step_count, transaction.idle_ns_max)
+    lost.idle_ns_by_step_count[step_count] = min(fastest_ns, transaction.idle_ns_max)
+    has_stalled = transaction.holding_turn is not None and transaction.idle_ns_max - fastest_ns > HOLD_NS_MAX // 2
+    lost.self_conflict_count = lost.self_conflict_count + 1 if has_stalled else 0
+    return lost.self_conflict_count

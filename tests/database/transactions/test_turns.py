@@ -1,0 +1,302 @@
+"""Transactions that compete for a document wait in line, oldest first, over HTTP and through drivers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from itertools import count
+from random import Random
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+from bson import Binary, Int64
+
+from raftdoc.api.connection import Connection
+from raftdoc.api.server import HttpServer
+from raftdoc.api.settings import HttpSettings
+from raftdoc.database.transactions import turns
+from raftdoc.database.updates.holds import HOLD_NS_MAX
+from raftdoc.gateway.server import GatewayServer
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.limits import NS_PER_S
+from raftdoc.telemetry.metrics import Registry
+from tests.database import test_call_budgets as loopback
+from tests.database.virtual_time import let_pass
+from tests.database.world import InProcessCluster
+
+HOLD_S, WAIT_S = HOLD_NS_MAX / NS_PER_S, turns.WAIT_NS_MAX / NS_PER_S
+
+
+class Conflict(Exception):
+    """The transaction has to run again."""
+
+
+class Driver:
+    """One session of a driver."""
+
+    def __init__(self, gateway: GatewayServer, number: int) -> None:
+        self._transport = loopback.LoopbackTransport(loopback.GatewayConnection(gateway, number))
+        self._session, self._run = {"id": Binary(number.to_bytes(16), 4)}, 0
+        self._is_first = False
+
+    def begin(self) -> None:
+        self._run, self._is_first = self._run + 1, True
+
+    async def send(self, **command: Any) -> dict[str, Any]:
+        request = loopback.op_msg(loopback.body_section({**command, "$db": "shop"}))
+        response: dict[str, Any] = loopback.decode_response((await self._transport.exchange(request))[21:])
+        if "TransientTransactionError" in response.get("errorLabels", ()):
+            raise Conflict
+        if not response["ok"] or "writeErrors" in response:
+            raise RuntimeError(response)
+        return response
+
+    async def run(self, **command: Any) -> dict[str, Any]:
+        first, self._is_first = {"startTransaction": True} if self._is_first else {}, False
+        return await self.send(**command, **first, lsid=self._session, txnNumber=Int64(self._run), autocommit=False)
+
+    async def read(self, id: str) -> int:
+        return int((await self.run(find="stock", filter={"_id": id}))["cursor"]["firstBatch"][0]["n"])
+
+    async def write(self, id: str, n: int) -> None:
+        await self.run(update="stock", updates=[{"q": {"_id": id}, "u": {"$set": {"n": n}}}])
+
+    async def commit(self) -> None:
+        await self.run(commitTransaction=1)
+
+    async def count_view(self, **options: Any) -> None:
+        await self.send(update="stock", updates=[{"q": {"_id": "a"}, "u": {"$inc": {"views": 1}}}], **options)
+
+
+class HttpClient:
+    """A client of the HTTP API, with the methods of `Driver`."""
+
+    def __init__(self, server: HttpServer) -> None:
+        self._transport = loopback.LoopbackTransport(Connection(server, asyncio.get_running_loop()))
+        self.turn = ""
+        self.begin()
+
+    def begin(self) -> None:
+        self.body: dict[str, list[Any]] = {"checks": [], "writes": []}
+
+    async def send(self, method: str, path: str, body: Any = None, headers: str = "") -> tuple[str, Any]:
+        text = b"" if body is None else orjson.dumps(body)
+        headers += f"Host: localhost\r\nContent-Type: application/json\r\nContent-Length: {len(text)}\r\n"
+        response = await self._transport.exchange(f"{method} /v1/{path} HTTP/1.1\r\n{headers}\r\n".encode() + text)
+        head, _, answer = response.partition(b"\r\n\r\n")
+        return head.decode(), orjson.loads(answer)
+
+    async def read(self, id: str) -> int:
+        head, document = await self.send("GET", f"dbs/shop/collections/stock/docs/{id}")
+        self.body["checks"].append({"collection": "stock", "id": id, "etag": head.split("ETag: ")[1].split()[0]})
+        return int(document["n"])
+
+    async def write(self, id: str, n: int) -> None:
+        self.body["writes"].append({"collection": "stock", "update": {"_id": id, "update": {"$set": {"n": n}}}})
+
+    async def commit(self) -> None:
+        prefer = f"Prefer: turn={self.turn}\r\n" if self.turn else "Prefer: turn\r\n"
+        head, answer = await self.send("POST", "dbs/shop/txn", self.body, prefer)
+        self.turn = answer.get("turn", "")
+        if answer.get("code") == "transaction_conflict":
+            raise Conflict
+        assert " 200 " in head, answer
+
+
+class Shop:
+    def __init__(self, world: InProcessCluster) -> None:
+        self.world, self._numbers, self._servers = world, count(1), []
+        for id in world.ids:
+            database, on_fatal = world.database(id), world.members[id].fatal.append
+            gateway = GatewayServer(database, GatewaySettings(), Registry(), Random(1), on_fatal)
+            self._servers.append((gateway, HttpServer(database, HttpSettings(), Registry(), on_fatal)))
+
+    def connect(self, kind: str = "driver") -> Any:
+        """Return a new client, which has begun a transaction. Successive clients use different nodes."""
+        number = next(self._numbers)
+        gateway, http = self._servers[number % len(self._servers)]
+        client = Driver(gateway, number) if kind == "driver" else HttpClient(http)
+        client.begin()
+        return client
+
+
+@pytest_asyncio.fixture(params=[1, 3], ids=["unsharded", "sharded"])
+async def shop(request: Any) -> AsyncIterator[Shop]:
+    async with InProcessCluster(3) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": request.param})
+        shop = Shop(world)
+        await shop.connect().send(insert="stock", documents=[{"_id": id, "n": 0} for id in "abcd"])
+        yield shop
+
+
+def now_s() -> float:
+    return asyncio.get_running_loop().time()
+
+
+async def increment(client: Any, ids: str = "a", meanwhile: Callable[[], Awaitable[Any]] | None = None) -> int:
+    """Increment counters in a transaction, and return the number of its runs."""
+    for run in range(1, 12):
+        client.begin()
+        try:
+            values = [await client.read(id) for id in ids]
+            await (let_pass(0.002) if meanwhile is None else meanwhile())
+            for id, value in zip(ids, values, strict=True):
+                await client.write(id, value + 1)
+            await client.commit()
+        except Conflict:
+            continue
+        return run
+    raise AssertionError("the transaction starves")
+
+
+async def lose_to_plain_write(shop: Shop, client: Any) -> None:
+    """Lose a run, so that the client's next run has a turn that holds the document."""
+    await client.read("a")
+    await shop.connect().count_view()
+
+    async def finish() -> None:
+        await client.write("a", 1)
+        await client.commit()
+
+    with pytest.raises(Conflict):
+        await finish()
+    client.begin()
+    await client.read("a")
+
+
+@pytest.mark.parametrize("kind", ["driver", "http"])
+async def test_competing_transactions_need_few_runs_and_lose_no_update(shop: Shop, kind: str) -> None:
+    async def repeat(ids: str) -> list[int]:
+        client = shop.connect(kind)
+        return [await increment(client, ids) for _ in range(3)]
+
+    runs = [each for some in await asyncio.gather(*map(repeat, ["ab", "ba", "ac", "da"] * 2)) for each in some]
+    assert sum(runs) <= 3 * len(runs), runs
+    assert max(runs) <= 5, runs
+    assert await shop.connect().read("a") == len(runs)
+
+
+@pytest.mark.parametrize("kind", ["driver", "http"])
+async def test_transaction_commits_among_a_stream_of_plain_writes(shop: Shop, kind: str) -> None:
+    buying = asyncio.ensure_future(increment(shop.connect(kind), meanwhile=lambda: let_pass(0.02)))
+
+    async def count_views() -> None:
+        viewer = shop.connect()
+        while not buying.done():
+            await viewer.count_view()
+            await let_pass(0.002)
+
+    await asyncio.gather(count_views(), count_views(), count_views())
+    assert 1 < buying.result() <= 3
+
+
+@pytest.mark.parametrize("kind", ["driver", "http"])
+async def test_plain_write_passes_an_abandoned_turn_before_its_deadline(shop: Shop, kind: str) -> None:
+    for options, waited_s in (({}, HOLD_S), ({"maxTimeMS": 100}, 0.05)):
+        await lose_to_plain_write(shop, shop.connect(kind))
+        began_s = now_s()
+        await shop.connect().count_view(**options)
+        assert now_s() - began_s == pytest.approx(waited_s, rel=0.4)
+
+
+async def test_empty_commit_releases_a_turn(shop: Shop) -> None:
+    await lose_to_plain_write(shop, client := shop.connect("http"))
+    client.begin()
+    await client.commit()
+    began_s = now_s()
+    await shop.connect().count_view()
+    assert now_s() - began_s < HOLD_S / 4
+
+
+async def test_cycle_of_two_transactions_aborts_the_younger_one(shop: Shop) -> None:
+    older, younger = shop.connect(), shop.connect()
+    await older.write("a", 1)
+    await let_pass(0.01)
+    await younger.write("b", 2)
+    waiting = asyncio.ensure_future(older.write("b", 1))
+    await let_pass(0.1)
+    assert not waiting.done()
+    with pytest.raises(Conflict):
+        await younger.write("a", 2)
+    await waiting
+    await older.commit()
+
+
+async def test_reruns_commit_in_the_order_of_their_first_runs(shop: Shop) -> None:
+    owner, clients, order = shop.connect(), [shop.connect() for _ in range(4)], []
+    await owner.write("a", 1)
+    for client in clients:
+        await let_pass(0.01)
+        await client.read("b")
+
+    async def rerun(client: Driver) -> None:
+        assert await increment(client) == 1
+        order.append(client)
+
+    for client in reversed(clients):
+        with pytest.raises(Conflict):
+            await client.write("a", 2)
+    async with asyncio.TaskGroup() as tasks:
+        # The first to arrive gets the turn, because nobody else is waiting yet.
+        for client in (clients[0], *reversed(clients[1:])):
+            tasks.create_task(rerun(client))
+            await let_pass(0.01)
+        await owner.commit()
+    assert order == clients
+
+
+async def test_many_dead_clients_delay_a_transaction_only_briefly(shop: Shop) -> None:
+    dead = [shop.connect("http") for _ in range(12)]
+    for client in dead:
+        await client.write("a", await client.read("a") + 1)
+    await shop.connect().count_view()
+    commits = asyncio.gather(*(client.commit() for client in dead), return_exceptions=True)
+    await let_pass(0.05)
+    began_s = now_s()
+    await increment(shop.connect())
+    assert now_s() - began_s < 2 * WAIT_S
+    assert all(isinstance(error, Conflict) for error in await commits)
+
+
+async def test_transactions_finish_after_the_queues_move_to_another_node(shop: Shop) -> None:
+    clients, primary = [shop.connect("http") for _ in range(6)], shop.world.database("n1").primary_shard_of("shop")
+    leader, _ = shop.world.router("n1").leader_and_applied_index(primary)
+    successor = min({*shop.world.ids} - {leader})
+    running = asyncio.gather(*(increment(client, meanwhile=lambda: let_pass(0.05)) for client in clients))
+    await let_pass(0.12)
+    await shop.world.database(leader).transfer_leader(primary, successor)
+    await running
+    assert await shop.connect().read("a") == len(clients)
+
+
+async def test_transaction_that_conflicts_with_its_own_plain_write_fails_for_good(shop: Shop) -> None:
+    with pytest.raises(RuntimeError, match="pass the session"):
+        await increment(shop.connect(), meanwhile=shop.connect().count_view)
+    found = await shop.connect().send(find="stock", filter={"_id": "a"})
+    assert found["cursor"]["firstBatch"] == [{"_id": "a", "n": 0, "views": 4}]
+
+
+async def test_slow_transaction_that_loses_to_other_clients_keeps_running(shop: Shop) -> None:
+    viewer, views = shop.connect(), []
+
+    async def work_slowly() -> None:
+        if len(views) < 6:
+            views.append(asyncio.ensure_future(viewer.count_view()))
+        await let_pass(1.2 * HOLD_S)
+
+    assert await increment(shop.connect(), meanwhile=work_slowly) == 7
+    await asyncio.gather(*views)
+
+
+async def test_only_contended_documents_are_reported_as_hot(shop: Shop) -> None:
+    await increment(shop.connect(), "b")
+    await increment(shop.connect("http"), "b")
+    for kind in ("driver", "http"):
+        await lose_to_plain_write(shop, shop.connect(kind))
+    _, report = await shop.connect("http").send("GET", "diagnostics/contention")
+    hot = {"database": "shop", "collection": "stock", "document": "a", "waits": 2, "conflicts": 2}
+    assert report == {"documents": [hot], "unreachable": []}
+    await let_pass(121)
+    assert (await shop.connect("http").send("GET", "diagnostics/contention"))[1]["documents"] == []
