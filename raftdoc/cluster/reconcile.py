@@ -61,7 +61,8 @@ class Reconciler:
         owners = [catalog.owner_of(group) for group in changed]
         if any(owner.renamed_at for owner in owners if owner) or not changed.isdisjoint(self._node.renamed_at):
             renamed = [record for record in catalog.databases.values() if record.renamed_at]
-            self._node.renamed_at = {group: each.renamed_at for each in renamed for group in each.groups}
+            self._node.renamed_at.clear()
+            self._node.renamed_at.update((group, each.renamed_at) for each in renamed for group in each.groups)
         self._reconcile_groups(catalog, sorted(changed))
         self._directory.refresh(changed)
 

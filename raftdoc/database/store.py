@@ -120,6 +120,8 @@ class DocumentStore:
         self.put_document = components.writes.put
         self.aside_if_large = components.queries.run_in_thread_if_large
         self.finish_steps = components.queries.run_steps
+        self.last_rename_index = components.node.renamed_at.get
+        """Return the catalog index of the last rename of a group's database, or None if it was never renamed."""
         self.now_ns = components.node.clock.now_ns
         """The monotonic clock that `Request.deadline_ns` refers to."""
         self.tracer = components.node.tracer
@@ -565,10 +567,6 @@ class DocumentStore:
         await self._retries.run(self.components.indexes.drop_failed, request, database, collection, name, last_request)
 
     # The database of a request --------------------------------------------------------------------
-
-    def last_rename_index(self, group: GroupId) -> Index | None:
-        """Return the catalog index of the last rename of a group's database, or None if it was never renamed."""
-        return self._node.renamed_at.get(group)
 
     def catalog_index(self) -> Index:
         """Return the index up to which this node has applied the catalog's log."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping
 from random import Random
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from raftdoc.errors import DiskFailed, Draining, NoLeader, NotHosted, NotLeader, OverBudget, RaftdocError
 from raftdoc.ids import CATALOG_GROUP, BootId, GroupId, Index, NodeId
@@ -117,7 +117,7 @@ class Node:
         """The catalog index of the latest known access change that may have revoked a right."""
         self.flushes_wanted = 0
         """The number of forced flushes still to run, whether or not one is due. They allow the log to be truncated."""
-        self.renamed_at: dict[GroupId, Index] = {}
+        self.renamed_at: Final[dict[GroupId, Index]] = {}
         """For the groups of renamed databases, the catalog index of the rename."""
         self._now_ns = clock.now_ns
         self._log, self.transport = log, transport

@@ -185,8 +185,9 @@ class DatabaseMachine:
 
     def find_uncached_documents(self, collection: str, id_keys: Iterable[bytes]) -> UncachedKeys | None:
         """Return the keys to prefetch before `get` is called for these ids, or None."""
-        found = self._state.collections.get(collection)
-        return None if found is None else find_uncached_documents(self._state.engine, found, id_keys)
+        engine = self._state.engine
+        found = self._state.collections.get(collection) if engine.misses.should_probe() else None
+        return None if found is None else find_uncached_documents(engine, found, id_keys)
 
     def command_weight(self, command: bytes) -> int:
         return estimate_weight(self._state, command)
@@ -234,7 +235,7 @@ class DatabaseMachine:
         """Whether the database is open, and is not affected by a shard, split or lock."""
         state = self._state
         is_whole = state.service is None and state.participation is NOT_IN_SPLIT
-        return is_whole and state.closed is None and not state.has_locks
+        return is_whole and state.closed is None and not self.has_locks
 
     def allows_query_fast_path(self, collection: str) -> bool:
         """Return whether a collection exists, and is not affected by a view, collation, shard, split or lock."""
@@ -428,7 +429,7 @@ class DatabaseMachine:
     @property
     def has_locks(self) -> bool:
         """Whether any cross-shard transaction holds locks in this group."""
-        return self._state.has_locks
+        return self._state.progress.prepared_count > 0
 
     @property
     def transactions(self) -> OpenTransactions:

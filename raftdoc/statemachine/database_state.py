@@ -112,11 +112,6 @@ class DatabaseState:
     def is_closed(self) -> bool:
         return self.closed is not None
 
-    @property
-    def has_locks(self) -> bool:
-        """Whether any cross-shard transaction holds locks in this group."""
-        return self.progress.prepared_count > 0
-
     def create_slice(self, effort_max: int) -> DatabaseSlice:
         """Return an overlay for one `apply` call. This state is unchanged until `commit`."""
         reads: EngineReads = self.engine
@@ -126,9 +121,10 @@ class DatabaseState:
         staged.revisions_begin, staged.revisions_above = self.revisions_begin, self.revisions_above
         staged.prepared = self.prepared
         staged.gathered = self.gathered
+        has_locks = self.progress.prepared_count > 0
         return DatabaseSlice(
             staged,
-            select_handlers(self.service, closed=self.closed, has_locks=self.has_locks, stage=self.participation.stage),
+            select_handlers(self.service, closed=self.closed, has_locks=has_locks, stage=self.participation.stage),
             self.collections or self.retired_collections,
             next_collection_id=self.next_collection_id,
             dropped=self.dropped,

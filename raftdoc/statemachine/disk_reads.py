@@ -32,9 +32,7 @@ INLINE_MISSES_MAX: Final = 2
 
 
 def find_uncached_documents(engine: Engine, collection: Collection, id_keys: Iterable[bytes]) -> UncachedKeys | None:
-    """Return the keys to prefetch before the documents with these ids are read, or None."""
-    if not engine.misses.should_probe():
-        return None
+    """Return the keys to prefetch before the documents with these ids are read, or None. See `should_probe`."""
     count_max = 1 + PREFETCHED_BYTES_MAX // collection.mean_document_bytes
     return find_uncached(engine, [collection.prefix + id_key for id_key in islice(id_keys, count_max)])
 

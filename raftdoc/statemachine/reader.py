@@ -338,7 +338,8 @@ class CollectionReader:
         return [value and value[_BODY_OFFSET:] for value in values]
 
     def find_uncached(self, id_keys: Iterable[bytes]) -> UncachedKeys | None:
-        return find_uncached_documents(self._engine, self._collection, id_keys)
+        engine = self._engine
+        return find_uncached_documents(engine, self._collection, id_keys) if engine.misses.should_probe() else None
 
     def scan(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         first, end = self._key_range(start, stop)

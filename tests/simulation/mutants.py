@@ -123,9 +123,8 @@ NODES = (
     InjectedBug(
         "a read on the leader that does not ask the lease",
         "raftdoc.database.reads.documents",
-        "        if not replica.core.is_lease_valid(self._now_ns()):\n"
-        "            return self.get_later(request, database, collection, id)\n",
-        "",
+        "not replica.can_serve_lease_read(self._now_ns())",
+        "not replica.is_leader or replica.machine.applied_index < replica.core.commit_index",
     ),
     InjectedBug(
         "a read that does not wait for what it needs to be applied",

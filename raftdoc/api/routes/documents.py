@@ -116,18 +116,14 @@ class DocumentRoutes:
                 missing.detail += f"; if its _id is the {kind} {segment}, add ?id_type=json"
             raise missing
         revision, time_ms, body = document
-        fields = call.fields
+        fields, modified = call.fields, f"Last-Modified: {http_date(time_ms // 1000)}\r\n"
         if (
             not CONDITIONAL_HEADERS.isdisjoint(fields)
             and (tag := evaluate_read_preconditions(fields, revision)) is not None
         ):
             vary = VARY_ACCEPT_ENCODING if len(body) > PACKED_BYTES_MIN else ""
-            return Response(304, f"ETag: {tag.decode()}\r\n{self._format_last_modified(time_ms)}{vary}", b"")
-        return Response(200, f'{JSON_HEADER}ETag: "{revision:x}"\r\n{self._format_last_modified(time_ms)}', body)
-
-    @staticmethod
-    def _format_last_modified(time_ms: int) -> str:
-        return f"Last-Modified: {http_date(time_ms // 1000)}\r\n"
+            return Response(304, f"ETag: {tag.decode()}\r\n{modified}{vary}", b"")
+        return Response(200, f'{JSON_HEADER}ETag: "{revision:x}"\r\n{modified}', body)
 
     @Operation(
         id="put_document",

@@ -94,23 +94,6 @@ def check_layout(request: Request, replica: Replica) -> None:
         raise NoLeader(f"this node does not have all documents of group {replica.group} yet", retry_after_ms=100)
 
 
-def _get_current_leader_machine(request: Request, replica: Replica) -> DatabaseMachine | None:
-    """Return the state machine for a fast path, if this replica is the leader and has applied all committed entries.
-
-    Otherwise return None, as also if the request has to wait for an index or is bound to a group. The caller must check
-    the lease.
-    """
-    if not replica.is_leader or request.min_index or request.bound_to:
-        return None
-    if replica.machine.applied_index < replica.core.commit_index:
-        return None
-    return database_machine(replica)
-
-
-def _has_row_filters(request: Request, database: str, collection: str) -> bool:
-    return request.caller is not None and request.caller.rights.may_hide(database, collection)
-
-
 class DocumentReads:
     def __init__(
         self,
@@ -147,15 +130,14 @@ class DocumentReads:
         replica = self._directory.database_replica(database) or self._placements.local_replica(
             request, database, collection, id
         )
-        if replica is None or request.consistency != "linearizable" or _has_row_filters(request, database, collection):
+        is_plain = request.consistency == "linearizable" and not (request.min_index or request.bound_to)
+        if replica is None or not is_plain or (request.caller and request.caller.rights.may_hide(database, collection)):
             return self.get_later(request, database, collection, id)
-        machine = _get_current_leader_machine(request, replica)
-        if machine is None:
-            is_plain = not (request.min_index or request.bound_to) and request.barriers is None
-            if replica.is_leader or not is_plain or self._directory.is_lagging_read_replica(replica):
+        if not replica.is_leader:
+            if request.barriers is not None or self._directory.is_lagging_read_replica(replica):
                 return self.get_later(request, database, collection, id)
             return self._get_from_follower(request, replica, database, collection, id)
-        key = id_key(id)
+        machine, key = database_machine(replica), id_key(id)
         if machine.has_locks and machine.transactions.find_pending_writer(collection, key):
             return self.get_later(request, database, collection, id)
         if may_prefetch and (uncached := machine.find_uncached_documents(collection, (key,))):
@@ -165,14 +147,22 @@ class DocumentReads:
         except (NotFound, Moved, IsView, Resharded):
             # A negative result also has to be confirmed as current, which the slow path does.
             return self.get_later(request, database, collection, id)
-        # Safety: check the lease after the read, with a fresh clock reading. A check before the read would prove
-        # nothing.
-        if not replica.core.is_lease_valid(self._now_ns()):
+        if not self._confirm_lease_read(request, replica):
             return self.get_later(request, database, collection, id)
-        self._record_read(request, replica)
         if document is not None:
             self._count_documents(replica.group, request.caller, 1)
         return document
+
+    def _confirm_lease_read(self, request: Request, replica: Replica) -> bool:
+        """Return whether a fast path may respond from the replica's current state, and if so, record the read.
+
+        Safety: a point read calls this after reading, so that its result is from a moment under the lease. The clock is
+        read anew, because the process may have been paused since the request arrived.
+        """
+        if request.min_index or request.bound_to or not replica.can_serve_lease_read(self._now_ns()):
+            return False
+        self._record_read(request, replica)
+        return True
 
     async def _get_after_prefetch(
         self, uncached: UncachedKeys, request: Request, database: str, collection: str, id: DocumentId
@@ -199,43 +189,34 @@ class DocumentReads:
         Return the matching documents, or None if the fast path does not apply and the caller must run the query.
         """
         replica = self._directory.database_replica(database)
-        if (
-            replica is None
-            or _has_row_filters(request, database, collection)
-            or (machine := _get_current_leader_machine(request, replica)) is None
-        ):
+        caller = request.caller
+        if replica is None or not replica.is_leader or (caller and caller.rights.may_hide(database, collection)):
             return None
+        machine = database_machine(replica)
         lookup = machine.look_up_unique(collection, filter) if machine.is_plain else None
         if lookup is None or (lookup.id_key and machine.find_uncached_documents(collection, (lookup.id_key,))):
             return None
         document = None if lookup.id_key is None else machine.get(collection, lookup.id_key)
-        # Safety: as in `get`, check the lease after the read. If an index entry has no document, leave it to the query
-        # to report that.
-        if not replica.core.is_lease_valid(self._now_ns()) or (document is None) != (lookup.id_key is None):
+        # If an index entry has no document, leave it to the query to report that.
+        if (document is None) != (lookup.id_key is None) or not self._confirm_lease_read(request, replica):
             return None
-        self._record_read(request, replica)
         self._count_documents(replica.group, request.caller, document is not None)
         uses.record_use((replica.group, lookup.epoch, lookup.index_name))
         return [] if document is None else [document]
 
     def try_get_leader_machine(self, request: Request, database: str, collection: str) -> DatabaseMachine | None:
-        """Fast path of `pin_view` for a query on one collection. The caller must read the state before its next
-        `await`.
+        """Fast path of `pin_view` for a query on one collection. Return None if it does not apply.
 
-        Return None if the fast path does not apply.
+        The caller must take its snapshot before its next `await`.
         """
         if request.consistency != "linearizable" or request.at or request.shard is not None:
             return None
         if request.caller is not None and follows_files(request, Verb.READ, database, collection):
             return None
         replica = self._directory.database_replica(database)
-        if replica is None or (machine := _get_current_leader_machine(request, replica)) is None:
+        if replica is None or not (machine := database_machine(replica)).allows_query_fast_path(collection):
             return None
-        # Safety: as in `Node.read_barrier`, the lease is checked after the commit index.
-        if not machine.allows_query_fast_path(collection) or not replica.core.is_lease_valid(self._now_ns()):
-            return None
-        self._record_read(request, replica)
-        return machine
+        return machine if self._confirm_lease_read(request, replica) else None
 
     async def _get_from_follower(
         self, request: Request, replica: Replica, database: str, collection: str, id: DocumentId

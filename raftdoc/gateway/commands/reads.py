@@ -178,8 +178,10 @@ class ReadCommands:
             return self._find_by_id_in_transaction(transaction, command, collection, id)
         if id is not None:
             return self._find_by_id(command, collection, id)
-        answer = self._find_by_unique(command, collection, filter_)
-        return self._start_find(command, collection, filter_, projection, limit) if answer is None else answer
+        found = self._database.get_by_unique(command.request, command.database, collection, filter_)
+        if found is None:
+            return self._start_find(command, collection, filter_, projection, limit)
+        return self._respond_with_document(command, collection, found[0] if found else None)
 
     async def _find_any_chunk(self, command: MongoCommand, collection: str) -> Body:
         """Run the check for an empty bucket that PyMongo sends before every upload, for a caller with hidden files.
@@ -348,34 +350,24 @@ class ReadCommands:
         return _build_complete_result([]) if is_new else page
 
     def _find_by_id(self, command: MongoCommand, collection: str, id: DocumentId) -> CommandResult:
-        """Fast path of `_find` for a filter on a single id.
-
-        It needs no query plan, and no asyncio task if this node is the leader.
-        """
-        namespace = command.namespace(collection)
+        """Fast path of `_find` for a filter on a single id. It needs no query plan, and at the leader no task."""
         if contains_string(id) and self._database.collations.has_default(command.database, collection):
             return self._find(command, collection, command.get_json("filter"), None, command.get_integer("limit", 0))
         try:
             found = self._database.get_document(command.request, command.database, collection, id)
         except NotFound:
-            return _build_single_batch_response(namespace, [])
-        if found is None or (isinstance(found, tuple) and len(found.body) <= INLINE_CONVERSION_BYTES_MAX):
-            return _build_single_batch_response(
-                namespace, [] if found is None else self._converter.convert_one(found.body)
-            )
-        return self._finish_find_by_id(command, namespace, found)
+            found = None
+        return self._respond_with_document(command, collection, found)
 
-    def _find_by_unique(
-        self, command: MongoCommand, collection: str, filter_: dict[str, JsonValue]
-    ) -> CommandResult | None:
-        """Fast path of `_find` for equality on all fields of a unique index. Return None if it does not apply."""
-        found = self._database.get_by_unique(command.request, command.database, collection, filter_)
-        if found is None:
-            return None
+    def _respond_with_document(
+        self, command: MongoCommand, collection: str, found: MaybeAwaitable[StoredDocument | None]
+    ) -> CommandResult:
         namespace = command.namespace(collection)
-        if found and len(found[0].body) > INLINE_CONVERSION_BYTES_MAX:
-            return self._finish_find_by_id(command, namespace, found[0])
-        return _build_single_batch_response(namespace, self._converter.convert_one(found[0].body) if found else [])
+        if found is None:
+            return _build_single_batch_response(namespace, [])
+        if isinstance(found, tuple) and len(found.body) <= INLINE_CONVERSION_BYTES_MAX:
+            return _build_single_batch_response(namespace, self._converter.convert_one(found.body))
+        return self._finish_find_by_id(command, namespace, found)
 
     async def _finish_find_by_id(
         self, command: MongoCommand, namespace: str, found: StoredDocument | Awaitable[StoredDocument | None]

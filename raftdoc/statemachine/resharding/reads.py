@@ -34,7 +34,7 @@ class SplitReads:
             (),
             (),
             state.next_collection_id,
-            state.has_locks,
+            state.progress.prepared_count > 0,
             (service is None or not (service.unsettled or service.closed))
             and not any(REPLACED_MARK in name for name in state.dropped),
             state.progress.request_count,
