@@ -293,6 +293,8 @@ class Feature:
 
     # Cluster version 5 (release 0.5.0)
 
+    ERASURE: Final = 5
+    """In a cluster with regions, a node erases the data of the replicas that leave it, and reports the rest."""
     KNOWN_ADDRESSES: Final = 5
     """A node stores the last addresses of its peers' host names, so that it can restart while DNS is down."""
     KEY_OWNERS: Final = 5

@@ -4,6 +4,7 @@
 modules that are listed below it.
 
     assembly               builds a whole node, for the server, the simulation and the tests
+    erasure                erases the data of the replicas that have left this node
     database               `Database`: a `DocumentStore` plus files, outputs and cluster administration
     files                  files of any size (GridFS)
     outputs                `$out` and `$merge`

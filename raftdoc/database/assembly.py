@@ -18,6 +18,7 @@ from raftdoc.database.catalog.janitor import Janitor
 from raftdoc.database.components import DatabaseComponents
 from raftdoc.database.database import Database
 from raftdoc.database.dependencies import NodeSettings, Platform
+from raftdoc.database.erasure import Eraser
 from raftdoc.database.files.garbage_collector import ChunkGarbageCollector
 from raftdoc.database.files.layout import UPKEEP
 from raftdoc.database.indexes.claims import ClaimMaintainer
@@ -144,6 +145,10 @@ class NodeAssembly:
             node, platform.libraries, platform.segments, tasks, settings.search_build_bytes, settings.search_step_rows
         )
         self._chunk_collector = ChunkGarbageCollector(node, directory, the.callers, self.database, tasks)
+        self._eraser = Eraser(
+            node, directory, platform, self.maintenance, self._factory.incarnations, self._derived, the.results
+        )
+        the.diagnostics.health.list_unerased_groups = self._eraser.list_unerased_groups
         self.workers = (
             Janitor(
                 node,
@@ -167,6 +172,7 @@ class NodeAssembly:
             the.columns,
             the.transaction_janitor,
             self._chunk_collector,
+            self._eraser,
             the.size_quotas,
             the.traffic,
         )
@@ -244,6 +250,7 @@ class NodeAssembly:
 
     def _on_replica_removed(self, group: GroupId) -> None:
         self._derived.on_replica_removed(group)
+        self._eraser.on_replica_removed(group)
         self._size_quotas.on_replica_removed(group)
 
 

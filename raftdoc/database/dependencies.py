@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from random import Random
 from typing import Final
@@ -11,7 +11,7 @@ from typing import Final
 from raftdoc.cluster.factory import RaftTuning, StateMachineFactory, load_machine
 from raftdoc.cluster.releases import THIS_RELEASE, Release, VersionedDirectory
 from raftdoc.errors import InvalidSettings
-from raftdoc.ids import BootId, ClusterId, NodeId
+from raftdoc.ids import BootId, ClusterId, GroupId, NodeId
 from raftdoc.limits import (
     ACCESS_GRACE_MS,
     COLUMN_BYTES_MAX,
@@ -74,6 +74,9 @@ class Platform:
     """Called with an unexpected error in background work. The node logs it and continues; tests and the simulation
     fail.
     """
+    unerased_groups: Collection[GroupId] = ()
+    """The last argument of `save_unerased_groups` in the node's previous run."""
+    save_unerased_groups: Callable[[Collection[GroupId]], None] = lambda _groups: None
     registry: Registry = field(default_factory=Registry)
     spill: SpillStore = field(default_factory=MemorySpillStore)
     segments: SegmentStore | None = None

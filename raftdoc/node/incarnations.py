@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from raftdoc.ids import GroupId, Incarnation
 from raftdoc.limits import INCARNATION_DROP_KEYS, INCARNATION_DROP_PAUSE_MS
@@ -46,6 +46,10 @@ class IncarnationManager:
     def pending_removal_count(self) -> int:
         """How many incarnations are still to be removed."""
         return len(self._doomed)
+
+    def is_removing(self, groups: Collection[GroupId]) -> bool:
+        """Return whether an incarnation of one of these groups is still to be removed."""
+        return not {keys.group for keys in self._doomed}.isdisjoint(groups)
 
     def allocate(self, group: GroupId, above: int = 0) -> Incarnation:
         """Return a new incarnation that has no stored data, and has never been used by this process.

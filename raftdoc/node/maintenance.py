@@ -212,6 +212,19 @@ class StorageMaintenance:
         """Make the current state of the engine durable. Fails with DiskFull or DiskFailed."""
         return asyncio.ensure_future(self._flush_engine())
 
+    async def retire_log_segments(self) -> None:
+        """See `SharedLog.retire_segments`.
+
+        Raises:
+            DiskFull: nothing was retired.
+        """
+        try:
+            is_retired = await self._run_in_thread(self._log.retire_segments)
+        except OSError as error:
+            raise DiskFailed(f"the spare segments of the log could not be replaced: {error}") from error
+        if not is_retired:
+            raise DiskFull("there is no space for a new segment of the log")
+
     async def _flush_engine(self) -> None:
         try:
             await self._run_in_thread(self._engine.flush)

@@ -154,6 +154,8 @@ class Runtime:
             store=data,
             make_persister=self._make_writer,
             on_fatal=on_fatal,
+            unerased_groups=data.unerased_groups(),
+            save_unerased_groups=data.save_unerased_groups,
             registry=self._registry,
             spill=_open_spill(settings, data, self._registry),
             segments=SegmentStore(data.path / "derived", reserve_bytes=_reserve_bytes(settings)),

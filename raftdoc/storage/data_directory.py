@@ -12,6 +12,7 @@
                             again
       known_starts.json     {node: start}: the latest boot id of each peer
       known_addresses.json  {host: [address]}: the last result of DNS for the names of this node and its peers
+      unerased.json         {"groups"}: the groups whose removed replicas have yet to be erased from the other files
       log/                  segments of the Raft log, and spares
         owner.json          a copy of the identity, and "start": the latest boot id that has used this log
       state/                RocksDB
@@ -42,7 +43,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from threading import Lock
@@ -57,7 +58,7 @@ from raftdoc.errors import (
     WrongCluster,
     WrongStore,
 )
-from raftdoc.ids import BootId, ClusterId, NodeId, StoreId
+from raftdoc.ids import BootId, ClusterId, GroupId, NodeId, StoreId
 from raftdoc.levels import CLUSTER_VERSION_MAX, CLUSTER_VERSION_MIN, CLUSTER_VERSIONS
 from raftdoc.platform.current import system
 from raftdoc.platform.new_folders import check_path, create_data_folder
@@ -356,6 +357,15 @@ class DataDirectory:
     def save_known_addresses(self, addresses: Mapping[str, list[str]]) -> None:
         """Durably replace the record of the addresses of host names."""
         write_json_file(self.path / "known_addresses.json", addresses)
+
+    def unerased_groups(self) -> list[GroupId]:
+        """Return the groups whose removed replicas have yet to be erased. Raises the same errors as `known_stores`."""
+        return [
+            GroupId(group) for group in (_read_json_at_startup(self.path / "unerased.json") or {}).get("groups", ())
+        ]
+
+    def save_unerased_groups(self, groups: Collection[GroupId]) -> None:
+        write_json_file(self.path / "unerased.json", {"groups": sorted(groups)})
 
     def forget_boot_ids(self) -> None:
         """Accept this directory and the peers' directories as they are, when an operator recovers from data loss."""

@@ -185,6 +185,14 @@ class Engine(Protocol):
         """
         ...
 
+    def erase(self, ranges: Sequence[tuple[bytes, bytes]]) -> Iterator[None]:
+        """Remove all traces of the deleted keys of some ranges from the table files, in steps.
+
+        This waits for the snapshots and scans that can still read those files, so pause between the steps. Each step
+        blocks: run it in a thread. Raises like `flush`.
+        """
+        ...
+
     def is_full(self) -> bool:
         """Return whether the engine rejects all writes because a flush ran out of space. Takes a few microseconds."""
         ...

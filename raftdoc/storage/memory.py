@@ -173,6 +173,10 @@ class MemoryEngine:
         self.flush()
         return 0
 
+    def erase(self, ranges: Sequence[tuple[bytes, bytes]]) -> Iterator[None]:
+        self.flush()
+        yield
+
     def is_full(self) -> bool:
         return False
 

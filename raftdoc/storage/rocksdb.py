@@ -59,8 +59,10 @@ try:
         AccessType,
         BlockBasedIndexType,
         BlockBasedOptions,
+        BottommostLevelCompaction,
         Cache,
         ChecksumType,
+        CompactOptions,
         DBCompressionType,
         Options,
         Rdict,
@@ -695,6 +697,28 @@ class RocksEngine:
                 self._db.compact_range(start, stop)
         # Concurrent writes can add more than the compaction has freed.
         return max(0, before_bytes - self.statistics()["sst_bytes"])
+
+    def erase(self, ranges: Sequence[tuple[bytes, bytes]]) -> Iterator[None]:
+        deleted_at = self._db.latest_sequence_number()
+        self.flush()
+        # A compaction keeps everything that a snapshot can read. The property is 0 if there is no snapshot.
+        while 0 < (self._db.property_int_value("rocksdb.oldest-snapshot-sequence") or 0) < deleted_at:
+            yield
+        # By default, a file that reaches the last level is not rewritten, and keeps the keys of its tombstones.
+        options = CompactOptions()
+        options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+        for start, stop in ranges:
+            with self._translated:
+                self._db.compact_range(start, stop, options)
+            yield
+        # A replaced file is deleted only after its last iterator.
+        replaced = self._list_unused_tables()
+        while replaced := replaced & self._list_unused_tables():
+            yield
+
+    def _list_unused_tables(self) -> set[str]:
+        stored = {path.name for path in self._directory.glob("*.sst")}
+        return stored - {Path(file["name"]).name for file in self._db.live_files()}
 
     def is_full(self) -> bool:
         # An empty write is rejected like any other.

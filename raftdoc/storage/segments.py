@@ -85,6 +85,11 @@ class SegmentStore:
     def remove(self, folder: str) -> None:
         _remove(Path(folder))
 
+    def remove_groups(self, groups: Collection[int]) -> None:
+        """Delete the segments of all indexes of these groups."""
+        prefixes = tuple([f"{group}-" for group in groups])
+        self.keep_only({folder.name for folder in _list_folder(self._root) if not folder.name.startswith(prefixes)})
+
     def keep_only(self, indexes: Collection[str]) -> None:
         """Delete the segments of all other indexes."""
         for folder in _list_folder(self._root):

@@ -152,6 +152,7 @@ class PersistentNodeState:
     region: str = ""
     zone: str = ""
     mongo: str = ""
+    unerased_groups: Collection[GroupId] = ()
 
     def set_locality(self, locality: str) -> None:
         """Set the labels for the next start, from a string such as `eu` or `eu/a`."""
@@ -387,6 +388,8 @@ class NodeRun:
             make_persister=self._make_persister,
             on_fatal=member.fatal.append,
             on_bug=member.fatal.append,
+            unerased_groups=member.unerased_groups,
+            save_unerased_groups=lambda groups: setattr(member, "unerased_groups", groups),
             spill=member.spill,
             reaches=_is_always_reachable,
             resident_bytes=lambda: next(member.memory_samples),

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from errno import EIO, ENOSPC
 from itertools import islice
 from pathlib import Path
@@ -483,3 +483,26 @@ def test_missing_windows_runtime_is_named_without_a_traceback(tmp_path: Path) ->
     assert result.returncode != 0
     assert "Visual C++ Redistributable" in result.stderr
     assert "Traceback" not in result.stderr
+
+
+@pytest.mark.parametrize("reader", ["none", "snapshot", "scan"])
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_erase_leaves_no_trace_in_the_tables_and_waits_for_readers(
+    tmp_path: Path, is_flushed: bool, reader: str
+) -> None:
+    secret = Random(1).randbytes(32)
+    with closing(RocksEngine(tmp_path)) as engine:
+        # One deletion among many keys triggers no compaction of RocksDB's own.
+        kept = {b"c%d" % number: b"kept" for number in range(10)}
+        engine.write({b"a": b"kept", b"b" + secret: secret, **kept})
+        if is_flushed:
+            engine.flush()
+        readers = [] if reader == "none" else [engine.snapshot() if reader == "snapshot" else engine.scan(*ALL)]
+        engine.write({b"b" + secret: None, **kept})
+        steps = engine.erase([(b"b", b"c")])
+        if reader == "snapshot" or (reader == "scan" and is_flushed):
+            assert len(list(islice(steps, 10))) == 10
+        readers.clear()
+        list(steps)
+        assert not [path for path in tmp_path.glob("*.sst") if secret in path.read_bytes()]
+        assert dict(engine.scan(*ALL)) == {b"a": b"kept", **kept}

@@ -84,6 +84,8 @@ class ClusterHealth:
         """Returns `NodeReport.lacks_columns`. The database sets it."""
         self.list_throttled: Callable[[], Sequence[tuple[tuple[str, str], int]]] = list
         """Returns the tenants and counts of `NodeReport.throttled`. The database sets it."""
+        self.list_unerased_groups: Callable[[], Sequence[GroupId]] = list
+        """Returns `NodeReport.unerased`. The database sets it."""
         self._background_tasks = background_tasks
 
     def local_report(self, _request: Request) -> dict[str, Any]:
@@ -109,6 +111,8 @@ class ClusterHealth:
         if self._directory.cluster_version >= Feature.QUOTAS:
             report["nearly_full"] = list_nearly_full(self._node)
             report["throttled"] = [(*tenant, count) for tenant, count in self.list_throttled()]
+        if self._directory.cluster_version >= Feature.ERASURE:
+            report["unerased"] = self.list_unerased_groups()
         if self._directory.cluster_version >= Feature.EXPIRY_LAG_REPORTS:
             report["expiry_lags"] = list_expiry_lags(self._node, self._directory)
         return report
@@ -207,6 +211,7 @@ class ClusterHealth:
             [(exposure, databases_of(ids)) for exposure, ids in self._locality.find_exposures(reports).items()],
             [(reason, databases_of(ids)) for reason, ids in self._locality.find_unmet_policies().items()],
             [(home, databases_of(ids)) for home, ids in sorted(away.items())],
+            [(node, databases_of(report.unerased)) for node, report in sorted(reports.items()) if report.unerased],
         )
 
     def _sum_invalid_vectors(

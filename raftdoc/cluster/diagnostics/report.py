@@ -98,6 +98,8 @@ class NodeReport(ProcessVitals):
     """Whether the node has a collection that qualifies for columns, but lacks the required libraries."""
     led_away: Sequence[GroupId] = ()
     """Groups that this node has led for long, although it is not in their leader region."""
+    unerased: Sequence[GroupId] = ()
+    """Groups whose data is still in this node's files, although their replica has left or must leave."""
     round_trips_ms: Sequence[tuple[NodeId, float]] = ()
     """The round-trip time to each connected peer."""
     nearly_full: Sequence[tuple[GroupId, int, int]] = ()

@@ -12,7 +12,7 @@ cannot continue.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Coroutine
+from collections.abc import AsyncGenerator, Coroutine, Set
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from random import Random
@@ -22,6 +22,7 @@ from raftdoc.access.caller import check_same_rights
 from raftdoc.database import rpcs
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.errors import AccessDenied, InvalidCursor, OverBudget, RaftdocError
+from raftdoc.ids import GroupId
 from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.primitives.shared_budget import SharedBudget
@@ -220,6 +221,13 @@ class QueryResultStore:
         unused_ns = self._now_ns() - EVICTABLE_AFTER_S * NS_PER_S
         for result, kept in list(self._kept.items()):
             if kept.is_read_through or (kept.rest.epoch is not None and kept.read_ns < unused_ns):
+                self._evict(result)
+
+    def evict_files_of(self, groups: Set[GroupId]) -> None:
+        """Evict the results that were read from these groups, and are in temporary files."""
+        for result, kept in list(self._kept.items()):
+            read = {kept.request.group, *dict(kept.request.indexes)}
+            if kept.rest.spool.file.is_on_disk and not groups.isdisjoint(read):
                 self._evict(result)
 
     def stop(self) -> None:

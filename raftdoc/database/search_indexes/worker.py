@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
@@ -135,6 +135,19 @@ class SearchIndexWorker:
     def on_replica_removed(self, group: GroupId) -> None:
         """Record that a group's replica has been removed from this node."""
         self._inventory.mark_changed(group)
+
+    def is_using_removed(self, groups: Collection[GroupId]) -> bool:
+        """Return whether one of these groups has left this node, but the work for its indexes has not stopped yet."""
+        return not {found.group for found in self._inventory.indexes.values()}.isdisjoint(self._list_removed(groups))
+
+    async def delete_files_of_removed(self, groups: Collection[GroupId]) -> None:
+        """Delete the files of those groups that are not on this node. Raises OSError if the disk fails."""
+        if self._store is not None:
+            run = self._node.executors.run_search_index_build
+            await wait_despite_cancellation(run(self._store.remove_groups, self._list_removed(groups)))
+
+    def _list_removed(self, groups: Collection[GroupId]) -> list[GroupId]:
+        return [group for group in groups if group not in self._node.replicas]
 
     async def run(self) -> None:
         """Run one step of each job per round, until cancelled."""

@@ -32,7 +32,7 @@ RESERVED_DESCRIPTORS: Final = 4
 class SharedLog:
     """Call `append`, `durable`, `relocate` and the readers on the loop thread.
 
-    `write`, `release_segments` and `close` block.
+    `write`, `release_segments`, `retire_segments` and `close` block.
     """
 
     def __init__(
@@ -60,6 +60,8 @@ class SharedLog:
         self._tail = LogTail(self._groups, recovered, segment_bytes=segment_bytes, epoch=epoch)
         self._writer = SegmentWriter(files, space, self._durable)
         self._frames = FrameReader(files)
+        self._retired_stop = 0
+        """The segments before this one must be deleted: see `retire_segments`."""
         self._holder = GroupId(0)
         """The group that pinned the oldest segment at the last lookup."""
         for log in self._groups.values():
@@ -159,7 +161,8 @@ class SharedLog:
         """
         self._durable = (pending.segment, pending.stop)
         for log, oldest_segment in pending.moved:
-            log.pinned_segment = oldest_segment
+            # The group may have had no entries then, and have new ones in a later segment by now.
+            log.pinned_segment = oldest_segment if log.unsettled_count > 1 else log.oldest_segment(oldest_segment)
             log.unsettled_count -= 1
         for log, places in pending.copied:
             log.drop_old_positions(places)
@@ -191,15 +194,21 @@ class SharedLog:
 
         This happens only while the log is over its budget and those segments hold little live data, namely the entries
         that lagging groups left there. Groups that fill the segments themselves are not copied: see
-        `groups_over_budget`.
+        `groups_over_budget`. Retired segments are freed regardless of that.
 
         Returns:
             The argument for `write`, to be written in order with the appends, or None if there is nothing to do.
         """
-        stop, surplus_bytes = self._find_surplus_segments()
+        retired_stop = self._retired_stop
+        if self._tail.segment < retired_stop:
+            self._tail.end_segment()
+            return self.append([])
+        # Only durable entries can be read.
+        is_retiring = self._first_segment < retired_stop <= self._durable[0]
+        stop, surplus_bytes = (retired_stop, 0) if is_retiring else self._find_surplus_segments()
         held = [(log.group, span) for log in self._groups.values() for span in log.spans if span.segment < stop]
         share = surplus_bytes // RELOCATION_LIVE_DIVISOR
-        if not held or sum(span.payload_bytes for _, span in held) > share:
+        if not held or (not is_retiring and sum(span.payload_bytes for _, span in held) > share):
             return None
         records = []
         for group, span in sorted(held, key=lambda item: item[1].segment):
@@ -234,6 +243,22 @@ class SharedLog:
             self._release_segment(sequence)
         self._space.prepare_spares()
         return released
+
+    def retire_segments(self) -> bool:
+        """Start to erase all dead entries from the disk. Return False, and do nothing, if the disk is too full.
+
+        All existing segments are then emptied by `relocate`, and deleted instead of recycled, until
+        `has_retired_segments` is False. Call this in the thread of `release_segments`. It raises the same errors.
+        """
+        if not self._space.replace_spares():
+            return False
+        # Safety: read the tail afterwards. Until now, a new segment could reuse an old spare, with its content.
+        self._retired_stop = self._tail.segment + 1
+        return True
+
+    @property
+    def has_retired_segments(self) -> bool:
+        return self._first_segment < self._retired_stop
 
     def has_releasable_segments(self) -> bool:
         """Return whether `release_segments` would release a segment."""
@@ -345,6 +370,9 @@ class SharedLog:
         file = self._files.open(name)
         file_bytes = file.size()
         file.close()
-        self._space.recycle(name, file_bytes)
+        if sequence < self._retired_stop:
+            self._files.delete(name)
+        else:
+            self._space.recycle(name, file_bytes)
         del self._sizes[sequence]
         self._first_segment = sequence + 1

@@ -87,17 +87,23 @@ class LogSpaceManager:
         Raises:
             OSError: any other error.
         """
-        while len(self._spares) < count:
-            try:
-                self._files.create(PARTIAL_SPARE, self.segment_bytes, zeroed=True)
-            except OSError as error:
-                self._discard_partial()
-                if error.errno not in NO_SPACE_ERRNOS:
-                    raise
-                return
-            with self._lock:
-                if not self._add_spare(PARTIAL_SPARE):
-                    return
+        while len(self._spares) < count and self._create_spare():
+            pass
+
+    def replace_spares(self) -> bool:
+        """Replace the spares, which may hold the entries of old segments, with one new spare.
+
+        Return False if the disk is too full for that. Raises the same errors as `prepare_spares`.
+        """
+        old = set(self._spares)
+        # Safety: create the new spare first, so that the log is never without its reserve.
+        if not self._create_spare():
+            return False
+        with self._lock:
+            for name in sorted(old.intersection(self._spares)):
+                self._spares.remove(name)
+                self._files.delete(name)
+        return True
 
     def recycle(self, name: str, file_bytes: int) -> None:
         """Turn a released segment into a spare.
@@ -135,6 +141,18 @@ class LogSpaceManager:
         size = file.size()
         file.close()
         return size
+
+    def _create_spare(self) -> bool:
+        """Create a spare, and return whether there was space for it."""
+        try:
+            self._files.create(PARTIAL_SPARE, self.segment_bytes, zeroed=True)
+        except OSError as error:
+            self._discard_partial()
+            if error.errno not in NO_SPACE_ERRNOS:
+                raise
+            return False
+        with self._lock:
+            return self._add_spare(PARTIAL_SPARE)
 
     def _add_spare(self, name: str) -> bool:
         """Rename a file to a spare, and return whether that worked.

@@ -57,6 +57,10 @@ class LogTail:
         self.offset = offset + size
         return PendingWrite(segment, offset, buffers, roll)
 
+    def end_segment(self) -> None:
+        """Make the next frame start a new segment."""
+        self._footer_bytes = self._file_bytes
+
     def reserve_footer_entries(self, count: int) -> None:
         """Reserve space in the footer for the positions of entries."""
         self._footer_bytes += FOOTER_ENTRY_BYTES * count

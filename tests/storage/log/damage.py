@@ -36,3 +36,13 @@ def _create_file(files: MemoryFiles, name: str, data: bytes) -> None:
     files.create(name, len(data), zeroed=True)
     files.open(name, writable=True).write([data], 0)
     files.make_durable()
+
+
+def read_files(files: MemoryFiles) -> list[bytes]:
+    """Return the content of every file, including the spares."""
+    contents = []
+    for name in files.list_names():
+        file = files.open(name)
+        contents.append(bytes(file.read(0, file.size())))
+        file.close()
+    return contents

@@ -15,6 +15,7 @@ from raftdoc.storage.log.frames import HEADER_BYTES
 from raftdoc.storage.log.log import LogRecord, PendingWrite, log_record
 from raftdoc.storage.log.memory_files import MemoryFiles
 
+from .damage import read_files
 from .model import GroupModel, LogModel, entries, make_hard_state, open_log, read_log_model
 
 STEPS = 400
@@ -181,3 +182,49 @@ def test_random_runs_exercise_segment_rolls_and_releases() -> None:
             world.step()
     assert sum(world.segments_seen > 3 for world in worlds) > 5
     assert sum(world.released_count > 3 for world in worlds) > 5
+
+
+class RetiringSimulation(LogSimulation):
+    """Also retires segments and relocates their entries, at any moment."""
+
+    def step(self) -> None:
+        self.random.choice([super().step] * 12 + [self.relocate] * 3 + [self.log.retire_segments])()
+
+    def relocate(self) -> None:
+        if (pending := self.log.relocate(self.random.choice([1, 1000]))) is not None:
+            self.waiting.append((pending, self.newest))
+
+    def settle(self) -> None:
+        self.write()
+        while self.waiting:
+            self.acknowledge()
+
+
+@pytest.mark.usual_cases(2)
+@pytest.mark.parametrize("seed", range(30))
+def test_retiring_erases_a_removed_group_from_all_files_and_keeps_the_others(seed: int) -> None:
+    world, leaving, secret = RetiringSimulation(seed), GroupId(9), b"passport number"
+
+    def append(record: LogRecord) -> None:
+        world.newest = world.newest.apply([record])
+        world.waiting.append((world.log.append([record]), world.newest))
+
+    for step in range(STEPS):
+        world.step()
+        if step % 5 == 0:
+            model = world.newest.groups.get(leaving, GroupModel())
+            append(log_record(leaving, compacted=(model.last_index, model.last_term)))
+            append(log_record(leaving, entries=entries(model.last_index + 1, model.last_index + 1, 1, secret)))
+    append(log_record(leaving, tombstone=True))
+    world.settle()
+    assert any(secret in content for content in read_files(world.files))
+    assert world.log.retire_segments()
+    for _ in range(STEPS):
+        if world.log.has_retired_segments:
+            world.append_random_frame()
+            world.relocate()
+            world.settle()
+            world.release()
+    assert not world.log.has_retired_segments
+    assert not any(secret in content for content in read_files(world.files))
+    world.restart()

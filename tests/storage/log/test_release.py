@@ -336,3 +336,14 @@ def test_tombstone_without_hard_state_removes_the_group_completely() -> None:
     commit(log, log_record(BUSY, tombstone=True))
     for found in (log, open_log(copy_disk(files), epoch=2)):
         assert found.group(BUSY) is None
+
+
+def test_segment_in_which_a_group_has_only_lost_entries_is_not_pinned_by_its_later_ones() -> None:
+    log = open_log(MemoryFiles())
+    append_one(log, IDLE)
+    frames = [log.append([log_record(IDLE, compacted=(Index(1), Term(1)))])]
+    frames.append(log.append([log_record(IDLE, entries=entries(2, 2, 1, b"x" * SEGMENT_BYTES))]))
+    log.write(frames)
+    for frame in frames:
+        log.durable(frame)
+    assert len(log.release_segments()) == 1

@@ -90,6 +90,8 @@ class PlacementFacts(NamedTuple):
     """By the reason why the members cannot meet their policy."""
     led_away: Sequence[tuple[str, Sequence[GroupFacts]]] = ()
     """By the leader region that their leaders have been away from for long."""
+    unerased: Sequence[tuple[NodeId, Sequence[GroupFacts]]] = ()
+    """By the node that still has their data, although its replicas have left or must leave."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

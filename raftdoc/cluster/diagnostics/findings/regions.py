@@ -64,6 +64,18 @@ def check_leaders_away(cluster: ClusterFacts) -> Iterator[Finding]:
         )
 
 
+def check_unerased_data(cluster: ClusterFacts) -> Iterator[Finding]:
+    for node, databases in cluster.placement.unerased:
+        yield Finding(
+            "notice",
+            "data_leaving",
+            f"Data of {_format_databases(databases)} that should leave {node} is still in its files.",
+            "The node erases it after the replicas have moved. That waits for long queries, and for free disk space.",
+            node=node,
+            database=_only_database(databases),
+        )
+
+
 def _format_databases(primaries: Sequence[GroupFacts]) -> str:
     """Name the catalog and the first few databases that the caller may see, and count the others."""
     databases = [group for group in primaries if group.id != CATALOG_GROUP]

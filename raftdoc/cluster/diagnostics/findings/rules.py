@@ -41,6 +41,7 @@ from raftdoc.cluster.diagnostics.findings.members import (
 from raftdoc.cluster.diagnostics.findings.regions import (
     check_exposed_databases,
     check_leaders_away,
+    check_unerased_data,
     check_unmet_placements,
 )
 from raftdoc.cluster.diagnostics.findings.search import (
@@ -98,6 +99,7 @@ RULES: Final[tuple[HealthRule, ...]] = (
     check_unmet_placements,
     check_leaders_away,
     check_exposed_databases,
+    check_unerased_data,
     check_replica_lag,
     check_late_backups,
     check_backup_settings,

@@ -1,0 +1,68 @@
+"""A node erases the data of a replica that has left its region, and the health report shows until when."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from raftdoc.database import erasure
+from raftdoc.ids import NodeId
+from raftdoc.placement import PlacementPolicy
+from tests.database.world import InProcessCluster
+from tests.storage.log.damage import read_files
+
+SECRET = b"passport number"
+N1 = NodeId("n1")
+
+
+async def list_leaving(world: InProcessCluster) -> list[tuple[str | None, str | None]]:
+    findings = (await world.database("n2").diagnostics.health.evaluate(world.request())).findings
+    return [(each.node, each.database) for each in findings if each.code == "data_leaving"]
+
+
+async def create_and_put(world: InProcessCluster, name: str, value: bytes, **options: object) -> None:
+    database = world.database("n1")
+    await database.create_database(world.request(), name, options, PlacementPolicy(replicas=1, regions=("eu",)))
+    body = b'{"_id":"a","v":"%s"}' % value
+    await database.put_document(world.request(), name, "orders", "a", body, if_match=None, if_none_match=False)
+
+
+@pytest.mark.parametrize(("options", "is_restarted"), [({}, False), ({"parts": 2}, True)])
+async def test_data_is_reported_as_leaving_until_no_file_has_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: dict[str, object], is_restarted: bool
+) -> None:
+    monkeypatch.setattr(erasure, "ROUND_PAUSE_S", 0)
+    async with InProcessCluster(3, localities=("eu", "us", "us"), segments=tmp_path) as world:
+        member = world.members[N1]
+        await create_and_put(world, "shop", SECRET, **options)
+        await create_and_put(world, "other", b"stays")
+        records = world.processes[N1].directory.catalog.databases
+        leaving, staying = (tmp_path / N1 / f"{records[name].group}-1-1" for name in ("shop", "other"))
+        groups = records["shop"].groups
+        for folder in (leaving, staying):
+            folder.mkdir(parents=True)
+        assert await list_leaving(world) == []
+        await world.database("n1").change_placement(world.request(), "shop", {"regions": ("us",)})
+        assert await list_leaving(world) == [(N1, "shop")]
+        if is_restarted:
+            await world.wait_until("it has moved", lambda: world.node(N1).replicas.keys().isdisjoint(groups), 60)
+            await world.stop(N1)
+            assert leaving.exists() or member.unerased_groups
+            await world.start(N1)
+            await world.wait_until("it is back", lambda: world.node("n2").is_peer_responsive(N1))
+        async with asyncio.timeout(60):
+            while await list_leaving(world):  # noqa: ASYNC110  # virtual time
+                await asyncio.sleep(0.01)
+        assert not any(SECRET in content for content in read_files(member.files))
+        assert not any(SECRET in value for _, value in member.engine.scan(b"", b"\xff" * 9))
+        assert (leaving.exists(), staying.exists(), member.unerased_groups) == (False, True, set())
+        assert any(b"stays" in content for content in read_files(member.files))
+
+
+async def test_cluster_without_regions_erases_nothing() -> None:
+    async with InProcessCluster(1) as world:
+        await world.create("shop")
+        await world.database("n1").drop_database(world.request(), "shop")
+        assert world.database("n1").diagnostics.health.list_unerased_groups() == []
