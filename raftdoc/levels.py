@@ -307,6 +307,8 @@ class Feature:
     """The writes of a driver's session share an idempotency record, which keeps only the latest result."""
     ADMIN_KEYS: Final = 5
     """Every node accepts an idempotency key with a change of users, roles, tokens, backup schedules or members."""
+    READ_PROJECTIONS: Final = 5
+    """The check of a transaction's query can name the fields that it depends on."""
     DRAFT_ORDER: Final = 5
     """The pending writes of a read can say where their documents are in the insertion order."""
     UPLOAD_CLAIMS: Final = 5

@@ -46,6 +46,8 @@ class TransactionRead:
         """The groups that served the first page, or None if no check has been recorded for this read."""
         self._narrowed_at: str | None = None
         """The state of the first page, for as long as the recorded checks cover only that page."""
+        self._projection: Json = None
+        """The fields of its own collection that the read depends on, or None for all."""
         self.keys = run.keys
         self.schemas = run.caller.schemas
 
@@ -185,9 +187,10 @@ class TransactionRead:
         index = response.fields.get("Raftdoc-Index", "")
         # Each additional group responded at a different point in time.
         run.moment_count += max(len(indexes_of_documents(index)) - 1, 0)
-        if is_narrowed:
+        if path.endswith(QUERY_ENDPOINTS):
             # Cache the parsed body, so that the caller does not parse it again.
-            response = response._replace(parsed=response.json_object())
+            response = response._replace(parsed=(page := response.json_object()))
+            self._projection = page.get("read_projection")
         self._add_commit_check(path, details, index, _parse_read_set(response) if is_narrowed else None)
         return response
 
@@ -234,7 +237,7 @@ class TransactionRead:
 
     def _add_read_checks(self, reads: Iterable[ReadSetEntry], index: str) -> None:
         run, updates = self._run, [write for write in self._pending or () if "update" in write]
-        for name, filter in reads:
+        for number, (name, filter) in enumerate(reads):
             ids = [write["update"]["_id"] for write in updates if write["collection"] == name]
             probed = self._probed.get(name)
             if probed is not None:
@@ -242,7 +245,7 @@ class TransactionRead:
                 run.add_unchanged_check(name, probed, run.held[name].take_updated_ids())
                 run.add_query_check(name, filter, probed, [])
             if probed is None or set(indexes_of_documents(probed)) != set(indexes_of_documents(index)):
-                run.add_query_check(name, filter, index, ids)
+                run.add_query_check(name, filter, index, ids, None if number else self._projection)
 
     def stream(
         self, method: str, path: str, options: CallOptions, *, is_write: bool = False, **details: Any

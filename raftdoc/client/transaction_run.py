@@ -139,7 +139,9 @@ class TransactionRun:
         self.checks_bytes += 0 if text in self.checks else len(text)
         self.checks[text] = check
 
-    def add_query_check(self, collection: str, filter: JsonObject, index: str, updated: list[Json]) -> None:
+    def add_query_check(
+        self, collection: str, filter: JsonObject, index: str, updated: list[Json], projection: Json = None
+    ) -> None:
         """Add a commit check for a query that saw buffered updates to the documents with the ids `updated`.
 
         Safety: a check evaluates the stored documents, but the query evaluated the updated ones. If another client
@@ -153,10 +155,12 @@ class TransactionRun:
         if updated and filter.keys() - {"_id"}:
             if naming := _id_conditions(filter):
                 # `index` covers only the shards of these ids, so a check of other documents would always fail.
-                filter = naming
+                filter, projection = naming, None
             else:
                 self.add_unchanged_check(collection, index, updated)
-        self.add_check(collection=collection, filter=filter, since=index)
+        self.add_check(
+            collection=collection, filter=filter, since=index, **({"projection": projection} if projection else {})
+        )
 
     def add_unchanged_check(self, collection: str, index: str, updated: list[Json]) -> None:
         """Add a commit check that these documents are unchanged since `index`, which must cover all their shards."""

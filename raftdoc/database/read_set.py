@@ -6,13 +6,15 @@
 
 At commit, a transaction checks that none of these documents has changed. A wider read set can be derived from the query
 alone (`read_sets.dependencies`). This one is narrower: it covers only the values that the joins looked up, and stops
-where the limit stopped the query.
+where the limit stopped the query. `find_read_projection` narrows it further, to the fields that the query has used.
 """
 
 from __future__ import annotations
 
+from collections.abc import Set
 from contextlib import suppress
 from dataclasses import replace
+from itertools import takewhile
 from typing import Any
 
 import orjson
@@ -25,13 +27,20 @@ from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.named import extract_filter_id
 from raftdoc.query.joined_reads import JoinedReads
 from raftdoc.query.plans.inline_cost import can_run_inline
+from raftdoc.query.projections.tree import ExcludeLeaf, IncludeLeaf
 from raftdoc.query.reads.answers import FindResult, make_find_work
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.prefixes import ResultPrefix, find_result_prefix
 from raftdoc.query.reads.prepared import PreparedRead
-from raftdoc.query.reads.requests import ReadRequest, parse_find
+from raftdoc.query.reads.requests import AggregateQuery, DistinctQuery, GetManyQuery, ReadRequest, parse_find
+from raftdoc.query.reads.selection import Selection
+from raftdoc.query.sort import Sort
+from raftdoc.query.stages.input_fields import find_input_fields
+from raftdoc.query.stages.plain import Limit, Match, Skip
+from raftdoc.query.stages.sort import SortStage
 from raftdoc.read_sets.collations import is_collated
 from raftdoc.read_sets.dependencies import ReadSetEntry, derive_read_set, own_collection_filter, uses_synonyms
+from raftdoc.read_sets.projections import ReadProjection, is_valid_projection
 from raftdoc.routing.requests import Request
 
 
@@ -112,6 +121,57 @@ class QueryReadSet:
         page = await self._store.run_without_views(step, self._database, self._collection, work, max_time_ms=None)
         is_same_database = not dict(step.indexes).keys().isdisjoint(dict(self._request.indexes))
         return page.documents[0] if page.documents and is_same_database else None
+
+
+def find_read_projection(read: ReadRequest[Any], level: int) -> ReadProjection | None:
+    """Return the fields that a read has filtered, sorted and returned, or None if it may depend on any.
+
+    They apply to the first entry of its read set, which is for its own collection.
+    """
+    query = read.query
+    returns_documents = isinstance(query, FindQuery | GetManyQuery)
+    if level < Feature.READ_PROJECTIONS or read.body.get("hint") or (returns_documents and query.projection is None):
+        return None
+    used = _find_used_fields(query)
+    # A name with a dot would be taken for a path.
+    if used is None or any("." in name for name in used):
+        return None
+    leaves = query.projection.root.leaves() if returns_documents else []
+    if not all(isinstance(leaf, IncludeLeaf | ExcludeLeaf) for _, leaf in leaves):
+        return None
+    paths = [path for path, _ in leaves if path[0] != "_id" and path[0] not in used]
+    if returns_documents and query.projection.mode == "exclude":
+        fields = dict.fromkeys(map(".".join, paths), 0)
+    else:
+        fields = dict.fromkeys(["_id", *sorted(used), *map(".".join, paths)], 1)
+    return fields if is_valid_projection(fields) else None
+
+
+def _find_used_fields(query: object) -> Set[str] | None:
+    """Return the top-level fields that a query uses apart from the projection of a find, or None if it may use any."""
+    parts: list[Set[str] | None]
+    match query:
+        case GetManyQuery():
+            parts = []
+        case FindQuery():
+            parts = [query.filter.fields, _fields_of_sort(query.sort)]
+        case Selection():
+            parts = [query.filter.fields]
+        case DistinctQuery():
+            parts = [query.selection.filter.fields, {query.path[0]}]
+        case AggregateQuery():
+            stages = query.pipeline.stages
+            head = [*takewhile(lambda stage: isinstance(stage, Match | SortStage | Skip | Limit), stages)]
+            parts = [stage.filter.fields for stage in head if isinstance(stage, Match)]
+            parts += [_fields_of_sort(stage.sort) for stage in head if isinstance(stage, SortStage)]
+            parts.append(find_input_fields(stages[len(head) :]))
+        case _:
+            return None
+    return None if None in parts else {name for part in parts for name in part or ()}
+
+
+def _fields_of_sort(sort: Sort | None) -> Set[str]:
+    return set() if sort is None else {field.path[0] for field in sort.fields}
 
 
 def _parse_if_deterministic(body: dict[str, Any]) -> ReadRequest[FindQuery] | None:

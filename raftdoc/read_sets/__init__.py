@@ -5,5 +5,6 @@ Optimistic transactions use this in the client, in the gateway and at apply, so 
     dependencies   the collections and filters that a read depends on
     collations     the conditions of a filter that hold under every collation
     equalities     the values that a filter requires, which are used to match queries with writes
+    projections    the fields that a read depends on
     id_lists       splits ids into lists that fit into a filter
 """

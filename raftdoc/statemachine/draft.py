@@ -153,7 +153,7 @@ class Draft:
 
     def has_changed_inline(self, reads: Sequence[Sequence[Any]]) -> bool | None:
         """Fast path of `has_changed` for the event loop. Return None if it needs over a millisecond."""
-        byte_count = sum([len(condition or b"") + READ_BYTES_MIN for _, condition, _ in reads])
+        byte_count = sum([len(condition or b"") + READ_BYTES_MIN for _, condition, *_ in reads])
         return self._try_inline(self.has_changed, reads) if byte_count <= INLINE_COMMAND_BYTES_MAX else None
 
     def _try_inline(self, work: Callable[[A], T], argument: A) -> T | None:
@@ -209,7 +209,7 @@ class Draft:
         return numbers
 
     def has_changed(self, reads: Iterable[Sequence[Any]]) -> bool:
-        """Return whether a logged change invalidates any read, each given as (collection, condition, entry)."""
+        """Return whether a logged change invalidates any read, given as the arguments of `build_read_to_validate`."""
         try:
             queries = [build_read_to_validate(number, *read) for number, read in enumerate(reads)]
         except InvalidRequest:

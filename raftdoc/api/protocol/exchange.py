@@ -166,6 +166,7 @@ class Call:
         "parameters",
         "payload",
         "query",
+        "read_projection",
         "read_set",
         "request",
         "request_id",
@@ -199,6 +200,7 @@ class Call:
         """The namespace that a pipeline or a rename writes to, such as `shop.orders`, for the audit log."""
         self.read_set: Sequence[tuple[str, object]] | None = None
         """The collections and filters that the query's result depends on, if the client has requested them."""
+        self.read_projection: Mapping[str, int] | None = None
 
     def header(self, wanted: bytes) -> str:
         """Return any header, even one that is not in `fields`, or "" if it is missing. `wanted` is lowercase."""

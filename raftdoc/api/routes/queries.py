@@ -64,7 +64,7 @@ from raftdoc.auth.permissions import can_read_all
 from raftdoc.cluster.diagnostics.redaction import redact
 from raftdoc.cluster.diagnostics.sources import ReadSources
 from raftdoc.database.outputs.spec import OutputStage, split_output_stage
-from raftdoc.database.read_set import QueryReadSet
+from raftdoc.database.read_set import QueryReadSet, find_read_projection
 from raftdoc.database.reads.results import STREAMING_PAGE_SIZE
 from raftdoc.document import DocumentId, encode_json
 from raftdoc.errors import (
@@ -132,6 +132,10 @@ _READ_SET_FIELDS: Final[Schema] = {
         "description": "With `Prefer: read-set`: the documents on which the result depends.",
     }
 }
+_READ_PROJECTION_SCHEMA: Final[Schema] = {
+    "type": "object",
+    "description": "With `Prefer: read-set`: the fields of its own collection on which the result depends, if not all.",
+}
 _CURSOR_SCHEMA: Final[Schema] = {
     "type": ["string", "null"],
     "description": "The cursor for the next page; null: this is the last page.",
@@ -191,7 +195,8 @@ _PAGING_FIELDS: Final[Schema] = {
 
 
 def _result_schema(properties: Schema, optional: Schema | None = None) -> Schema:
-    return optional_object_of(properties | (optional or {}) | {"stats": _STATS_SCHEMA}, required=(*properties, "stats"))
+    common = {"stats": _STATS_SCHEMA, "read_projection": _READ_PROJECTION_SCHEMA}
+    return optional_object_of(properties | (optional or {}) | common, required=(*properties, "stats"))
 
 
 PARAMETERS: Final[dict[str, Parameter]] = {
@@ -704,6 +709,8 @@ class QueryRoutes:
         about: JsonObject = {"stats": costs}
         if call.read_set is not None:
             about["read_set"] = [{"collection": name, "filter": filter} for name, filter in call.read_set]
+        if call.read_projection is not None:
+            about["read_projection"] = call.read_projection
         return about
 
     def _try_fast_path(
@@ -743,6 +750,8 @@ class QueryRoutes:
         is_first = request.cursor is None and call.read_set is None
         # A snapshot does not change, so it has no read set.
         tells_read_set = is_of_transaction and is_first and request.kind in READ_SET_COMMANDS and not request.at
+        if is_of_transaction and is_first:
+            call.read_projection = find_read_projection(request, self._database.level)
         # Safety: in a transaction, do not expand views or apply default collations. The client could not tell which of
         # its pending writes underlie a view, or match under a collation.
         run = partial(

@@ -57,6 +57,7 @@ from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.portable import extract_portable_conditions, is_portable
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS, is_within_size_limits
+from raftdoc.read_sets.projections import PROJECTION_BYTES_MAX, is_valid_projection
 from raftdoc.routing.fast_path import map_result
 from raftdoc.statemachine.commands import expected_revision
 from raftdoc.statemachine.documents.update_steps import StepResult
@@ -67,8 +68,8 @@ from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
 TRANSACTION_FIELDS: Final = frozenset({"checks", "writes", "answer"})
 CHECK_CONDITIONS: Final = ("etag", "absent", "filter")
-CHECK_FIELDS: Final = frozenset({"collection", "id", "since", *CHECK_CONDITIONS})
 _PREFERS_TURN: Final = re.compile(r"(?:^|,)\s*turn(?:=(\w{1,64}))?\s*(?:,|$)", re.IGNORECASE)
+CHECK_FIELDS: Final = frozenset({"collection", "id", "since", "projection", *CHECK_CONDITIONS})
 
 
 def _schema_for_check(properties: Schema) -> Schema:
@@ -108,6 +109,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
                                     "type": "string",
                                     "description": "The Raftdoc-Index of the read.",
                                 },
+                                "projection": {"type": "object", "description": "The `read_projection` of the read."},
                             },
                             required=("collection", "since"),
                             description="No matching document was created, deleted or changed since then.",
@@ -336,6 +338,8 @@ def _parse_check(value: Any, pointer: str) -> TransactionCheck:
         if "since" in value:
             return _parse_since_check(value)
         conditions = [name for name in CHECK_CONDITIONS if name in value]
+        if "projection" in value:
+            raise InvalidRequest("only a check with since can have a projection", pointer="/projection")
         if "id" not in value or len(conditions) != 1:
             raise InvalidRequest(f"a check must have an id and exactly one of {', '.join(CHECK_CONDITIONS)}, or since")
         id = check_id(value["id"])
@@ -354,6 +358,10 @@ def _parse_since_check(value: dict[str, Any]) -> TransactionCheck:
     for name in ("id", "etag", "absent"):
         if name in value:
             raise InvalidRequest(f"a check with since is for many documents: it cannot have {name}", pointer=f"/{name}")
+    projection = value.get("projection")
+    if projection is not None and not is_valid_projection(projection):
+        detail = f"projection must map up to {PROJECTION_BYTES_MAX} characters of paths either all to 1 or all to 0"
+        raise InvalidRequest(f"{detail}, not {format_for_message(projection)}", pointer="/projection")
     condition = value.get("filter", {})
     is_whole = is_portable(
         parse_filter(condition, "/filter", may_search=True).validate_for_request().root
@@ -361,7 +369,7 @@ def _parse_since_check(value: dict[str, Any]) -> TransactionCheck:
     portable = condition if is_whole else extract_portable_conditions(condition)
     # If one read visited a group twice, a document may have changed in between: take the older index.
     indexes = parse_index_token("since", token.encode(), min)
-    return TransactionCheck(_parse_collection(value), None, checks.unchanged_check(portable, indexes))
+    return TransactionCheck(_parse_collection(value), None, checks.unchanged_check(portable, indexes, projection))
 
 
 def _parse_condition(kind: str, value: Any, key: bytes) -> checks.Check:

@@ -404,7 +404,7 @@ def _divide_among_groups(
 
 def _divide_read_check(layout: _CollectionPlacement, check: Check) -> list[tuple[GroupId, Check]]:
     """Return the groups that must validate a query, each with its own version of the check."""
-    kind, condition, since = check
+    kind, condition, since, *rest = check
     assert kind == CheckKind.SINCE, kind
     # Send each group only its own index. Sending all indexes would make the total size quadratic in the shard count.
     own = {group: ((group, index),) for group, index in since}
@@ -412,7 +412,8 @@ def _divide_read_check(layout: _CollectionPlacement, check: Check) -> list[tuple
     if not has_read_set(check):
         groups = [each.group for each in _queried_groups(layout.placements, layout.distribution, condition, own)]
     return [
-        (group, with_near_option((kind, condition, own.get(group, ())), layout.distribution.near)) for group in groups
+        (group, with_near_option((kind, condition, own.get(group, ()), *rest), layout.distribution.near))
+        for group in groups
     ]
 
 

@@ -183,7 +183,8 @@ class PrecommitChecks:
             if after >= present:
                 continue
             if check.check[0] == CheckKind.SINCE:
-                rpcs_sent.append((check.collection, restrict_check_to_rights(request, database, check).check[1], after))
+                _, condition, _, *rest = restrict_check_to_rights(request, database, check).check
+                rpcs_sent.append((check.collection, condition, after, *rest[1:]))
             elif machine is None:
                 rpcs_sent.append((check.collection, encode_json({"_id": check.id}), after))
             elif _has_other_revision(machine, check):

@@ -197,7 +197,7 @@ class TransactionCommitter:
 
         Also restrict a condition on a chunk, which `restrict_check_to_rights` cannot do without a lookup.
         """
-        kind, key, revision = check.check
+        kind, key, revision, *_ = check.check
         if kind == CheckKind.SINCE or (kind == CheckKind.REVISION and revision):
             return check
         assert check.id is not None, check.collection
@@ -226,7 +226,7 @@ class TransactionCommitter:
         Raises:
             InvalidRequest: a `since` token belongs to another database.
         """
-        for position, (_, _, (kind, _, argument)) in enumerate(checks):
+        for position, (_, _, (kind, _, argument, *_)) in enumerate(checks):
             if kind != CheckKind.SINCE:
                 continue
             owners = {self._placements.database_name_of(group) for group, _ in argument if group != CATALOG_GROUP}
@@ -241,9 +241,11 @@ def restrict_check_to_rights(request: Request, database: str, check: Transaction
     """Return a check restricted to the documents that the request's caller can see."""
     if not follows_files(request, Verb.READ, database, check.collection):
         return _add_row_filter(request, database, check)
-    kind, condition, since = check.check
-    if kind != CheckKind.SINCE or condition is None:
+    kind, condition, since, *_ = check.check
+    if kind != CheckKind.SINCE:
         return check
+    if condition is None:
+        return check._replace(check=(kind, None, since))
     # The files that the caller could see at the time of the read are unknown, so check the chunks of all files. Keep
     # only the conditions on ids, because a conflict must not reveal the contents of a hidden chunk.
     listed = {
@@ -277,8 +279,10 @@ def _protect_hidden_documents(
     request: Request, database: str, checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]
 ) -> list[TransactionWrite]:
     """Rewrite the writes so that no upsert changes a hidden document that a check has treated as missing."""
-    queried = {name for name, _, (kind, _, _) in checks if kind == CheckKind.SINCE}
-    absent = {(name, key) for name, _, (kind, key, revision) in checks if kind == CheckKind.REVISION and not revision}
+    queried = {name for name, _, (kind, *_) in checks if kind == CheckKind.SINCE}
+    absent = {
+        (name, key) for name, _, (kind, key, revision, *_) in checks if kind == CheckKind.REVISION and not revision
+    }
     written = set[tuple[str, bytes]]()
     spared = []
     for write in writes:
@@ -364,7 +368,7 @@ def _build_rejection_error(
 
 def _describe_failed_check(check: TransactionCheck) -> str:
     name = f"document {'null' if check.id is NULL_ID else check.id} of {check.collection}"
-    kind, _, argument = check.check
+    kind, _, argument, *_ = check.check
     if kind == CheckKind.SINCE:
         return f"documents of {check.collection} that match may have changed since they were read"
     if kind == CheckKind.FILTER:

@@ -42,6 +42,7 @@ from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB, NS_PER_MS, NS_PER_S
 from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.query.filters.portable import extract_portable_conditions
 from raftdoc.read_sets.dependencies import NARROW_READ_SET_BYTES_MAX
+from raftdoc.read_sets.projections import ReadProjection
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.transactions import checks
@@ -113,7 +114,7 @@ class OpenTransaction:
     queries: dict[tuple[str, bytes, bool], TransactionRead] = field(default_factory=dict)
     """The first read of each distinct query. Repeating a query adds no new check.
 
-    The key is the collection, the filter, and whether the read was served by other groups than the first such read.
+    The key is the collection, the filter and projection, and whether other groups served the read than the first one.
     """
     revisions: dict[tuple[str, bytes], TransactionRead] = field(default_factory=dict)
     """The first read by id of each document, keyed by collection and id key."""
@@ -376,7 +377,14 @@ class TransactionRegistry:
         transaction.written_bytes += byte_count
         written.add(writes, moves)
 
-    def record_read(self, transaction: OpenTransaction, collection: str, filter: JsonValue, read: Request) -> None:
+    def record_read(
+        self,
+        transaction: OpenTransaction,
+        collection: str,
+        filter: JsonValue,
+        read: Request,
+        projection: ReadProjection | None = None,
+    ) -> None:
         """Add a commit check that no document matching `filter` was added, removed or changed since a read.
 
         Raises:
@@ -385,7 +393,7 @@ class TransactionRegistry:
         """
         since = read.oldest or read.indexes
         transaction.moment_count += max(1, len(since)) + (since != read.indexes)
-        text = encode_json(filter)
+        text = encode_json(filter) + (b"" if projection is None else encode_json(projection))
         first = transaction.queries.get((collection, text, False))
         key = collection, text, first is not None and _is_served_by_other_groups(first, read)
         # An ended transaction has no commit, so nothing would release its bytes.
@@ -393,7 +401,7 @@ class TransactionRegistry:
             return
         if key not in transaction.queries:
             check = TransactionCheck(
-                collection, None, checks.unchanged_check(extract_portable_conditions(filter), since)
+                collection, None, checks.unchanged_check(extract_portable_conditions(filter), since, projection)
             )
             transaction.queries[key] = self._add_read(transaction, TransactionRead(check, since), len(text))
         if transaction.unchecked is not None:

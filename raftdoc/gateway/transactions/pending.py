@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import grant_filter_of
 from raftdoc.database.database import Database
-from raftdoc.database.read_set import QueryReadSet
+from raftdoc.database.read_set import QueryReadSet, find_read_projection
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.document import DocumentId, JsonValue, id_key
@@ -47,6 +47,7 @@ from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import ReadRequest, parse_get_many
 from raftdoc.read_sets.dependencies import ReadSetEntry, derive_read_set, uses_synonyms
 from raftdoc.read_sets.equalities import required_keys
+from raftdoc.read_sets.projections import ReadProjection
 from raftdoc.routing.fast_path import maybe_await
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.draft import DraftOrder
@@ -83,6 +84,8 @@ class TransactionQueryState:
     """The maximum number of documents that a find or a count uses."""
     reads: list[ReadSetEntry] | None = None
     """The query's read set, which is computed with its first page."""
+    projection: ReadProjection | None = None
+    """The fields to which the first of `reads` is limited."""
     write_count: int = 0
     """The number of writes that the transaction had when `read` was prepared."""
 
@@ -187,6 +190,7 @@ class TransactionReader:
                 answer = await maybe_await(started)
                 if read_set is not None:
                     search.reads = await read_set.compute(answer, search.limit)
+                    search.projection = find_read_projection(search.read, self._database.level)
             return answer
         except IsView:
             # The caller reads the view's underlying collections instead.
@@ -195,8 +199,11 @@ class TransactionReader:
         except DefaultCollation:
             raise write_conflict_error(Conflict(f"another collection has got the name {collection}")) from None
         finally:
-            for name, filter in derive_read_set(collection, search.read.body) if search.reads is None else search.reads:
-                self._transactions.record_read(transaction, name, filter, request)
+            reads = derive_read_set(collection, search.read.body) if search.reads is None else search.reads
+            for number, (name, filter) in enumerate(reads):
+                self._transactions.record_read(
+                    transaction, name, filter, request, None if number else search.projection
+                )
 
     async def read_from_snapshot(
         self, transaction: OpenTransaction, request: Request, collection: str, ids: Sequence[DocumentId]

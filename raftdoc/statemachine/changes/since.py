@@ -12,7 +12,7 @@ the group's other writes wait meanwhile.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -25,6 +25,7 @@ from raftdoc.limits import CHANGES_UNREAD_MS_MAX
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.filters.named import extract_legacy_filter_id
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
+from raftdoc.read_sets.projections import ReadProjection, encode_projected
 from raftdoc.statemachine.changes.filter_index import FilterIndex
 from raftdoc.statemachine.changes.handlers import register_reader
 from raftdoc.statemachine.changes.log import LoggedChange, decode_change
@@ -64,10 +65,12 @@ class ReadToValidate(NamedTuple):
     """`condition`, parsed."""
     after: int
     """The last change log position that the result reflects, or NO_POSITION if the read was from another database."""
+    projection: ReadProjection | None = None
+    """The fields that the result depends on, besides those of the filter. None means all."""
 
 
 def build_read_to_validate(
-    number: int, collection: str, condition: bytes | None, entry: Index | None
+    number: int, collection: str, condition: bytes | None, entry: Index | None, projection: ReadProjection | None = None
 ) -> ReadToValidate:
     """Build a Query whose result reflects the log up to `entry`. `number` identifies it in the result.
 
@@ -78,19 +81,22 @@ def build_read_to_validate(
     """
     after = NO_POSITION if entry is None else entry_end_position(entry)
     if condition is None:
-        return ReadToValidate(number, collection, b"", None, None, after)
+        return ReadToValidate(number, collection, b"", None, None, after, projection)
     asked = orjson.loads(condition)
     filter, id = parse_filter(asked, "/filter", limits=SHORT_QUERY_LIMITS), extract_legacy_filter_id(asked)
     key = b"" if id is None else id_key(id)
     if id is not None and len(asked) == 1:
-        return ReadToValidate(number, collection, key, None, None, after)
-    return ReadToValidate(number, collection, key, condition, filter, after)
+        return ReadToValidate(number, collection, key, None, None, after, projection)
+    return ReadToValidate(number, collection, key, condition, filter, after, projection)
 
 
-def find_outdated_queries(target: DatabaseSlice, queries: Sequence[ReadToValidate]) -> set[int]:
+def find_outdated_queries(
+    target: DatabaseSlice, queries: Sequence[ReadToValidate], written: Container[tuple[str, bytes]] = ()
+) -> set[int]:
     """Return the numbers of the queries whose results may have changed.
 
-    A result changes when a matching document is inserted, deleted or modified.
+    A result changes when a matching document is inserted, deleted or modified. No projection applies to the `written`
+    documents, each a collection and an id key.
     """
     log, staged = target.log, target.staged
     if log is None or log.first_old is None or staged.time_ms - log.read_ms >= READER_RENEWAL_MS:
@@ -100,13 +106,15 @@ def find_outdated_queries(target: DatabaseSlice, queries: Sequence[ReadToValidat
         for query in queries
         if log is not None
         and query.after < entry_end_position(staged.index)
-        and _covers_changes_after(log, query.after, with_old=query.filter is not None)
+        and _covers_changes_after(log, query.after, with_old=bool(query.filter or query.projection))
     ]
     untold = {query.number for query in queries} - {query.number for query in told}
-    return untold | find_affected_queries(staged, told)
+    return untold | find_affected_queries(staged, told, written)
 
 
-def find_affected_queries(staged: StagedWrites, queries: Sequence[ReadToValidate]) -> set[int]:
+def find_affected_queries(
+    staged: StagedWrites, queries: Sequence[ReadToValidate], written: Container[tuple[str, bytes]] = ()
+) -> set[int]:
     """Return the numbers of the queries affected by a logged change, or all if there are too many changes."""
     found = set[int]()
     if not queries:
@@ -126,13 +134,36 @@ def find_affected_queries(staged: StagedWrites, queries: Sequence[ReadToValidate
         concerned = readers.find_affected(change, staged)
         test_count += len(concerned)
         concerned = [query for query in concerned if query.after < position and query.number not in found]
-        documents = parse_documents(change.old, change.document) if any(query.filter for query in concerned) else []
+        needs_documents = any(query.filter or query.projection for query in concerned)
+        documents = parse_documents(change.old, change.document) if needs_documents else []
+        may_project = _is_update_in_place(change) and (change.collection, change.id_key) not in written
         for query in concerned:
             if query.condition is not None:
                 staged.charge_effort(DOCUMENT_EFFORT + effort_of_change((0, b"", None, query.condition), value))
-            if not change.id_key or may_match_any(query.filter, documents):
-                found.add(query.number)
+            if change.id_key and not may_match_any(query.filter, documents):
+                continue
+            if may_project and query.projection is not None:
+                effort = DOCUMENT_EFFORT + len(query.projection) + change.byte_count // UPDATE_BYTES_PER_US
+                staged.charge_effort(effort)
+                test_count += effort
+                if _has_same_read_fields(query.filter, query.projection, *documents):
+                    continue
+            found.add(query.number)
     return found
+
+
+def _is_update_in_place(change: LoggedChange) -> bool:
+    """Return whether a change has both versions of a document, and keeps its place in the insertion order."""
+    return change.operation in ("update", "replace") and change.old is not None and not change.feeds
+
+
+def _has_same_read_fields(filter: Filter | None, projection: ReadProjection, old: Any, new: Any) -> bool:
+    # Safety: compare the filter's fields too. The commit may have added a row filter, which the reader does not know.
+    names = () if filter is None else filter.fields
+    if names is None:
+        return False
+    parts = [projection, dict.fromkeys(names, 1)] if names else [projection]
+    return all(encode_projected(old, part) == encode_projected(new, part) for part in parts)
 
 
 class _QueryIndex:

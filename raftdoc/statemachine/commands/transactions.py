@@ -16,7 +16,7 @@ from raftdoc.statemachine.documents.update_steps import (
     WriteStep,
 )
 from raftdoc.statemachine.outcome import Idempotency
-from raftdoc.statemachine.transactions.checks import Check, has_read_set, has_watches
+from raftdoc.statemachine.transactions.checks import Check, CheckKind, has_read_set, has_watches, projection_of
 from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS, SMALL_LIMITS
 
 
@@ -166,6 +166,8 @@ def _version_for_size(check_count: int, write_count: int) -> int:
 def _version_for_share(share: ParticipantShare, result_count: int = 0) -> int:
     if share.validates_search:
         return Feature.SEARCH_CHECKS
+    if any(projection_of(check) for _, check in share.checks if check[0] == CheckKind.SINCE):
+        return Feature.READ_PROJECTIONS
     if share.session:
         return Feature.TRANSACTION_SESSIONS
     return _version_for_size(len(share.checks), max(len(share.writes), result_count))

@@ -15,19 +15,23 @@ A filter that names ids is checked only in the shards that own those ids. If the
 option to choose the shards, that option is appended to the SINCE check. A group that has a different `near` rejects the
 command.
 
+After `near` or nil, a SINCE check can have the fields that the query has read (`read_sets.projections`). An update then
+fails the check only if it changes one of them or a field of the filter, or if the transaction also writes the document.
+
 In the command, each check is preceded by the position of its collection. A filter may use only comparisons and logical
 operators, which every replica evaluates identically. See `query.filters.portable`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from enum import IntEnum
 from typing import Any, Final
 
 from raftdoc.document import JsonValue
 from raftdoc.document.json_writer import encode_json
 from raftdoc.ids import GroupId, Index
+from raftdoc.read_sets.projections import ReadProjection
 from raftdoc.statemachine.documents.depth import encode_for_apply
 
 LEGACY_CHECKS_MAX: Final = 1000
@@ -52,8 +56,17 @@ def filter_check(key: bytes, filter: JsonValue) -> Check:
     return int(CheckKind.FILTER), key, encode_for_apply(filter, encode_json)
 
 
-def unchanged_check(filter: JsonValue, indexes: Iterable[tuple[GroupId, Index | dict[str, int]]]) -> Check:
-    return int(CheckKind.SINCE), None if filter is None else encode_for_apply(filter, encode_json), tuple(indexes)
+def unchanged_check(
+    filter: JsonValue,
+    indexes: Iterable[tuple[GroupId, Index | dict[str, int]]],
+    projection: ReadProjection | None = None,
+) -> Check:
+    check = int(CheckKind.SINCE), None if filter is None else encode_for_apply(filter, encode_json), tuple(indexes)
+    return check if projection is None else (*check, None, projection)
+
+
+def projection_of(check: Sequence[Any]) -> ReadProjection | None:
+    return next(iter(check[4:]), None)
 
 
 def search_check(condition: bytes | None, read_sets: Mapping[GroupId, tuple[Any, ...]]) -> Check:
@@ -70,4 +83,4 @@ def has_watches(check: Check) -> bool:
 
 def with_near_option(check: Check, near: str | None) -> Check:
     """Append to a SINCE check the `near` option that was used to choose its target groups."""
-    return (*check, near) if check[0] == CheckKind.SINCE and near is not None else check
+    return (*check[:3], near, *check[4:]) if check[0] == CheckKind.SINCE and near is not None else check

@@ -33,7 +33,7 @@ from raftdoc.statemachine.effort import (
 )
 from raftdoc.statemachine.indexes.room import check_index_budget
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.transactions.checks import CheckKind
+from raftdoc.statemachine.transactions.checks import CheckKind, projection_of
 from raftdoc.statemachine.transactions.transaction_limits import limits_for_version
 
 CONFLICT: Final = "transaction_conflict"
@@ -90,14 +90,15 @@ def validate_checks(target: DatabaseSlice, command: Command) -> Outcome | None:
             if kind == CheckKind.SINCE:
                 staged.charge_effort(PARSE_UPDATE_EFFORT + effort_of_parsing(subject))
                 condition = subject and rewrite_query_for_version(staged.progress.feature_level, subject)
+                projection = projection_of(check)
                 if known is not None and known.is_capped:
                     # Safety: check the whole collection. A read cut short by a limit is described as a range of ids,
                     # but a capped collection is read in insertion order.
-                    condition = None
+                    condition = projection = None
                 read = dict(argument).get(staged.keys.group)
                 if (is_valid := _is_read_valid(target, name, condition, read)) is None:
                     index = read["index"] if isinstance(read, dict) else read
-                    queries.append(build_read_to_validate(position, name, condition, index))
+                    queries.append(build_read_to_validate(position, name, condition, index, projection))
                 elif not is_valid:
                     failed.add(position)
             elif not _is_check_satisfied(target, name, check):
@@ -110,7 +111,8 @@ def validate_checks(target: DatabaseSlice, command: Command) -> Outcome | None:
             }
             return Outcome(error.code, data=reason, time_ms=staged.time_ms)
     if queries:
-        failed |= find_outdated_queries(target, queries)
+        written = {(command.collections[collection], step[1]) for collection, step in command.writes}
+        failed |= find_outdated_queries(target, queries, written)
     return Outcome(CONFLICT, data={"failed": tuple(sorted(failed))}, time_ms=staged.time_ms) if failed else None
 
 
