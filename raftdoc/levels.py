@@ -297,6 +297,8 @@ class Feature:
     """In a cluster with regions, a node erases the data of the replicas that leave it, and reports the rest."""
     KNOWN_ADDRESSES: Final = 5
     """A node stores the last addresses of its peers' host names, so that it can restart while DNS is down."""
+    RELAYS: Final = 5
+    """Two nodes without a working link exchange their messages through a third node, and report that link."""
     KEY_OWNERS: Final = 5
     """An idempotency key names its user, so that one user's keys cannot crowd out those of the others."""
     TOKEN_RESERVE: Final = 5

@@ -38,6 +38,8 @@ COMBINATIONS: Final = (
     ("index-scan", "wipe,loss"),
     ("sessions", "partition-ring,cut-frame"),
     ("long-fork", "partition-bridge,half-open"),
+    ("duplicates", "partition-lasting,pause"),
+    ("change-feed", "partition-link,kill"),
     ("causal-reverse", "client-half-open,partition-leader"),
     ("queries", "rolling-restart,answers-lost"),
     ("create-drop", "crash-loop,partition-one-way"),

@@ -88,7 +88,8 @@ class _Run:
         # The first release does not guarantee that every healthy node serves.
         self._probes = build_probes(options.parts) if options.nemesis and "upgrade-first" not in options.nemesis else []
         replica_counts = (options.replicas, *(REPLICA_COUNTS if "placements" in options.nemesis else ()))
-        side_of = partial(self._quorum.serving_side, replica_count=min(replica_counts))
+        has_relays = "upgrade" not in options.nemesis
+        side_of = partial(self._quorum.serving_side, replica_count=min(replica_counts), has_relays=has_relays)
         self._prober = Prober(self._probes, self._probe, side_of, self._cluster.starved_s, self._clock)
         self._workloads: list[Workload] = [WORKLOADS[name]() for name in options.workloads]
         self._clients: list[Client] = []

@@ -78,7 +78,7 @@ class ReleaseTracker:
         """Return the release of a node, or None if it is not connected or has not reported it yet."""
         if node == self._node.node:
             return self.own
-        if not self._transport.connected(node):
+        if not self._node.is_peer_connected(node):
             return None
         version = self._transport.wire_version(node)
         if version is not None and version < Feature.UPGRADES:
@@ -97,7 +97,7 @@ class ReleaseTracker:
 
     async def query_unknown_nodes(self, nodes: Iterable[NodeId]) -> None:
         """Query the connected nodes that have not reported their release yet."""
-        unknown = [node for node in nodes if self._transport.connected(node) and self.release_of(node) is None]
+        unknown = [node for node in nodes if self._node.is_peer_connected(node) and self.release_of(node) is None]
         await asyncio.gather(*(self.query_release(node) for node in unknown))
 
     async def query_release(self, node: NodeId, level: int = 0) -> VersionResponse | None:

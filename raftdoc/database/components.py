@@ -103,7 +103,6 @@ class DatabaseComponents:
             directory,
             leaders,
             settings.cluster_id,
-            platform.transport.connected,
             settings.limits_in_force,
             releases,
         )

@@ -9,6 +9,7 @@ The other modules, by subject:
 - writes: `admission`, `proposals`, `large_commands`, `document_holds`, `forwarding`, `log_writer`, `waiters`
 - reads: `reads`, `staleness`
 - peers: `peer_messages`, `outbox`, `heartbeats`, `unknown_groups`, `applying`, `loads`, `digests`, `round_trips`
+- cut links: `relays`, `detours`
 - idle groups: `quiescent_groups`, `liveness`, `patrol`
 - snapshots: `snapshots`, `snapshot_stream`, `snapshot_sender`, `snapshot_receiver`, `incarnations`
 - time and disk: `clock`, `ticker`, `campaigns`, `health`, `disk_reserve`, `maintenance`
@@ -39,6 +40,7 @@ Where to find the logic for:
 - how old the state of a `stale` read is, and when a peer counts as hung: `staleness`
 - the timestamp of a new entry when a clock is wrong: `StalenessTracker.entry_time_ms`
 - whether a peer counts as alive: `Node.is_peer_responsive`, `Node.is_peer_lost`
+- when a link counts as cut, and which node relays for it: `Detour.choose_hop`
 - when a group becomes quiescent, and how fast groups wake: `quiescent_groups`
 - whether a node is fit to lead: `Node.can_lead`; for one group, `PeerApplyTracker.find_lagging_voters`
 - which writes a group accepts when its disks are full: `disk_reserve`

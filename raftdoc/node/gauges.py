@@ -71,6 +71,11 @@ def register_node_gauges(registry: Registry, node: Node) -> None:
         lambda: len(node.staleness.silent_peers()),
     )
     registry.gauge(
+        "raftdoc_peers_relayed",
+        "Peers that this node reaches through a third node, because the direct link is cut or very slow.",
+        lambda: len(node.relays.routes),
+    )
+    registry.gauge(
         "raftdoc_wall_clock_skew_seconds",
         "How far this node's wall clock is ahead of the median of all nodes; above 10 s it avoids leading.",
         lambda: node.wall_skew_ms() / 1000,

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from random import Random
 from typing import Any, Final, Protocol
 
@@ -36,6 +36,7 @@ from raftdoc.node.outbox import Outbox
 from raftdoc.node.proposals import Proposal
 from raftdoc.node.quiescent_groups import QuiescentGroups
 from raftdoc.node.reads import ReadWaiter
+from raftdoc.node.relays import SUSPECT_AFTER_NS, Relays
 from raftdoc.node.replica import Replica
 from raftdoc.node.round_trips import RoundTrips
 from raftdoc.node.snapshot_stream import SnapshotHost
@@ -121,7 +122,10 @@ class Node:
         """For the groups of renamed databases, the catalog index of the rename."""
         self._now_ns = clock.now_ns
         self._log, self.transport = log, transport
-        self.outbox = Outbox(transport)
+        self.relays = Relays(
+            transport, clock.now_ns, send=self.send, receive=self.receive, on_unreachable=self.on_peer_unreachable
+        )
+        self.outbox = Outbox(transport, self.relays)
         self._on_fatal = on_fatal
         self._loop = asyncio.get_running_loop()
         self.executors = Executors(self._loop, metrics.prefetched_keys)
@@ -143,9 +147,9 @@ class Node:
         """Each peer's latest vote promise: how long it refuses votes after hearing from a leader."""
         self.boot_ids: dict[NodeId, BootId | None] = {}
         """The latest known boot id of each peer."""
-        self.handlers: dict[type, Callable[[NodeId, GroupId, Any], None]] = {}
+        self.handlers: dict[type, Callable[[NodeId, GroupId, Any], None]] = {**self.relays.handlers}
         self._companions: list[PeerEventListener] = []
-        transport.set_receiver(self.receive, self.on_peer_unreachable)
+        transport.set_receiver(self.receive, self.relays.on_link_broken)
 
     # Inputs from other components -----------------------------------------------------------------
 
@@ -176,7 +180,7 @@ class Node:
             self.schedule_turn()
 
     def on_peer_unreachable(self, peer: NodeId) -> None:
-        """Handle a broken link to a peer."""
+        """Handle a broken path to a peer: its link, or its relay."""
         now_ns = self._now_ns()
         self.forwarding.on_peer_unreachable(peer)
         for companion in self._companions:
@@ -198,9 +202,14 @@ class Node:
             for replica in self.replicas.values():
                 replica.core.set_remote_peers(peers)
 
+    def is_peer_connected(self, peer: NodeId) -> bool:
+        """Return whether there is a path to a peer, direct or through a relay."""
+        return self.transport.connected(peer) or peer in self.relays.routes
+
     def is_peer_responsive(self, peer: NodeId) -> bool:
         """Return whether a peer is connected and not hung."""
-        return self.transport.connected(peer) and peer not in self.staleness.silent_peers()
+        is_connected = self.transport.connected(peer) or peer in self.relays.routes
+        return is_connected and peer not in self.staleness.silent_peers()
 
     def is_peer_lost(self, peer: NodeId) -> bool:
         """Return whether a peer has been unreachable for several seconds, or has never been reached."""
@@ -304,7 +313,7 @@ class Node:
             UpgradeUnfinished: the command needs a higher cluster version.
         """
         check_proposable(proposal.command, self.level)
-        if not self.transport.connected(peer):
+        if not self.transport.connected(peer) and peer not in self.relays.routes:
             raise NoLeader(f"this node is not connected to {peer}, the leader of group {group}", retry_after_ms=200)
         if peer in self.staleness.silent_peers():
             raise NoLeader(f"{peer}, the leader of group {group}, does not answer", retry_after_ms=200)
@@ -482,7 +491,7 @@ class Node:
         """Measure the load of the local replicas, and report it to the peers."""
         # Report a disk that accepts no writes as having no free space.
         free_bytes = 0 if self.health.is_disk_full or self.health.is_disk_hung else max(1, self._log.usable_bytes)
-        linked = [peer for peer in peers if self.transport.connected(peer)]
+        linked = [peer for peer in peers if self.is_peer_connected(peer)]
         if self.quiescent.check_and_reset_idle() and self.loads.is_report_current(linked, free_bytes, self._now_ns()):
             return
         replicas = [replica for replica in self.replicas.values() if replica.group != CATALOG_GROUP]
@@ -491,20 +500,26 @@ class Node:
             for peer in peers:
                 self.send(peer, CATALOG_GROUP, reported)
 
-    def ping(self, peers: Iterable[NodeId]) -> None:
+    def ping(self, peers: Collection[NodeId]) -> None:
         """Send each peer a Ping and the vote promise that its leases rely on.
 
         The Ping asks how fresh the local state is.
         """
         ping = self.staleness.build_ping(self.quiescent.pinged.next_round(), self._now_ns(), self.clock.wall_ms())
         self.applying.on_ping_sent(ping)
+        suspects, trips_ns = self.staleness.peers_silent_for(SUSPECT_AFTER_NS), self.round_trips.by_peer_ns
         for peer in peers:
-            if self.transport.connected(peer):
+            is_connected = self.is_peer_connected(peer)
+            if is_connected:
                 self.staleness.expect_pong(peer)
+            if not is_connected or trips_ns.get(peer, 0) > SUSPECT_AFTER_NS:
+                suspects.add(peer)
             self.send(peer, CATALOG_GROUP, self.promise)
             self.send(peer, CATALOG_GROUP, ping)
             if self.level >= Feature.QUIESCENCE:
                 self.send(peer, CATALOG_GROUP, NodeHeartbeat(self.health.is_disk_stalled))
+        self.relays.is_enabled |= self.level >= Feature.RELAYS
+        self.relays.run_round(peers, suspects, trips_ns)
         # A lost region closes no connections. Its requests can move on as soon as another leader may be elected.
         cut_off = self.round_trips.remote & self.staleness.peers_silent_for(self.election_timeout_ns)
         for peer in sorted(self.staleness.silent_peers() | cut_off):

@@ -7,12 +7,15 @@ from typing import Any
 
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.node.heartbeats import coalesce_heartbeat_responses, coalesce_heartbeats
+from raftdoc.node.relays import Relays
 from raftdoc.raft.messages import AppendEntries, HeartbeatResponse
 from raftdoc.transport.transport import Lane, Transport
 from raftdoc.wire.messages import (
     DatabaseCall,
+    Envelope,
     ForwardRequest,
     ForwardResponse,
+    LinkReset,
     ResponsePiece,
     SnapshotBegin,
     SnapshotChunk,
@@ -32,18 +35,23 @@ BULK_LANE_MESSAGE_TYPES = frozenset(
         SnapshotBegin,
         SnapshotChunk,
         SnapshotEnd,
+        LinkReset,
     )
 )
-"""Message types that use the bulk lane, besides appends. Snapshot begin and end must stay in order with the chunks."""
+"""Message types that use the bulk lane, besides appends.
+
+Snapshot begin and end must stay in order with the chunks, and a reset must not fail the requests that follow it.
+"""
 
 
 class Outbox:
     """Collects the messages of a turn."""
 
-    __slots__ = ("_beats", "_bulk", "_responses", "_small", "_transport")
+    __slots__ = ("_beats", "_bulk", "_relays", "_responses", "_small", "_transport")
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, relays: Relays) -> None:
         self._transport = transport
+        self._relays = relays
         self._small: dict[NodeId, list[OutboxItem]] = {}
         self._bulk: dict[NodeId, list[OutboxItem]] = {}
         self._beats: dict[NodeId, list[OutboxItem]] = {}
@@ -56,6 +64,8 @@ class Outbox:
             lane = self._bulk if message.entries else self._beats
         elif kind is HeartbeatResponse:
             lane = self._responses
+        elif kind is Envelope:
+            lane = self._bulk if message.is_bulk else self._small
         else:
             lane = self._bulk if kind in BULK_LANE_MESSAGE_TYPES else self._small
         items = lane.get(peer)
@@ -72,6 +82,9 @@ class Outbox:
         if self._responses:
             responses, self._responses = self._responses, {}
             self._add_coalesced(responses, coalesce_heartbeat_responses)
+        if self._relays.routes:
+            self._small = self._relays.reroute(self._small, is_bulk=False)
+            self._bulk = self._relays.reroute(self._bulk, is_bulk=True)
         if self._small:
             small, self._small = self._small, {}
             for peer, items in small.items():

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from raftdoc.ids import BootId, NodeId
-from raftdoc.transport.transport import Lane, Receiver, Refusal, Unreachable, parse_address
+from raftdoc.ids import BootId, NodeId, StoreId
+from raftdoc.transport.handshake import DUPLICATE_NODE, superseded_detail
+from raftdoc.transport.transport import Lane, Peer, Receiver, Refusal, Unreachable, parse_address
 from raftdoc.wire.codec import Item, decode_messages, encode_messages, messages_supported_by
 from raftdoc.wire.messages import WIRE_VERSION_MAX
 
@@ -130,6 +131,18 @@ class MemoryTransport:
         self.refused_by: Callable[[NodeId], Refusal | None] = _never_refused
         """Returns why a peer refuses this node, as a real handshake would report."""
 
+    @property
+    def identity(self) -> Peer:
+        return Peer(self.node, StoreId(f"store-{self.node}"), self.boot_id, wire_version=self.version_max)
+
+    def admit(self, peer: Peer) -> Refusal | None:
+        other = self._hub.current_transport(peer.node)
+        if other is None or other.boot_id != peer.boot_id:
+            return Refusal(DUPLICATE_NODE, superseded_detail(peer.node))
+        self.record_peer(other)
+        self._report_stranger(peer.node)
+        return None
+
     def send(self, peer: NodeId, lane: Lane, items: list[Item]) -> None:
         assert lane in tuple(Lane), lane
         self._hub.schedule_delivery(self, peer, items)
@@ -177,13 +190,16 @@ class MemoryTransport:
 
     def receive(self, sender: NodeId, items: list[Item]) -> None:
         assert self._receiver is not None
-        if sender not in self.peers and self.on_stranger is not None:
-            self.on_stranger(sender)
+        self._report_stranger(sender)
         self._receiver(sender, items)
 
     def unreachable(self, peer: NodeId) -> None:
         if not self._is_closed and self._on_unreachable is not None:
             self._on_unreachable(peer)
+
+    def _report_stranger(self, sender: NodeId) -> None:
+        if sender not in self.peers and self.on_stranger is not None:
+            self.on_stranger(sender)
 
 
 def _never_refused(peer: NodeId) -> Refusal | None:

@@ -88,6 +88,11 @@ class TcpTransport:
 
     # The contract -----------------------------------------------------------------------------------
 
+    @property
+    def identity(self) -> Peer:
+        local = self._local
+        return Peer(local.node, local.store_id, local.boot_id, local.address, local.versions.highest)
+
     def send(self, peer: NodeId, lane: Lane, items: list[Item]) -> None:
         sender = self._senders.get((peer, lane))
         if sender is None:

@@ -13,8 +13,11 @@ from raftdoc.wire.messages import (
     WIRE_VERSION_MAX,
     CallCancelled,
     DatabaseCall,
+    Envelope,
     ForwardRequest,
     ForwardResponse,
+    LinkReset,
+    RelayFailed,
     ResponsePiece,
     ResponsePieceAck,
     TracedForwardRequest,
@@ -23,7 +26,9 @@ from raftdoc.wire.messages import (
 REQUESTS: Final[frozenset[type]] = frozenset({ForwardRequest, TracedForwardRequest, DatabaseCall})
 RESPONSES: Final[frozenset[type]] = frozenset({ForwardResponse, ResponsePiece})
 """Responses may reach a later epoch of the peer. That is harmless, because their request ids match nothing there."""
-SENT_ONCE: Final[frozenset[type]] = REQUESTS | RESPONSES | {ResponsePieceAck, CallCancelled}
+SENT_ONCE: Final[frozenset[type]] = (
+    REQUESTS | RESPONSES | {ResponsePieceAck, CallCancelled, Envelope, RelayFailed, LinkReset}
+)
 """These messages are never resent. A client waits for them until its deadline, unless the link breaks."""
 
 
@@ -73,6 +78,13 @@ class Transport(Protocol):
     Over TCP, a node that loses a response, or reports a peer as unreachable, also closes the link on which that peer
     has sent requests.
     """
+
+    @property
+    def identity(self) -> Peer:
+        """This node, as its handshakes present it."""
+
+    def admit(self, peer: Peer) -> Refusal | None:
+        """Decide whether to admit an authenticated peer. An admitted peer becomes the current epoch of its node."""
 
     def send(self, peer: NodeId, lane: Lane, items: list[Item]) -> None:
         """Send items in order, as one frame.

@@ -352,6 +352,45 @@ class VersionResponse(NamedTuple):
     """The durable format version of the responding node's data directory."""
 
 
+class LinkProbe(NamedTuple):
+    """Tests one path, direct or through a relay. The target echoes it along that path: see `raftdoc.node.relays`."""
+
+    source: NodeId
+    target: NodeId
+    identity: tuple[StoreId, BootId, str, int]
+    """The claims that `source` would make in a handshake: store id, boot id, address and highest wire version."""
+    boot_id: BootId
+    """The run of the probing node. The echo repeats this field and the next two."""
+    round: int
+    sent_ns: int
+    echoed_ns: int | None = None
+    """None in a probe. In its echo, the time on the clock of the echoing node."""
+
+
+class Envelope(NamedTuple):
+    """A message that travels through a relay. `body` is encoded like the body of a frame from source to target."""
+
+    source: NodeId
+    target: NodeId
+    source_boot_id: BootId
+    target_boot_id: BootId
+    sent_ns: int
+    """A lower bound on the send time, on the target's clock."""
+    is_bulk: bool
+    """Whether both hops use the bulk lane."""
+    body: bytes
+
+
+class RelayFailed(NamedTuple):
+    """The sender may have lost messages that it was relaying from the receiver to `target`."""
+
+    target: NodeId
+
+
+class LinkReset(NamedTuple):
+    """The sender has abandoned a path to the receiver, and the requests in flight between them."""
+
+
 HandshakeMessage: TypeAlias = Hello | Challenge | HandshakeProof | BootstrapProof | Welcome | ConnectionRefusal
 
 MESSAGE_NUMBERS: Final[Mapping[int, type[tuple[Any, ...]]]] = MappingProxyType(
@@ -393,6 +432,10 @@ MESSAGE_NUMBERS: Final[Mapping[int, type[tuple[Any, ...]]]] = MappingProxyType(
         56: ReplicaLoads,
         57: CallCancelled,
         58: VotePromise,
+        59: LinkProbe,
+        60: Envelope,
+        61: RelayFailed,
+        62: LinkReset,
     }
 )
 """The messages that a MESSAGES frame may contain. A number is never reused for another message."""
@@ -413,6 +456,10 @@ MESSAGE_VERSIONS: Final[Mapping[type[tuple[Any, ...]], int]] = MappingProxyType(
         NodeHeartbeat: Feature.QUIESCENCE,
         TracedForwardRequest: Feature.TRACING,
         QuiescentIndexes: Feature.QUIESCENT_INDEXES,
+        LinkProbe: Feature.RELAYS,
+        Envelope: Feature.RELAYS,
+        RelayFailed: Feature.RELAYS,
+        LinkReset: Feature.RELAYS,
     }
 )
 """The wire version that introduced each message, for those added after the first version."""

@@ -29,6 +29,7 @@ MINUTE_MS = 60_000
 
 HEALTHY = ClusterFacts(
     now_ms=10_000_000,
+    node=N1,
     members=tuple(MemberFacts(node, "member") for node in NODES),
     reports={
         node: NodeReport(
@@ -439,3 +440,21 @@ def test_a_heavy_database_is_named_only_if_it_delays_a_light_one(loads: list[Any
     cluster = replace(with_report(N2, tenant_loads=loads), groups=(*HEALTHY.groups, GroupFacts(BLOG, NODES, "blog")))
     found = [(each.database, each.text) for each in run_health_rules(cluster) if each.code == "tenant_starves_others"]
     assert found == [("shop", "shop uses 90% of a core on n2, and most requests of blog are delayed.")] * is_named
+
+
+def test_cut_link_is_reported_once_for_all_processes_with_the_reason_of_the_queried_node() -> None:
+    second = NodeId("n2~2")
+    reports = {N1: NodeReport(lost=[N2, second]), N2: NodeReport(lost=[N1]), second: NodeReport(lost=[N1])}
+    members = tuple(MemberFacts(node, "member") for node in reports)
+    cluster = replace(HEALTHY, members=members, reports=reports, faults={N2: "connection refused"})
+    (finding,) = [each for each in run_health_rules(cluster) if each.code == "link_broken"]
+    assert finding.text.endswith("The last attempt to reach n2: connection refused.")
+
+
+@pytest.mark.parametrize(
+    ("region", "ms", "is_slow"), [("eu", 199, False), ("eu", 200, True), ("us", 499, False), ("us", 500, True)]
+)
+def test_link_between_regions_may_be_slower_than_one_within_a_region(region: str, ms: int, is_slow: bool) -> None:
+    members = (MemberFacts(N1, "member", "eu"), MemberFacts(N2, "member", region), MemberFacts(N3, "member", "eu"))
+    cluster = replace(with_report(N1, round_trips_ms=[(N2, ms)]), members=members)
+    assert [finding.code for finding in run_health_rules(cluster)] == ["link_slow"] * is_slow

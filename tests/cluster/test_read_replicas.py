@@ -84,7 +84,7 @@ async def test_the_age_of_a_quiescent_read_replica_grows_when_it_misses_a_write(
         await world.wait_for_quiescence([*VOTERS, N4])
         leader = world.node("n1").replicas[world.group].core.leader
         assert leader is not None
-        world.hub.cut(leader, N4)
+        world.cut_without_relay(leader, N4)
         await world.put("a", 2)
         await world.wait_for_quiescence(VOTERS)
         await let_pass(0.6)

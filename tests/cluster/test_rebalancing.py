@@ -240,7 +240,7 @@ async def test_balancing_skips_a_target_that_only_the_current_leader_cannot_reac
         await create_databases_led_by_n1(world)
         await world.database("n3").transfer_leader(CATALOG_GROUP, NodeId("n3"))
         await world.wait_until("n3 conducts", lambda: world.node("n3").replicas[CATALOG_GROUP].is_leader)
-        world.hub.cut(NodeId("n1"), NodeId("n2"))
+        world.cut_without_relay(NodeId("n1"), NodeId("n2"))
         monkeypatch.setattr(replica_scheduler, "LEADER_PIN_MS", 0)
         await let_pass(60)
         cores = [replica.core for replica in world.node("n3").replicas.values()]

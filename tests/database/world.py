@@ -42,6 +42,7 @@ from raftdoc.storage.log.memory_files import MemoryFiles
 from raftdoc.storage.memory import MemoryEngine
 from raftdoc.storage.segments import SegmentStore
 from raftdoc.transport.memory import MemoryHub
+from raftdoc.wire.messages import LinkProbe
 from tests.database.virtual_time import SteadyLoop, WorkClock
 
 CLUSTER = ClusterId("test")
@@ -271,6 +272,12 @@ class InProcessCluster:
         member = self.members[id]
         member.engine.crash(member.random)
         member.files.crash(member.random)
+
+    def cut_without_relay(self, one: NodeId, other: NodeId) -> None:
+        """Cut the link between two nodes, and keep them from finding a relay until they restart."""
+        for id in (one, other):
+            self.node(id).register_handler(LinkProbe, lambda *_: None)
+        self.hub.cut(one, other)
 
     async def break_shard_quorums(self, database: str) -> tuple[list[GroupId], list[NodeId]]:
         """Kill two of five nodes so that some shards, but not the primary shard, lose their quorum.

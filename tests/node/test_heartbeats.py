@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from types import MappingProxyType
+from types import MappingProxyType, SimpleNamespace
 from typing import Any
 
 from raftdoc.ids import BootId, GroupId, Index, NodeId, Term
@@ -21,6 +21,7 @@ from raftdoc.wire.messages import HeartbeatBatch, HeartbeatResponseBatch
 
 N2 = NodeId("n2")
 NOBODY = MappingProxyType[GroupId, Any]({})
+NO_RELAYS = SimpleNamespace(routes={})
 
 
 def beat(group: int, sent_ns: int = 5) -> GroupHeartbeat:
@@ -72,7 +73,7 @@ class RecordingTransport:
 
 def test_heartbeats_and_responses_of_one_turn_share_a_frame_on_the_heartbeat_lane() -> None:
     frames = RecordingTransport()
-    outbox = Outbox(frames)  # type: ignore[arg-type]
+    outbox = Outbox(frames, NO_RELAYS)  # type: ignore[arg-type]
     for group, message in beat(1), response(1), beat(2), response(2):
         outbox.put(N2, group, message)
     outbox.send()
@@ -83,7 +84,7 @@ def test_heartbeats_and_responses_of_one_turn_share_a_frame_on_the_heartbeat_lan
 
 def test_single_heartbeat_is_sent_without_coalescing() -> None:
     frames = RecordingTransport()
-    outbox = Outbox(frames)  # type: ignore[arg-type]
+    outbox = Outbox(frames, NO_RELAYS)  # type: ignore[arg-type]
     outbox.put(N2, *beat(1))
     outbox.send()
     outbox.send()

@@ -307,6 +307,12 @@ NODES = (
         "pass",
     ),
     InjectedBug(
+        "a relay that forwards nothing",
+        "raftdoc.node.relays",
+        "self._send(message.target, CATALOG_GROUP, message)",
+        "pass",
+    ),
+    InjectedBug(
         "a large frame behind another one read in part",
         "raftdoc.storage.log.recovery",
         "if header.end_offset > base + len(data):",

@@ -77,6 +77,7 @@ def test_injected_bug_is_found_within_a_few_seeds(name: str) -> None:
     [
         ("a node with a wrong clock that never campaigns", "dead", 14),
         ("a leader that does not notice that its disk hangs", "hung", 3),
+        ("a relay that forwards nothing", "cut_from_one", 0),
     ],
 )
 def test_long_lasting_faults_expose_an_outage_that_ends_with_the_fault(name: str, lasting: str, seed: int) -> None:

@@ -215,3 +215,17 @@ async def test_upgraded_node_uses_the_newer_wire_version_after_its_restart(world
     b.transport.send(N1, Lane.BULK, items)
     await wait_until(lambda: a.frames)
     assert a.frames == [(N2, items)]
+
+
+async def test_peer_without_a_link_can_be_admitted_by_its_identity(world: PeerNetwork) -> None:
+    a, b = await world.start(N1), await world.start(N2)
+    await wait_all_connected([a, b])
+    earlier = b.transport.identity
+    world.cut_one_way(N1, N2)
+    world.cut_one_way(N2, N1)
+    await b.transport.close()
+    await wait_until(lambda: not a.is_connected(N2))
+    later = (await world.start(N2, 2)).transport.identity
+    await wait_until(lambda: a.transport.admit(later) is None)
+    assert a.transport.admit(earlier) is not None
+    assert a.transport.peer_boot_id(N2) == later.boot_id != earlier.boot_id

@@ -63,6 +63,10 @@ def test_message_numbers_are_never_reassigned() -> None:
         56: "ReplicaLoads",
         57: "CallCancelled",
         58: "VotePromise",
+        59: "LinkProbe",
+        60: "Envelope",
+        61: "RelayFailed",
+        62: "LinkReset",
     }
 
 

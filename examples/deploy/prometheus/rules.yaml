@@ -83,6 +83,14 @@ groups:
           summary: "{{ $labels.instance }} gets no answer from a connected peer"
           description: That node hangs, or a tunnel or proxy passes nothing on. `raftdoc diagnostics health` names it.
 
+      - alert: RaftdocPeerRelayed
+        expr: raftdoc_peers_relayed > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reaches a peer only through a third node"
+          description: Their link is cut or very slow. `raftdoc diagnostics health` names it.
+
       - alert: RaftdocClockWrong
         expr: abs(raftdoc_wall_clock_skew_seconds) > 5
         for: 1m

@@ -38,6 +38,13 @@ def links_bypassing_bridge(world: FaultContext) -> list[Link]:
     return _links_between(nodes[:middle], nodes[middle + 1 :])
 
 
+def single_link(world: FaultContext) -> list[Link]:
+    """Return one direction or both of the link between two nodes, one of which is often the leader."""
+    (node,) = world.pick_targets(("one", "leader", "leader"))
+    other = world.random.choice([each for each in world.cluster.founders if each != node])
+    return world.random.sample(_links_between([node], [other]), world.random.choice((1, 2)))
+
+
 def links_isolating_leader(world: FaultContext) -> list[Link]:
     """Return the leader's links to the other nodes. Clients still reach it."""
     return _links_between(world.select_targets("leader"), world.cluster.founders)
@@ -102,3 +109,17 @@ class NetworkFault(FaultDefaults):
 
     async def count_observed_effects(self, world: FaultContext) -> int:
         return self.noticed
+
+
+@dataclass(slots=True)
+class LastingNetworkFault(NetworkFault):
+    """Applies a rule to the same links every time, and leaves it in place until the nemesis heals everything."""
+
+    async def start(self, world: FaultContext) -> Any:
+        self.pairs = self.pairs or self.cut(world)
+        world.links.apply_rule(self.pairs, self.rule)
+        return [f"{a}>{b}" for a, b in self.pairs]
+
+    async def stop(self, world: FaultContext) -> Any:
+        self.noticed = world.links.counts[self.count]
+        return {self.count: self.noticed}

@@ -11,7 +11,7 @@ from jepsen_lite.faults.clocks import ClockFault
 from jepsen_lite.faults.damage import FileDamageFault
 from jepsen_lite.faults.disks import PowerLoss
 from jepsen_lite.faults.fault import Fault
-from jepsen_lite.faults.network import NetworkFault
+from jepsen_lite.faults.network import LastingNetworkFault, NetworkFault
 from jepsen_lite.faults.operators import (
     DescriptorExhaustion,
     LeaderTransferFault,
@@ -33,6 +33,8 @@ FAULTS: Final[dict[str, Callable[[], Fault]]] = {
     "partition-halves": lambda: NetworkFault("partition-halves", cut=network.links_between_halves),
     "partition-ring": lambda: NetworkFault("partition-ring", cut=network.links_outside_ring),
     "partition-bridge": lambda: NetworkFault("partition-bridge", cut=network.links_bypassing_bridge),
+    "partition-link": lambda: NetworkFault("partition-link", cut=network.single_link),
+    "partition-lasting": lambda: LastingNetworkFault("partition-lasting", cut=network.single_link),
     "partition-leader": lambda: NetworkFault("partition-leader", cut=network.links_isolating_leader),
     "partition-node": lambda: NetworkFault("partition-node", cut=network.links_of_one_node),
     "partition-one-way": lambda: NetworkFault("partition-one-way", cut=network.one_way_links),
@@ -93,7 +95,14 @@ FAULTS: Final[dict[str, Callable[[], Fault]]] = {
 REGION_FAULTS: Final = frozenset(("region-kill", "region-partition", "region-slow", "regions", "placements"))
 """The faults that need `--regions`."""
 
-FAULT_NODE_COUNTS_MIN: Final = {"partition-ring": 5, "partition-bridge": 3, "moves": 4, "placements": 4}
+FAULT_NODE_COUNTS_MIN: Final = {
+    "partition-ring": 5,
+    "partition-bridge": 3,
+    "partition-link": 3,
+    "partition-lasting": 3,
+    "moves": 4,
+    "placements": 4,
+}
 """The minimum number of nodes for the faults that need several."""
 
 MULTICORE_FAULTS: Final = frozenset(("kill", "term", "splits"))

@@ -115,6 +115,8 @@ class ClusterHealth:
             report["unerased"] = self.list_unerased_groups()
         if self._directory.cluster_version >= Feature.EXPIRY_LAG_REPORTS:
             report["expiry_lags"] = list_expiry_lags(self._node, self._directory)
+        if self._directory.cluster_version >= Feature.RELAYS:
+            report["suspect_links"] = self._node.relays.list_suspect_links()
         return report
 
     def expiry_lag_s(self) -> float:
@@ -125,7 +127,7 @@ class ClusterHealth:
         """Collect a report from every node, and return the findings."""
         replies = await self._nodes.query_all(request, REPORT_TOPIC)
         reports = {node: read_report(answer) for node, answer in replies.answers.items()}
-        faults = {node: fault for node in replies.unreachable if (fault := self.fault(node)) is not None}
+        faults = {node: fault for node in self._directory.nodes() if (fault := self.fault(node)) is not None}
         return HealthInfo(
             run_health_rules(replace(self._build_cluster_facts(request, reports), faults=faults)),
             reports,
@@ -149,6 +151,7 @@ class ClusterHealth:
         upgrade = self._status.upgrade_status()
         return ClusterFacts(
             now_ms=self._node.clock.wall_ms(),
+            node=self._node.node,
             members=tuple(
                 MemberFacts(node, record.state, record.region) for node, record in sorted(directory.nodes().items())
             ),

@@ -65,6 +65,8 @@ class NodeReport(ProcessVitals):
     is_draining: bool = False
     lost: Sequence[NodeId] = ()
     """The members that this node cannot reach."""
+    suspect_links: Sequence[tuple[NodeId, NodeId | None, bool, float | None]] = ()
+    """The `LinkStatus` of each direct link that is broken or very slow."""
     leads: Sequence[GroupId] = ()
     leaderless: Sequence[GroupId] = ()
     """Groups whose local replica knows of no leader."""

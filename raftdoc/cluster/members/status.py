@@ -73,7 +73,6 @@ class StatusReporter:
         directory: ClusterDirectory,
         leaders: LeaderTracker,
         cluster_id: ClusterId,
-        is_connected: Callable[[NodeId], bool],
         limits_in_force: Mapping[str, int],
         releases: ReleaseTracker,
     ) -> None:
@@ -81,7 +80,6 @@ class StatusReporter:
         self._directory = directory
         self._leaders = leaders
         self.cluster_id = cluster_id
-        self._is_connected = is_connected
         self._releases = releases
         self.unready_processes: Sequence[str] = ()
         """On a node that runs several processes: the processes that its supervisor is still waiting for."""
@@ -231,7 +229,7 @@ class StatusReporter:
             node
             for node in sorted(self._directory.nodes())
             if node != self._node.node
-            and (not self._is_connected(node) or (applied_index(node, CATALOG_GROUP) or 0) < index)
+            and (not self._node.is_peer_connected(node) or (applied_index(node, CATALOG_GROUP) or 0) < index)
         )
 
     def _local_group_status(self, replica: Replica) -> GroupStatus:

@@ -67,13 +67,9 @@ class Nemesis:
         self._suppressed = suppressed
         self.decision_count = 0
         self.excused: set[NodeId] = set()
-        """The nodes that are not required to serve, because of a lasting fault."""
-        self._broken: set[NodeId] = set()
-        """The excused nodes that do not count towards a quorum."""
-        self.has_broken_link = False
-        """Whether a link is cut permanently. This matters because of a known limitation: a feed over several shards
-        cannot start while a shard's leader has no link to the primary shard's leader.
-        """
+        """The nodes with a lasting fault. They are not required to serve, and do not count towards a quorum."""
+        self._cut_links: list[set[NodeId]] = []
+        """The two ends of each link that is cut for good."""
         self._has_wrong_clock = False
 
     def run_next_decision(self) -> None:
@@ -102,18 +98,28 @@ class Nemesis:
                 continue
             if not self._has_wrong_clock and random.random() < 0.3:
                 self._apply_fault("wrong_clock", target, random)
-            elif target.id not in self._broken and self._can_tolerate_loss_of(target.id):
-                self._broken.add(target.id)
-                self.excused.add(target.id)
-                self._apply_fault(random.choice(self._world.plan.lasting_faults), target, random)
+            elif target.id not in self.excused and self._can_tolerate_loss_of(target.id):
+                fault = random.choice(self._world.plan.lasting_faults)
+                if fault != "cut_from_one":
+                    self.excused.add(target.id)
+                self._apply_fault(fault, target, random)
             elif random.random() < 0.3:
                 self._apply_fault(random.choice(("crash", "transfer")), target, random)
 
     def _can_tolerate_loss_of(self, node: NodeId) -> bool:
-        """Return whether every group would still have a quorum if `node` were broken too."""
-        sound = [other for other in self._world.machines if other != node and other not in self._broken]
+        """Return whether every group would still have a quorum, and every cut link a relay, without `node`."""
+        sound = [other for other in self._world.machines if other != node and other not in self.excused]
+        if not self._has_relays(self._cut_links, {node, *self.excused}):
+            return False
         replicas = [replica for one in self._world.processes.values() for replica in one.node.replicas.values()]
         return bool(replicas) and all(has_quorum(replica.core.configuration, sound) for replica in replicas)
+
+    def _has_relays(self, cut: list[set[NodeId]], broken: set[NodeId]) -> bool:
+        """Return whether the ends of each cut link have working links to a third node that is not broken."""
+        relays = [node for node in self._world.addresses() if node not in broken]
+        return all(
+            any(all(relay != end and {relay, end} not in cut for end in ends) for relay in relays) for ends in cut
+        )
 
     def _next_decision(self) -> tuple[int, Random]:
         """Return the next decision's number and its own random generator, so that omitting it changes no other."""
@@ -325,11 +331,11 @@ class Nemesis:
         self._cut([(process.id, peer) for peer in self._world.machines], random)
 
     def _cut_from_one(self, process: SimulatedProcess, random: Random) -> None:
-        """Cut one link in one direction. Either end may remain leader, so neither is required to serve."""
+        """Cut one link in one direction or both, if a third node can relay. Both ends must keep serving."""
         peer = random.choice([node for node in self._world.addresses() if node != process.id])
-        self.excused.add(peer)
-        self.has_broken_link = True
-        self._cut([random.choice(((process.id, peer), (peer, process.id)))], random)
+        if self._has_relays([*self._cut_links, {process.id, peer}], self.excused):
+            self._cut_links.append({process.id, peer})
+            self._cut(random.sample([(process.id, peer), (peer, process.id)], random.choice((1, 2))), random)
 
     def _full(self, process: SimulatedProcess, random: Random) -> None:
         """Fill a node's disk, and leave it full."""
@@ -370,7 +376,6 @@ class Nemesis:
         """Crash a node and the rest of its region, as far as the groups tolerate it, and keep them down."""
         for one in self._processes_in_region_of(process):
             if one is process or self._can_tolerate_loss_of(one.id):
-                self._broken.add(one.id)
                 self.excused.add(one.id)
                 self._dead(one, random)
 

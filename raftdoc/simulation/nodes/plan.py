@@ -467,7 +467,7 @@ def random_region_plan(random: Random) -> NodeRunPlan:
         timeout_ns=2_000 * MS,
         fault_interval_ns=choice((500, 1_000)) * MS,
         faults=(*["change_placement"] * 3, *random.sample(REGION_FAULTS, 3), random.choice(node_faults)),
-        lasting_faults=choice(((), (), ("dead_region",))),
+        lasting_faults=choice(((), ("cut_from_one",), ("dead_region",))),
         has_index=False,
         has_collections=False,
     )

@@ -39,7 +39,6 @@ class AvailabilityProbe(Client):
         super().__init__(world, number, random)
         self.database = database
         self.node = node
-        self.follows = True
         self.served_ns = 0
         """The start time of the last round in which every step succeeded."""
         self._step = ""
@@ -77,8 +76,6 @@ class AvailabilityProbe(Client):
                     await found
         writes = [build_increment(PROBE_COLLECTION, key, 1, upsert=True) for key in KEYS]
         await on.commit_transaction(start_step("transaction", idempotency), name, [], writes, bytes_max=MIB)
-        if not self.follows:
-            return
         received = await on.follow_feed(start_step("feed"), name, FEED_SCOPE, "now", wait_ms=0)
         body = b'{"_id":"%s","v":%d}' % (self.node.encode(), self._world.loop.now_ns)
         await put_document(name, PROBE_COLLECTION, self.node, body, on, start_step("write"))

@@ -217,6 +217,9 @@ class World:
             await self._check_placements()
         if self.plan.lasting_faults:
             await self._check_minority_failure()
+            if not self.nemesis.excused:
+                # Only links are cut, so every replica must catch up before they heal.
+                await self._check_convergence()
             self._heal()
             await self._check_convergence()
         await self._read_all()
@@ -341,8 +344,6 @@ class World:
             client.is_stopped = True
         since_ns = self.loop.now_ns + LASTING_FAULT_WARMUP_NS
         judged = [probe for probe in probes if probe.node not in self.nemesis.excused]
-        for probe in judged:
-            probe.follows = probe.database != SHARDED_DATABASE or not self.nemesis.has_broken_link
         while waiting := [str(probe) for probe in judged if probe.served_ns < since_ns]:
             is_in_time = self.loop.now_ns < since_ns + SERVED_WITHIN_NS
             require(is_in_time, "I16: no service while faults last", *waiting, *self.watch.describe_states())

@@ -56,7 +56,7 @@ async def test_feed_falls_back_to_other_replicas_when_the_local_one_lags(
         world.processes[behind].persister.is_stuck = fault == "log"
         world.members[behind].engine.busy_writes = 10**9 if fault == "engine" else 0
         if fault == "link":
-            world.hub.cut(leader, behind)
+            world.cut_without_relay(leader, behind)
         try:
             await delete(world, leader)
             told = await follow(world, behind, token)

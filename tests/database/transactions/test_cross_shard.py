@@ -905,7 +905,7 @@ async def test_a_follower_resolves_abandoned_transactions_if_its_leader_cannot_r
     with monkeypatch.context() as fast:
         fast.setattr(world._clock, "wall_ms", lambda now=world._clock.wall_ms: now() + log_ahead_ms)
         await prepare_one_share(world, NAMES[0])
-        world.hub.cut(n1, n2)
+        world.cut_without_relay(n1, n2)
     await transfer(world, "n3", NAMES[0], NAMES[1], 1, world.request(timeout_ms=20_000))
     assert (await get(world, "n3", "accounts", NAMES[0]))["sum"] == START - 1
 

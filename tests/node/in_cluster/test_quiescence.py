@@ -180,7 +180,7 @@ async def test_follower_partitioned_from_a_new_leader_stops_serving_change_feeds
     async with InProcessCluster(3, quiesce_after_ms=100) as world:
         await prepare(world)
         follower, heir, leader = replicas(world)
-        world.hub.cut(N1, N2)
+        world.cut_without_relay(N1, N2)
         await let_pass(3)
         await until_quiescent(world)
         leader.core.transfer_leadership(N2, world.node(N3).clock.now_ns())

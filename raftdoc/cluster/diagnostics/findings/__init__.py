@@ -8,6 +8,7 @@ the same thresholds.
     groups    leaders, replicas and splits
     regions   regions, zones and placement policies
     members   unreachable, joining and leaving nodes; mixed releases
+    links     cut and slow links between running nodes
     machines  clocks, disks, CPU and background work
     search    search indexes and columns
     tenants   quotas, idempotency keys, expiry and starvation

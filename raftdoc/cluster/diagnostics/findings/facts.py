@@ -102,8 +102,10 @@ class ClusterFacts:
     members: tuple[MemberFacts, ...]
     reports: Mapping[NodeId, NodeReport]
     """The reports of the nodes that responded."""
+    node: NodeId
+    """The queried node."""
     faults: Mapping[NodeId, str] = field(default_factory=dict)
-    """For each unreachable node, why the queried node has no connection to it."""
+    """Why the queried node has no connection to each of these nodes."""
     groups: tuple[GroupFacts, ...] = ()
     stalled_splits: tuple[StalledSplit, ...] = ()
     invalid_vectors: tuple[InvalidVectors, ...] = ()

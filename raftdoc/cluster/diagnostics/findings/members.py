@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftdoc.cluster.diagnostics.findings.facts import ClusterFacts, Finding, join_names
+from raftdoc.cluster.diagnostics.findings.facts import ClusterFacts, Finding
+from raftdoc.cluster.diagnostics.findings.links import is_running
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.placement import count_distinct_nodes
 
@@ -45,7 +46,7 @@ def check_unreachable_nodes(cluster: ClusterFacts) -> Iterator[Finding]:
     )
     survivors = _surviving_catalog_voters(cluster)
     for member in cluster.members:
-        if member.id not in cluster.reports and member.state != "joining":
+        if not is_running(cluster, member.id) and member.state != "joining":
             yield Finding(
                 "warning",
                 "node_gone",
@@ -65,22 +66,6 @@ def check_unreachable_nodes(cluster: ClusterFacts) -> Iterator[Finding]:
                     if is_majority
                     else ""
                 ),
-                member.id,
-            )
-
-
-def check_broken_links(cluster: ClusterFacts) -> Iterator[Finding]:
-    """Report nodes that cannot reach a leader, even though the queried node may reach both."""
-    leaders = {node for node, report in cluster.reports.items() if report.leads}
-    for member in cluster.members:
-        report = cluster.reports.get(member.id)
-        if report is not None and member.state != "joining" and (lost := leaders.intersection(report.lost)):
-            yield Finding(
-                "warning",
-                "link_broken",
-                f"{member.id} does not reach {join_names(lost)}: "
-                "it cannot use or follow the groups that are led there.",
-                f"If this stays, look at the log of {member.id}, and at the network between them.",
                 member.id,
             )
 

@@ -20,6 +20,7 @@ from raftdoc.cluster.diagnostics.findings.groups import (
     check_shard_skew,
     check_stalled_splits,
 )
+from raftdoc.cluster.diagnostics.findings.links import check_links
 from raftdoc.cluster.diagnostics.findings.machines import (
     check_clock_skew,
     check_disk_space,
@@ -31,7 +32,6 @@ from raftdoc.cluster.diagnostics.findings.machines import (
     check_slow_interpreter,
 )
 from raftdoc.cluster.diagnostics.findings.members import (
-    check_broken_links,
     check_isolated_node,
     check_membership_changes,
     check_mixed_systems,
@@ -95,7 +95,7 @@ RULES: Final[tuple[HealthRule, ...]] = (
     check_certificate_expiry,
     check_secret_rotation,
     check_unreachable_nodes,
-    check_broken_links,
+    check_links,
     check_unmet_placements,
     check_leaders_away,
     check_exposed_databases,
