@@ -41,8 +41,11 @@ def pytest_asyncio_loop_factories(
 ) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
     """Run the tests on uvloop, as nodes do.
 
-    `--long` also runs them on the asyncio loop, whose transports close connections differently.
+    `--long` also runs them on the asyncio loop, whose transports close connections differently. The timers of
+    uvloop ignore a patched clock, so the mark `patches_clock` selects only the asyncio loop.
     """
+    if item.get_closest_marker("patches_clock"):
+        return {"asyncio": asyncio.new_event_loop}
     if config.getoption("--long"):
         return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
     return {"uvloop": uvloop.new_event_loop}

@@ -330,6 +330,7 @@ async def advance_loop_clock(monkeypatch: pytest.MonkeyPatch, seconds: float) ->
     await passed.wait()
 
 
+@pytest.mark.patches_clock
 async def test_pooled_connection_does_not_inherit_the_timeout_of_a_long_response(
     connections: ConnectionQueue, wire: Wire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -346,6 +347,7 @@ async def test_pooled_connection_does_not_inherit_the_timeout_of_a_long_response
         assert (await wire.read_response()).status == 204
 
 
+@pytest.mark.patches_clock
 async def test_forwarded_stream_is_aborted_when_the_other_node_stalls(
     connections: ConnectionQueue, wire: Wire, monkeypatch: pytest.MonkeyPatch
 ) -> None:

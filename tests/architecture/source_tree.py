@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import gc
+import re
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -35,12 +36,16 @@ class Source(NamedTuple):
 
 
 @cache
-def sources(*trees: str, named: str = "*.py") -> tuple[Source, ...]:
-    """Return the Python files below the named directories of the repository."""
+def sources(*trees: str, named: str = "*.py", containing: str = "") -> tuple[Source, ...]:
+    """Return the Python files below the named directories of the repository.
+
+    `containing` is a regular expression. Files without a match are left out, which saves parsing them.
+    """
+    paths = [path for tree in trees for path in sorted((REPOSITORY / tree).rglob(named))]
     # Everything parsed here stays cached, so garbage collection frees nothing and would double the time.
     gc.disable()
     try:
-        return tuple(_read(path) for tree in trees for path in sorted((REPOSITORY / tree).rglob(named)))
+        return tuple(_read(path) for path in paths if re.search(containing, path.read_text(encoding="utf-8")))
     finally:
         gc.enable()
 
@@ -57,10 +62,6 @@ def clear_caches() -> None:
 
 def product_sources() -> tuple[Source, ...]:
     return sources("raftdoc")
-
-
-def all_sources() -> tuple[Source, ...]:
-    return sources(*TREES)
 
 
 @cache

@@ -9,7 +9,7 @@ import pytest
 
 from raftdoc.server.settings import SETTINGS
 
-from .source_tree import PURE_PACKAGES, Source, all_sources, calls, imports, product_sources, sources
+from .source_tree import PURE_PACKAGES, TREES, Source, calls, imports, product_sources, sources
 
 CATCH_ALL_MODULES = [
     "raftdoc/api/dispatcher.py",
@@ -75,7 +75,7 @@ def test_nothing_is_raised_within_except_star() -> None:
     """Python 3.11.2 (Debian 12) wraps such an exception in a group, which outer handlers don't catch."""
     raised = [
         f"{source.name}:{node.lineno}"
-        for source in all_sources()
+        for source in sources(*TREES, containing=r"except\*")
         for group in source.nodes
         if isinstance(group, ast.TryStar)
         for handler in group.handlers
@@ -88,7 +88,7 @@ def test_nothing_is_raised_within_except_star() -> None:
 def test_environment_variables_are_read_only_in_config() -> None:
     readers = [
         source.name
-        for source in product_sources()
+        for source in sources("raftdoc", containing="environ|getenv")
         if source.name != "raftdoc/server/config.py"
         for node in source.nodes
         if isinstance(node, ast.Attribute | ast.Name) and ast.unparse(node) in {"os.environ", "os.getenv", "environ"}
@@ -123,7 +123,10 @@ def test_pure_layers_import_neither_logging_nor_telemetry() -> None:
 @pytest.mark.extended
 def test_tests_do_not_call_time_sleep() -> None:
     asleep = [
-        f"{source.name}:{line}" for source in sources("tests") for name, line in calls(source) if name == BLOCKING_SLEEP
+        f"{source.name}:{line}"
+        for source in sources("tests", containing=BLOCKING_SLEEP)
+        for name, line in calls(source)
+        if name == BLOCKING_SLEEP
     ]
     assert asleep == []
 
@@ -132,7 +135,7 @@ def test_tests_do_not_call_time_sleep() -> None:
 def test_tests_call_asyncio_sleep_only_in_polling_loops() -> None:
     outside = [
         f"{source.name}:{node.lineno}"
-        for source in sources("tests")
+        for source in sources("tests", containing="asyncio.sleep")
         for node in _walk_outside_loops(source.tree)
         if isinstance(node, ast.Call) and ast.unparse(node.func) == "asyncio.sleep" and ast.unparse(node.args[0]) != "0"
     ]
@@ -150,7 +153,7 @@ def _walk_outside_loops(node: ast.AST) -> Iterator[ast.AST]:
 def test_no_mock_library_is_imported() -> None:
     mocked = [
         f"{source.name}:{line} {name}"
-        for source in all_sources()
+        for source in sources(*TREES, containing="mock")
         for name, line in imports(source)
         if "mock" in name.split(".")
     ]
@@ -162,7 +165,7 @@ def test_pickle_eval_and_exec_are_not_used() -> None:
     dangerous = {"pickle", "marshal", "shelve", "dill"}
     found = [
         f"{source.name}:{line} {name}"
-        for source in all_sources()
+        for source in sources(*TREES, containing="pickle|marshal|shelve|dill")
         for name, line in imports(source)
         if name.split(".")[0] in dangerous
     ]

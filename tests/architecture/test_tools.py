@@ -8,7 +8,12 @@ import sys
 
 import pytest
 
-from .source_tree import LINUX_ONLY_MODULE, REPOSITORY
+from .source_tree import LINUX_ONLY_MODULE, REPOSITORY, sources
+
+SYSTEM_LIBRARIES = (
+    "ctypes|errno|fcntl|mmap|multiprocessing|os|resource|select|shutil|signal|socket|stat|subprocess|time"
+)
+SYSTEM_IMPORT = rf"(?m)^ *(import|from) ({SYSTEM_LIBRARIES})\b"
 
 
 def _run(*command: str) -> None:
@@ -31,6 +36,20 @@ def test_mypy_strict_passes() -> None:
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("platform", ["darwin", "win32"])
+def test_modules_use_only_names_that_other_systems_have(platform: str) -> None:
+    """The short version of the next test: it checks only the modules that import a system-dependent library."""
+    users = [source.name for source in sources("raftdoc", containing=SYSTEM_IMPORT) if source.name != LINUX_ONLY_MODULE]
+    options = f"--platform={platform}", f"--cache-dir=.mypy_cache/{platform}-short", "--follow-imports=skip"
+    command = [sys.executable, "-m", "mypy", *options, *users]
+    run = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
+    *findings, summary = run.stdout.splitlines()
+    # The other findings come from the skipped modules, whose names have no types here.
+    assert [line for line in findings if line.endswith(("[attr-defined]", "[name-defined]", "[call-arg]"))] == []
+    assert summary.endswith(("source files", "source files)")), run.stdout + run.stderr
+
+
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("platform", ["darwin", "win32"])
 def test_mypy_strict_passes_for_other_systems(platform: str) -> None:

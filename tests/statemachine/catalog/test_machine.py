@@ -269,10 +269,17 @@ def test_database_record_stores_the_log_index_of_its_last_rename() -> None:
         assert machine.databases["old"].renamed_at == catalog.machine.applied_index
 
 
-@pytest.mark.extended
-def test_groups_of_shards_are_limited() -> None:
+@pytest.fixture
+def groups_max(monkeypatch: pytest.MonkeyPatch) -> int:
+    """A lower limit of groups, because it takes seconds to reach the real one."""
+    lowered = 2 * SHARDS_MAX + 10
+    monkeypatch.setattr("raftdoc.statemachine.catalog.handlers.GROUPS_MAX", lowered)
+    return lowered
+
+
+def test_groups_of_shards_are_limited(groups_max: int) -> None:
     catalog = CatalogRunner()
-    parts_max = (GROUPS_MAX - 1) // (SHARDS_MAX + 1)
+    parts_max = (groups_max - 1) // (SHARDS_MAX + 1)
     made = [
         catalog.run_one(_sharded_database_command(f"d{number}", SHARDS_MAX)).code for number in range(parts_max + 1)
     ]
@@ -280,10 +287,9 @@ def test_groups_of_shards_are_limited() -> None:
     assert catalog.run_one(_create_database_command("small")).is_ok
 
 
-@pytest.mark.extended
-def test_an_unsharded_database_counts_against_the_limit_of_groups() -> None:
+def test_an_unsharded_database_counts_against_the_limit_of_groups(groups_max: int) -> None:
     catalog = CatalogRunner()
-    count, rest = divmod(GROUPS_MAX - 1, SHARDS_MAX + 1)
+    count, rest = divmod(groups_max - 1, SHARDS_MAX + 1)
     catalog.run(
         *[_sharded_database_command(f"d{number}", SHARDS_MAX) for number in range(count)],
         _sharded_database_command("rest", rest - 1),
@@ -292,7 +298,7 @@ def test_an_unsharded_database_counts_against_the_limit_of_groups() -> None:
         _create_database_command("last"), _create_database_command("over"), _create_database_command("last")
     )
     assert (last.code, over.code, again.code) == ("ok", "limit_reached", "ok")
-    assert len(catalog.machine.groups) == GROUPS_MAX
+    assert len(catalog.machine.groups) == groups_max
 
 
 def test_sharded_database_is_rejected_if_a_node_would_exceed_its_group_limit() -> None:
