@@ -69,7 +69,7 @@ def test_asyncpg_is_compared(tmp_path: Path) -> None:
     assert systems_with_throughput(rows) == {row: ["raftdoc", "asyncpg"] for row in ("put 4", "get 4")}
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.processes
 def test_two_checkouts_are_compared(tmp_path: Path) -> None:
     flags = "--only", "get 1 client", "--seconds", 1, "--rounds", 1
@@ -86,14 +86,14 @@ def test_both_systems_are_compared_on_a_slow_disk(tmp_path: Path) -> None:
     assert [min(row["rate"].values()) > 0 for row in rows.values()] == [True] * 8
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.processes
 def test_three_nodes_are_measured_on_a_slow_disk(tmp_path: Path) -> None:
     skip_unless_installed("cc")
     assert len(run_and_load_results("measure_slow_disk", 31700, tmp_path)) == 6
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.processes
 def test_growth_benchmark_runs_every_step_and_reports_the_peak_memory(tmp_path: Path) -> None:
     figures = run_and_load_results("compare_growth", 31700, tmp_path, "--alone", "--memory-mib", 1024)
@@ -101,7 +101,7 @@ def test_growth_benchmark_runs_every_step_and_reports_the_peak_memory(tmp_path: 
     assert 0 < figures["peak_mib"] < figures["memory_mib_max"]
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.processes
 def test_aged_benchmark_measures_both_systems(tmp_path: Path) -> None:
     skip_unless_installed("mongod")

@@ -20,6 +20,7 @@ from raftdoc.cli.dev import PEER_PORT_OFFSET
 from raftdoc.cli.main import build_parser
 from raftdoc.client.control import call
 from tests.cli.dev_process import READY_TIMEOUT_S, DevProcess, is_alive, reserve_ports, wait_until
+from tests.long import long_case
 
 pytestmark = pytest.mark.processes
 DOCUMENT = "/v1/dbs/shop/collections/orders/docs/42"
@@ -96,7 +97,7 @@ def test_status_shows_every_node_and_a_leader_of_every_group(cluster: DevProcess
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("workload", ["put", "get", "mixed", "bulk"])
+@pytest.mark.parametrize("workload", [long_case("put"), long_case("get"), "mixed", "bulk"])
 def test_bench_reports_rate_latency_fsyncs_and_file_system(cluster: DevProcess, workload: str) -> None:
     ended = run_raftdoc(
         *("bench", "--url", cluster.urls[2], "--workload", workload, "--seconds", "1"),

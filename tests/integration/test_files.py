@@ -19,6 +19,7 @@ from pymongo import MongoClient
 from raftdoc.client.blocking import Client
 from raftdoc.client.options import ClientOptions
 from tests.cli.dev_process import DevProcess, reserve_ports, wait_for_leader
+from tests.long import long_case
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes]
 CONTENT = bytes(range(251)) * 40_000
@@ -82,7 +83,7 @@ class ProcessKillingStream(io.BytesIO):
         return super().read(size)
 
 
-@pytest.mark.parametrize("through", ["the leader", "another node"])
+@pytest.mark.parametrize("through", ["the leader", long_case("another node")])
 def test_an_upload_arrives_whole_although_the_leader_is_killed(through: str) -> None:
     with DevProcess("--ephemeral", RAFTDOC_ELECTION_TIMEOUT_MS="3000") as dev:
         dev.wait_until_ready()

@@ -19,13 +19,21 @@ from raftdoc.testing import LocalCluster
 from tests.document.later_values import LATER
 from tests.integration.processes import FAST, PATIENT, Cluster
 from tests.integration.upgrades import COLLECTION, UpgradeRun
+from tests.long import long_case
 from tests.releases import ROOT, release_or_skip
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("level", range(CLUSTER_VERSION_MIN, CLUSTER_VERSION_MAX))
+@pytest.mark.parametrize(
+    "level",
+    [
+        CLUSTER_VERSION_MIN,
+        *map(long_case, range(CLUSTER_VERSION_MIN + 1, CLUSTER_VERSION_MAX - 1)),
+        CLUSTER_VERSION_MAX - 1,
+    ],
+)
 async def test_upgrade_rollback_and_upgrade_under_load_lose_and_duplicate_no_write(tmp_path: Path, level: int) -> None:
     old, new = CLUSTER_VERSIONS[level], CLUSTER_VERSIONS[CLUSTER_VERSION_MAX]
     release_or_skip(old.release, tmp_path)

@@ -29,12 +29,12 @@ pytestmark = pytest.mark.processes
         long_case("change-feed", "kill,partition-leader", ()),
         long_case("list-append", "pause", ()),
         long_case("bank", "term", ()),
-        ("list-append", "moves", ("--parts", "4", "--nodes", "4")),
+        long_case("list-append", "moves", ("--parts", "4", "--nodes", "4")),
         long_case("duplicates", "kill", ("--parts", "3")),
         long_case("tickets", "transfer", ()),
         long_case("out", "kill", ()),
         long_case("out", "partition-leader", ("--parts", "2")),
-        ("register,sessions", "regions,placements", ("--regions", "eu,uk,us", "--nodes", "4")),
+        long_case("register,sessions", "regions,placements", ("--regions", "eu,uk,us", "--nodes", "4")),
         long_case("list-append", "region-partition", ("--regions", "eu,uk,us", "--parts", "3")),
         long_case("change-feed", "region-slow,placements", ("--regions", "eu,uk,us", "--nodes", "5")),
         long_case("availability", "region-kill", ("--regions", "eu,uk,us", "--nodes", "5", "--replicas", "5")),
@@ -82,11 +82,11 @@ def test_checker_that_drops_indeterminate_operations_fails_the_run(tmp_path: Pat
     assert ran.returncode == 1, ran.stdout + ran.stderr
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("module", "old", "new", "nemesis", "red"),
     [
-        long_case(
+        pytest.param(
             "clients.py",
             "        answer = await self.send(request, node)\n        shared.exchanges",
             "        answer = await self.send(request, node)\n"
@@ -104,7 +104,7 @@ def test_checker_that_drops_indeterminate_operations_fails_the_run(tmp_path: Pat
             "no node noticed kill",
             id="a nemesis that does nothing",
         ),
-        long_case(
+        pytest.param(
             "exchange.py",
             'None, "fail" if request.is_read else "info", error',
             'None, "fail", error',
@@ -112,7 +112,7 @@ def test_checker_that_drops_indeterminate_operations_fails_the_run(tmp_path: Pat
             "failed for certain, and took effect",
             id="a swallowed exception",
         ),
-        long_case(
+        pytest.param(
             "run.py",
             "while not stop.is_set():",
             "while not stop.is_set() and all(event.process >= 0 for event in self._recorder.events):",

@@ -17,6 +17,7 @@ from raftdoc.query.reads.requests import resume_query_after
 from raftdoc.query.values.collation import parse_collation
 from tests.conformance.database import NOW, InProcessDatabase
 from tests.conformance.parts import InProcessShardedDatabase
+from tests.long import extended_case, long_case
 
 BASE = {"locale": "en", "strength": 1, "numericOrdering": True}
 RANKS = {"9": "0", "10": "1", "010": "1", "a": "2", "A": "2", "á": "2", "b": "3", "B": "3", "Z": "4", "z": "4"}
@@ -100,7 +101,7 @@ def plan_independent_view(documents: list[Any], sort: Any) -> Any:
     return keys, sorted(documents, key=lambda each: each["_id"])
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(1, 12))])
+@pytest.mark.parametrize("seed", [0, *map(extended_case, (1, 2, 3)), *map(long_case, range(4, 12))])
 def test_collated_results_do_not_depend_on_indexes_or_sharding(seed: int) -> None:
     random = Random(seed)
     documents = [{"_id": id, "x": random_scalar(random), "y": random_scalar(random)} for id in range(40)]

@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from raftdoc.raft import Raft
+from tests.long import sample_cases
 from tests.planting import StaleMutation
 
 from .mutants import MUTANTS
@@ -24,13 +25,13 @@ def test_directed_test_catches_the_mutant(mutant: Mutant) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("mutant", CHEAP, ids=lambda mutant: mutant.name)
+@pytest.mark.parametrize("mutant", sample_cases(CHEAP, every=3), ids=lambda mutant: mutant.name)
 def test_random_simulations_catch_the_mutant(mutant: Mutant) -> None:
     assert seed_that_catches(mutant, range(mutant.first_seed or 0, SEEDS_MAX)) is not None
 
 
 def test_at_least_ten_mutants_are_checked_by_random_simulations_in_ci() -> None:
-    assert len(CHEAP) >= 10
+    assert len(CHEAP[::3]) >= 10
 
 
 def test_mutant_whose_source_text_does_not_occur_exactly_once_raises() -> None:

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from tests.long import extended_case, sample_cases
+from tests.long import sample_cases
 
 from .world import RaftSimulation
 
@@ -40,7 +40,7 @@ def run_seeds(seeds: range) -> Counter[str]:
     return total
 
 
-@pytest.mark.parametrize("group", sample_cases(range(GROUPS), every=2, others=extended_case))
+@pytest.mark.parametrize("group", sample_cases(range(GROUPS), every=2))
 def test_random_simulations_keep_every_invariant_and_recover(group: int) -> None:
     size = SEEDS // GROUPS
     counts = run_seeds(range(group * size, (group + 1) * size))

@@ -19,6 +19,7 @@ from raftdoc.search import geospatial, point_arrays
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.effort import EffortExceeded
+from tests.long import long_case
 from tests.query.test_geometry import line, point, polygon, square
 from tests.search.lagging import LaggingIndexMachine
 from tests.statemachine.histories import KEYS, MachineRunner
@@ -80,7 +81,7 @@ def _random_near_condition(random, is_flat):
 
 
 @pytest.mark.usual_cases(2)
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.parametrize("seed", [*range(8), *map(long_case, range(8, 16))])
 def test_geospatial_search_matches_a_full_scan_while_the_index_lags(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(geospatial, "BLOCK_ITEMS", 2)
     monkeypatch.setattr(geospatial, "BLOCKS_PER_STEP", 3)

@@ -11,6 +11,7 @@ from raftdoc.gateway.options.search_indexes import parse_search_index_model
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.query.filters.text import parse_text_search
 from raftdoc.query.indexes.kinds import parse_index_definition
+from tests.long import long_case
 from tests.search.lagging import LaggingIndexMachine
 
 TEXT_INDEX = {"fields": {"t": "text"}, "segmented": True}
@@ -42,7 +43,7 @@ def _index_titles(folder, specification, titles):
 
 
 @pytest.mark.usual_cases(2)
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", [*range(4), *map(long_case, range(4, 10))])
 def test_phrase_search_finds_exactly_the_documents_with_the_folded_substring(tmp_path, seed):
     random, folded, hit_count = Random(seed), {}, 0
     language = {"languages": {"t": "english"}} if seed % 2 else {}

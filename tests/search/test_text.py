@@ -17,6 +17,7 @@ from raftdoc.search.text_index import TextIndexLibrary
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import OK
 from raftdoc.storage import segments
+from tests.long import long_case
 from tests.search.lagging import LaggingIndexMachine
 
 SCORE = {"$meta": "textScore"}
@@ -54,7 +55,7 @@ def _random_search(random):
 
 
 @pytest.mark.usual_cases(2)
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [*range(6), *map(long_case, range(6, 12))])
 def test_text_search_matches_a_full_scan_while_the_index_lags(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(postings, "FIRST_CHUNK_ROWS", 2)
     monkeypatch.setattr(postings, "DENSE_ROWS_PER_POSTING", seed % 3)

@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 from raftdoc.simulation.consensus.run import run_seed
-from tests.long import extended_case, sample_cases
+from tests.long import extended_case, long_case
 
 SEEDS = 48
 GROUPS = 4
@@ -29,7 +29,7 @@ PROGRAM = (
 )
 
 
-@pytest.mark.parametrize("group", sample_cases(range(GROUPS), every=4, others=extended_case))
+@pytest.mark.parametrize("group", [0, extended_case(1), extended_case(2), long_case(3)])
 def test_seeds_keep_every_invariant_and_recover(group: int) -> None:
     size = SEEDS // GROUPS
     results = [run_seed(seed) for seed in range(group * size, (group + 1) * size)]

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import pytest
 
-from tests.long import long_case, sample_cases
+from tests.long import long_case
 
 from .planting import InjectedBug, inject_bug
 
@@ -81,15 +81,15 @@ def iter_failure_verdicts(first_seed: int) -> Iterator[str]:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", [0, 1, long_case(2), long_case(3)])
+@pytest.mark.parametrize("seed", [1, *map(long_case, (0, 2, 3))])
 def test_snapshot_reads_are_serializable_with_all_transactions(seed: int) -> None:
     result = run(PLANS[seed % 2], seed)
     assert result.is_ok, result.verdict
     assert result.counters["snapshots_read"] > 0
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("fault", sample_cases(FAULTS, every=3), ids=lambda fault: fault.name)
+@pytest.mark.long
+@pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
 def test_removing_any_snapshot_consistency_rule_is_detected(fault: InjectedBug) -> None:
     with inject_bug(fault):
         assert "list-append" in next(iter_failure_verdicts(FIRST_SEEDS.get(fault.name, 0)), "not found")

@@ -9,7 +9,6 @@ from raftdoc.simulation.checkers.filtered_writes import JOBS_KEY, USER_KEYS, che
 from raftdoc.simulation.checkers.verdict import CheckVerdict
 from raftdoc.simulation.nodes.plan import MS, random_filtered_write_plan
 from raftdoc.simulation.nodes.run import run_seed
-from tests.long import long_case
 
 from .planting import InjectedBug, find_first_failing_seed
 from .test_outputs import operation
@@ -53,8 +52,8 @@ def test_upserts_and_claims_are_linearizable_under_faults(in_shards: bool) -> No
     assert all(result.counters[f"ok_{f}"] for f in ("upsert", "remove", "rank", "claim"))
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("in_shards", [False, long_case(True)])
+@pytest.mark.long
+@pytest.mark.parametrize("in_shards", [False, True])
 def test_the_checker_detects_a_search_that_apply_does_not_validate(in_shards: bool) -> None:
     plan = replace(PLAN, has_filtered_writes_in_shards=in_shards)
     caught = find_first_failing_seed(UNCHECKED_SEARCH, range(1, 20), plan=plan)

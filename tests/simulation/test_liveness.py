@@ -88,13 +88,13 @@ def test_operations_meet_the_short_deadline_without_an_injected_bug(plan: NodeRu
 @pytest.mark.parametrize(
     ("fault", "plan", "expected"),
     [
-        pytest.param(STARVED_EXPIRY, SPLITS, " expiry (", id="expiry"),
+        long_case(STARVED_EXPIRY, SPLITS, " expiry (", id="expiry"),
         long_case(ENDLESS_BUILD, SPLITS, " index_build (", id="index build"),
         long_case(NO_SWITCH, SPLITS, "split", id="split"),
         long_case(CANCELLED_SPLITS, SPLITS, "no split completes", id="cancelled splits"),
         long_case(NO_SWEEP, SPLITS, " drop (", id="drop"),
         long_case(KEPT_DECISION, SPLITS, " transaction (", id="transaction"),
-        long_case(UNSETTLED_MOVE, JOINS, " move (", id="move"),
+        pytest.param(UNSETTLED_MOVE, JOINS, " move (", id="move"),
     ],
 )
 def test_an_operation_that_never_finishes_is_reported(fault: InjectedBug, plan: NodeRunPlan, expected: str) -> None:

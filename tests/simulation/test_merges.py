@@ -11,7 +11,6 @@ from raftdoc.simulation.checkers.merges import MARKS, MERGE, PUSH, find_mark_err
 from raftdoc.simulation.history import EventType, Operation
 from raftdoc.simulation.nodes.plan import MS, NodeRunPlan, random_merge_plan
 from raftdoc.simulation.nodes.run import run_seed
-from tests.long import long_case
 
 from .planting import InjectedBug, find_first_failing_seed
 from .test_outputs import operation
@@ -80,8 +79,8 @@ def test_merge_guarantees_hold_under_faults(has_shards: bool) -> None:
     assert all(result.counters[f"ok_{f}"] for f in (MERGE, PUSH, MARKS))
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("has_shards", [False, long_case(True)])
+@pytest.mark.long
+@pytest.mark.parametrize("has_shards", [False, True])
 @pytest.mark.parametrize("why", FAULTS)
 def test_merge_checker_detects_an_injected_bug(why: str, has_shards: bool) -> None:
     # A seed may fail on another symptom before the checker runs, so try several.

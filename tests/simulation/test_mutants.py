@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 from dataclasses import replace
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,7 @@ from raftdoc.simulation.nodes.plan import (
     WORKLOAD_SEED_PERIOD,
     NodeRunPlan,
 )
-from tests.long import sample_cases
+from tests.long import long_case, sample_cases
 from tests.planting import StaleMutation
 
 from .mutants import all_mutations
@@ -66,7 +67,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("name", sample_cases(CHEAP, every=4))
+@pytest.mark.parametrize("name", sample_cases(CHEAP, every=6))
 def test_injected_bug_is_found_within_a_few_seeds(name: str) -> None:
     assert find_first_failing_seed(FAULTS[name], (CHEAP[name], *SEEDS)) is not None
 
@@ -75,7 +76,7 @@ def test_injected_bug_is_found_within_a_few_seeds(name: str) -> None:
 @pytest.mark.parametrize(
     ("name", "lasting", "seed"),
     [
-        ("a node with a wrong clock that never campaigns", "dead", 14),
+        long_case("a node with a wrong clock that never campaigns", "dead", 14),
         ("a leader that does not notice that its disk hangs", "hung", 3),
         ("a relay that forwards nothing", "cut_from_one", 0),
     ],
@@ -86,7 +87,7 @@ def test_long_lasting_faults_expose_an_outage_that_ends_with_the_fault(name: str
     assert "no service while faults last" in caught.verdict
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_large_frame_seeds_detect_a_recovery_that_misreads_large_frames() -> None:
     seeds = [LARGE_WRITE_SEED_OFFSET + number * LARGE_WRITE_SEED_PERIOD for number in range(1, 20)]
     assert find_first_failing_seed(FAULTS["a large frame behind another one read in part"], seeds) is not None
@@ -120,6 +121,15 @@ def test_mutation_snippet_occurs_exactly_once_and_its_replacement_compiles(name:
     source = (ROOT / (fault.module.replace(".", "/") + ".py")).read_text()
     assert source.count(fault.old) == 1
     compile(source.replace(fault.old, fault.new), fault.module, "exec", dont_inherit=True)
+
+
+def test_bugs_that_only_long_tests_inject_still_apply() -> None:
+    for path in Path(__file__).parent.glob("test_*.py"):
+        values = [*vars(import_module(f"tests.simulation.{path.stem}")).values()]
+        values += [each for table in values if isinstance(table, dict) for each in table.values()]
+        values += [each for table in values if type(table) in (list, tuple) for each in table]
+        for fault in {each for each in values if isinstance(each, InjectedBug)} - {*FAULTS.values()}:
+            assert (ROOT / (fault.module.replace(".", "/") + ".py")).read_text().count(fault.old) == 1, fault.name
 
 
 def test_directed_test_of_each_mutation_exists() -> None:

@@ -14,7 +14,7 @@ import pytest
 from raftdoc.limits import KIB
 from raftdoc.simulation.nodes.plan import FAULTS, LARGE_WRITE_SEED_OFFSET, MS, SNAPSHOT_FAULTS, NodeRunPlan
 from raftdoc.simulation.nodes.run import run_seed
-from tests.long import extended_case, long_case, sample_cases
+from tests.long import long_case, sample_cases
 
 SEEDS = 20
 GROUPS = 4
@@ -91,14 +91,11 @@ FOUND_FAULTS = (
 )
 """Seeds and plans that once found a bug. The comments describe the bugs."""
 
-PROGRAM = (
-    "from raftdoc.simulation.nodes.run import run_seed\nprint(*(run_seed(seed).trace_hash for seed in (1, 8, 13)))"
-)
-"""These seeds include snapshots, joins and replica moves, where the code iterates over sets of strings."""
+PROGRAM = "from raftdoc.simulation.nodes.run import run_seed\nprint(*(run_seed(seed).trace_hash for seed in {}))"
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("group", sample_cases(range(GROUPS), every=4, others=extended_case))
+@pytest.mark.parametrize("group", sample_cases(range(GROUPS), every=2))
 def test_seeds_keep_every_invariant_and_recover(group: int) -> None:
     size = SEEDS // GROUPS
     results = [run_seed(seed) for seed in range(group * size, (group + 1) * size)]
@@ -158,10 +155,12 @@ def test_feed_readers_get_all_changes_despite_node_failures_and_log_compaction()
 
 
 @pytest.mark.extended
-def test_trace_hash_is_the_same_in_every_process() -> None:
+@pytest.mark.parametrize("seeds", [(13,), long_case((1, 8))], ids=str)
+def test_trace_hash_is_the_same_in_every_process(seeds: tuple[int, ...]) -> None:
+    """These seeds include snapshots, joins and replica moves, where the code iterates over sets of strings."""
     hashes = {
         subprocess.run(
-            [sys.executable, "-c", PROGRAM],
+            [sys.executable, "-c", PROGRAM.format(seeds)],
             env=os.environ | {"PYTHONHASHSEED": hash_seed},
             capture_output=True,
             text=True,
@@ -170,7 +169,7 @@ def test_trace_hash_is_the_same_in_every_process() -> None:
         for hash_seed in ("1", "2")
     }
     assert len(hashes) == 1
-    assert len(set(next(iter(hashes)).split())) == 3
+    assert len(set(next(iter(hashes)).split())) == len(seeds)
 
 
 @pytest.mark.extended
@@ -192,7 +191,7 @@ def test_trace_draws_a_column_per_node() -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", [0, 1, 3, *map(long_case, (2, 4, 5))])
+@pytest.mark.parametrize("seed", [0, 1, *map(long_case, (2, 3, 4, 5))])
 def test_sharded_databases_keep_every_invariant(seed: int) -> None:
     result = run_seed(seed, plan=WITH_PARTS)
     assert result.is_ok, result.verdict

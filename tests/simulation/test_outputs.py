@@ -14,7 +14,6 @@ from raftdoc.simulation.history import EventType, Operation
 from raftdoc.simulation.nodes.plan import MS, NodeRunPlan
 from raftdoc.simulation.nodes.run import run_seed
 from tests.database.writing_outputs import shrink_out_steps
-from tests.long import long_case
 
 SMALL = 10
 LARGE = ATOMIC_WRITES_MAX + 1
@@ -110,8 +109,8 @@ def test_large_outs_are_atomic_under_faults_unless_written_in_steps(
     assert any("I13: outputs: illegal" in run_seed(seed, plan=plan).verdict for seed in range(1, 6))
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("has_shards", [False, long_case(True)])
+@pytest.mark.long
+@pytest.mark.parametrize("has_shards", [False, True])
 def test_fencing_is_needed_to_reject_stalled_out_steps(monkeypatch: pytest.MonkeyPatch, has_shards: bool) -> None:
     monkeypatch.setattr("raftdoc.database.outputs.lease.LEASE_MS", 100)
     # The watch would reject the stalled step too.

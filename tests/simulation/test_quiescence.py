@@ -8,6 +8,7 @@ import pytest
 
 from raftdoc.simulation.consensus import plan as cores
 from raftdoc.simulation.nodes import plan as nodes
+from tests.long import long_case
 
 from .planting import InjectedBug, find_first_failing_seed
 from .quiescence_faults import QUIESCENCE
@@ -27,6 +28,10 @@ def test_low_traffic_seeds_exercise_quiescent_groups(level: str, counter: str) -
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("fault", [fault for fault in QUIESCENCE if not fault.test], ids=lambda fault: fault.name)
+@pytest.mark.parametrize(
+    "fault",
+    [fault if fault.level == "cores" else long_case(fault) for fault in QUIESCENCE if not fault.test],
+    ids=lambda fault: fault.name,
+)
 def test_low_traffic_seeds_detect_an_injected_quiescence_bug(fault: InjectedBug) -> None:
     assert find_first_failing_seed(fault, SEEDS[fault.level]) is not None

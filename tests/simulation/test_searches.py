@@ -6,6 +6,7 @@ import pytest
 
 from raftdoc.simulation.nodes.plan import SEARCH_SEED_OFFSET, WORKLOAD_SEED_PERIOD
 from raftdoc.simulation.nodes.run import run_seed
+from tests.long import sample_cases
 
 from .planting import InjectedBug, find_first_failing_seed
 from .search_faults import SEARCH_FAULTS
@@ -21,7 +22,7 @@ def test_search_seed_compares_segments_and_is_deterministic() -> None:
     assert run_seed(SEEDS[0]).trace_hash == result.trace_hash
 
 
-@pytest.mark.parametrize("fault", SEARCH_FAULTS, ids=lambda fault: fault.name)
+@pytest.mark.parametrize("fault", sample_cases(SEARCH_FAULTS, every=len(SEARCH_FAULTS)), ids=lambda fault: fault.name)
 def test_search_index_comparison_detects_an_injected_bug(fault: InjectedBug) -> None:
     caught = find_first_failing_seed(fault, SEEDS)
     assert caught is not None

@@ -21,7 +21,6 @@ from raftdoc.simulation.checkers.verdict import CheckVerdict
 from raftdoc.simulation.history import EventType, Operation
 from raftdoc.simulation.nodes.plan import MS, random_name_swap_plan
 from raftdoc.simulation.nodes.run import run_seed
-from tests.long import long_case
 
 from .planting import InjectedBug, find_first_failing_seed
 from .test_outputs import operation
@@ -116,8 +115,8 @@ def test_requests_stay_in_one_database_under_faults() -> None:
     assert all(result.counters[f"ok_{f}"] > 1 for f in (TAKE_SHARED_NAME, ADD_MARK, SHARED_NAME_READ, FINAL_READ))
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("fault", [HASTY_RENAME, long_case(TRUSTING_LEADER)], ids=lambda fault: fault.name)
+@pytest.mark.long
+@pytest.mark.parametrize("fault", [HASTY_RENAME, TRUSTING_LEADER], ids=lambda fault: fault.name)
 def test_swap_checker_detects_an_injected_bug(fault: InjectedBug) -> None:
     small = replace(random_name_swap_plan(Random(0)), node_count=3, swapped_shard_counts=(1, 2), delay_tail_ns=0)
     plan = replace(small, faults=("miss_catalog",), fault_interval_ns=400 * MS)

@@ -11,7 +11,6 @@ from raftdoc.simulation.checkers.unique import FINAL_READ, HOLDERS_READ, check_u
 from raftdoc.simulation.checkers.verdict import CheckVerdict
 from raftdoc.simulation.nodes.plan import MS, random_unique_index_plan
 from raftdoc.simulation.nodes.run import run_seed
-from tests.long import long_case
 
 from .planting import InjectedBug, find_first_failing_seed
 from .test_outputs import operation
@@ -23,7 +22,7 @@ FAULTS = [
     InjectedBug(
         "a claim is freed early: while a prepared transaction gives its key to a document",
         "raftdoc.statemachine.claims.handlers",
-        "Tenure.IN_DOUBT if has != will_have else ",
+        "KeyPossession.IN_DOUBT if has != will_have else ",
         "",
         level="nodes",
     ),
@@ -54,8 +53,8 @@ def test_a_unique_index_over_shards_holds_under_faults() -> None:
     )
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("fault", [long_case(FAULTS[0]), FAULTS[1]], ids=lambda fault: fault.name)
+@pytest.mark.long
+@pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
 def test_unique_checker_detects_a_claim_released_too_early(fault: InjectedBug) -> None:
     caught = find_first_failing_seed(fault, range(1, 30), plan=PLAN)
     assert caught is not None

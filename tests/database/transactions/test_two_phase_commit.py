@@ -58,7 +58,7 @@ def test_cross_shard_transactions_are_atomic_serializable_and_applied_once(seed)
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("fault", sample_cases(FAULTS, every=3, others=extended_case), ids=lambda fault: fault.name)
+@pytest.mark.parametrize("fault", sample_cases(FAULTS, every=3), ids=lambda fault: fault.name)
 def test_the_simulation_detects_each_planted_bug(fault: PlantedTransactionBug) -> None:
     assert find_failing_seed(fault, (fault.seed, *SEEDS_OF_A_FAULT)) is not None
 
