@@ -284,6 +284,11 @@ CHANGES_BYTES_MAX: Final = 1024 * MIB
 """Changes are deleted early once their size exceeds both this limit and a tenth of the documents' size."""
 CHANGES_UNREAD_MS_MAX: Final = 7 * 24 * 3600 * 1000
 """A change log that nobody has read for this long is disabled."""
+VALIDATION_KEEP_MS: Final = 15 * 60 * 1000
+VALIDATION_BYTES_MAX: Final = 256 * MIB
+"""The retention of a change log that only transactions use. No driver's transaction stays open for longer, and no
+validation examines more.
+"""
 
 # Entries and proposals --------------------------------------------------------------------------
 ENTRY_COMMANDS_MAX: Final = 256

@@ -26,6 +26,7 @@ from raftdoc.statemachine.changes.retention import (
     ChangeLog,
     ChangeLogLimits,
     close_segment,
+    end_validation,
     entry_end_position,
     should_close_segment,
     trim_expired,
@@ -351,7 +352,9 @@ class DatabaseSlice:
         """
         log, progress = self.log, self.staged.progress
         assert log is not None
-        if should_close_segment(log, progress, self._change_bounds):
+        if log.validated_ms and (log := end_validation(log, progress)) is not self.log:
+            self.set_change_log(log)
+        if log is not None and should_close_segment(log, progress, self._change_bounds):
             log = close_segment(log, progress)
             log = trim_expired(log, progress.log_time_ms, self._document_bytes(), self._change_bounds)
             self.set_change_log(log)

@@ -460,12 +460,12 @@ class FeedService:
     async def _ensure_change_log(self, replica: Replica, scope: FeedScope, deadline_ns: int) -> ChangeLog:
         """Make sure that the change log records everything the feed needs, and return its state.
 
-        Enable the log if it is disabled, or enabled only for a split. For a feed with a filter, also enable old
-        documents. Once a day, mark the log as in use.
+        Enable the log if it is disabled, or enabled only for a split or for transactions. For a feed with a filter,
+        also enable old documents. Once a day, mark the log as in use.
         """
         while True:
             log = database_machine(replica).change_log
-            if log is not None and not log.is_borrowed and (not scope.needs_old or log.first_old is not None):
+            if log is not None and log.has_readers and (not scope.needs_old or log.keeps_old_for_readers):
                 self._mark_log_in_use(replica, log)
                 return log
             command = set_changes(ChangesAction.FOLLOW, old=scope.needs_old)

@@ -48,7 +48,7 @@ from raftdoc.gateway.transactions.open_transactions import (
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.levels import Feature
-from raftdoc.limits import NS_PER_MS
+from raftdoc.limits import NS_PER_MS, VALIDATION_KEEP_MS
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.fast_path import maybe_await
 from raftdoc.routing.fingerprints import Fingerprint
@@ -58,7 +58,7 @@ from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.transactions import checks
 from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS, limits_for_version
 
-CHANGE_LOG_RECHECK_MS: Final = 3600 * 1000
+CHANGE_LOG_RECHECK_MS: Final = VALIDATION_KEEP_MS // 5
 """How long a node assumes that a database's change log is still enabled, without checking again."""
 COMMIT_PAYLOAD: Final = b"commit"
 FENCE_PAYLOAD: Final = b"burn"

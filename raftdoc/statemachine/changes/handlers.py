@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from raftdoc.levels import Feature
+from raftdoc.limits import CHANGES_KEEP_MS, CHANGES_UNREAD_MS_MAX, VALIDATION_KEEP_MS
 from raftdoc.statemachine.changes.retention import ChangeLog, entry_end_position
 from raftdoc.statemachine.commands import ChangesAction
 from raftdoc.statemachine.commands.ops import Command
@@ -10,10 +13,23 @@ from raftdoc.statemachine.database_slice import FIRST_COLLECTION_ID, DatabaseSli
 from raftdoc.statemachine.operation_time import operation_time
 from raftdoc.statemachine.outcome import OK, Outcome
 
+READER_RENEWAL_MS: Final = CHANGES_UNREAD_MS_MAX // 7
+VALIDATION_RENEWAL_MS: Final = VALIDATION_KEEP_MS // 15
+"""How often validation renews its registration: as a reader below cluster version 5, and from that version on."""
 
-def register_reader(target: DatabaseSlice, *, with_old: bool) -> None:
-    """Register a reader, enabling the change log from the next entry on, with old documents if `with_old`."""
-    configure_log(target, ChangesAction.FOLLOW, with_old, 0)
+
+def register_validation(target: DatabaseSlice) -> None:
+    """Make sure that the change log records old documents for transactions, from the next entry on."""
+    log, staged = target.log, target.staged
+    if staged.progress.feature_level < Feature.VALIDATION_LOGS:
+        if log is None or log.first_old is None or staged.time_ms - log.read_ms >= READER_RENEWAL_MS:
+            configure_log(target, ChangesAction.FOLLOW, True, 0)
+    elif log is None or log.first_old is None:
+        begin = entry_end_position(staged.index)
+        log = log or ChangeLog(begin, None, staged.time_ms, 0, VALIDATION_KEEP_MS, first_time=staged.operation_time)
+        target.set_change_log(log._replace(first_old=begin, validated_ms=staged.time_ms))
+    elif log.validated_ms and staged.time_ms - log.validated_ms >= VALIDATION_RENEWAL_MS:
+        target.set_change_log(log._replace(validated_ms=staged.time_ms))
 
 
 def set_changes(target: DatabaseSlice, command: Command) -> Outcome:
@@ -38,6 +54,8 @@ def configure_log(
     log = before or ChangeLog(begin, None, begun_ms=staged.time_ms, read_ms=staged.time_ms)
     if before is None and staged.progress.feature_level >= Feature.OPERATION_TIMES:
         log = log._replace(first_time=_last_time_before(target) if is_alone else staged.operation_time)
+    if log.is_for_validation:
+        log = log._replace(keep_ms=CHANGES_KEEP_MS)
     first_old = log.first_old
     if with_old and first_old is None:
         first_old = begin
@@ -47,8 +65,9 @@ def configure_log(
             first_old = None
     else:
         log = log._replace(read_ms=staged.time_ms)
-    is_borrowed = action == ChangesAction.BORROW and (before is None or before.is_borrowed)
-    log = log._replace(first_old=first_old, is_borrowed=is_borrowed)
+    is_borrowed = action == ChangesAction.BORROW and (before is None or not before.has_readers)
+    validated_ms = 0 if with_old or first_old is None else log.validated_ms
+    log = log._replace(first_old=first_old, is_borrowed=is_borrowed, validated_ms=validated_ms)
     target.set_change_log(log)
     data = {"first": log.first, "first_old": log.first_old}
     return Outcome(OK, created=before is None, data=data, time_ms=staged.time_ms)

@@ -4,6 +4,10 @@ The log is trimmed in whole segments, oldest first. A segment is closed when it 
 retention time. The counters of the open segment are in `MachineProgress`. Trimming only advances `first`. The records
 below it are deleted later in bounded steps, like the documents of a dropped collection. All of this depends only on log
 time and stored data, so every replica trims the same changes at the same entry.
+
+The log has two kinds of user. *Readers* (feeds, snapshots, backups and splits) may return with an old position, so they
+get the full retention. Transactions validate their queries against recent changes only. If transactions alone need the
+log, or its old documents, these are recorded only until the first change that is VALIDATION_KEEP_MS after a validation.
 """
 
 from __future__ import annotations
@@ -14,7 +18,15 @@ import msgpack
 
 from raftdoc.errors import StateCorrupt
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
-from raftdoc.limits import CHANGES_BYTES_MAX, CHANGES_KEEP_MS, CHANGES_KEEP_MS_MIN, CHANGES_UNREAD_MS_MAX, MIB
+from raftdoc.limits import (
+    CHANGES_BYTES_MAX,
+    CHANGES_KEEP_MS,
+    CHANGES_KEEP_MS_MIN,
+    CHANGES_UNREAD_MS_MAX,
+    MIB,
+    VALIDATION_BYTES_MAX,
+    VALIDATION_KEEP_MS,
+)
 from raftdoc.statemachine.operation_time import first_operation_time_at
 from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, MachineProgress
 from raftdoc.storage.engine import Engine, EngineSnapshot
@@ -56,7 +68,7 @@ class ChangeLog(NamedTuple):
     begun_ms: int
     """The log time at which the open segment began."""
     read_ms: int
-    """The log time at which a reader last registered."""
+    """The log time at which a reader last registered, or 0 if only transactions have used the log."""
     keep_ms: int = CHANGES_KEEP_MS
     is_kept: bool = False
     """Whether the log was configured to stay enabled even without readers."""
@@ -65,6 +77,22 @@ class ChangeLog(NamedTuple):
     """Every change after this operation time is in the log. 0 if the log was enabled before cluster version 3."""
     is_borrowed: bool = False
     """Whether a split enabled the log and has been its only reader."""
+    validated_ms: int = 0
+    """If only transactions need old documents: the log time at which a validation last registered. Otherwise 0."""
+
+    @property
+    def is_for_validation(self) -> bool:
+        """Whether only transactions have used the log."""
+        return bool(self.validated_ms) and not self.read_ms and not self.is_kept
+
+    @property
+    def has_readers(self) -> bool:
+        """Whether the log is enabled for more than a split and transactions."""
+        return not self.is_borrowed and not self.is_for_validation
+
+    @property
+    def keeps_old_for_readers(self) -> bool:
+        return self.first_old is not None and not self.validated_ms
 
     @property
     def closed_segment_bytes(self) -> int:
@@ -72,9 +100,11 @@ class ChangeLog(NamedTuple):
 
     def encode(self) -> bytes:
         segments = [(*segment[:3], segment.digest.to_bytes(DIGEST_BYTES, "big")) for segment in self.segments]
-        # Below cluster version 3, the record ends with the segments.
-        later = self[-2:] if self.is_borrowed else self[-2:-1] if self.first_time else ()
-        record: bytes = msgpack.packb((*self[:-3], segments, *later))
+        # Omit the trailing fields that are unused, because older cluster versions do not have them.
+        later = [self.first_time, self.is_borrowed, self.validated_ms]
+        while later and not later[-1]:
+            later.pop()
+        record: bytes = msgpack.packb((*self[:-4], segments, *later))
         return record
 
 
@@ -107,10 +137,11 @@ def trim_expired(log: ChangeLog, time_ms: int, data_bytes: int, bounds: ChangeLo
     if _is_abandoned(log, time_ms):
         return None
     byte_count, bytes_max = log.closed_segment_bytes, max(bounds.bytes_max, data_bytes // DATA_SIZE_DIVISOR)
+    bytes_max, age_ms_min = (VALIDATION_BYTES_MAX, 0) if log.is_for_validation else (bytes_max, CHANGES_KEEP_MS_MIN)
     first, count = log.first, 0
     for segment in log.segments:
         age_ms = time_ms - segment.time_ms
-        if age_ms < log.keep_ms and (byte_count <= bytes_max or age_ms < CHANGES_KEEP_MS_MIN):
+        if age_ms < log.keep_ms and (byte_count <= bytes_max or age_ms < age_ms_min):
             break
         first, count = segment.last, count + 1
         byte_count -= segment.byte_count
@@ -118,6 +149,17 @@ def trim_expired(log: ChangeLog, time_ms: int, data_bytes: int, bounds: ChangeLo
     if count and log.first_time:
         log = log._replace(first_time=first_operation_time_at(log.segments[count - 1].time_ms + 1) - 1)
     return log._replace(first=first, first_old=first_old, segments=log.segments[count:])
+
+
+def end_validation(log: ChangeLog, progress: MachineProgress) -> ChangeLog | None:
+    """Return the log without what only transactions needed, if they have ended. None disables the log.
+
+    This waits for a change that no transaction needs. A log without changes costs nothing, and the first validation
+    after it was disabled would fail.
+    """
+    if progress.change_ms - log.validated_ms < VALIDATION_KEEP_MS:
+        return log
+    return None if log.is_for_validation else log._replace(first_old=None, validated_ms=0)
 
 
 def needs_trimming(log: ChangeLog, progress: MachineProgress, time_ms: int) -> bool:
@@ -130,7 +172,7 @@ def needs_trimming(log: ChangeLog, progress: MachineProgress, time_ms: int) -> b
 
 
 def _is_abandoned(log: ChangeLog, time_ms: int) -> bool:
-    return not log.is_kept and time_ms - log.read_ms >= CHANGES_UNREAD_MS_MAX
+    return not log.is_kept and time_ms - (log.read_ms or log.validated_ms) >= CHANGES_UNREAD_MS_MAX
 
 
 def log_digest(log: ChangeLog, progress: MachineProgress) -> int:

@@ -21,13 +21,12 @@ from raftdoc.document import id_key
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import InvalidRequest
 from raftdoc.ids import Index
-from raftdoc.limits import CHANGES_UNREAD_MS_MAX
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.filters.named import extract_legacy_filter_id
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.read_sets.projections import ReadProjection, encode_projected
 from raftdoc.statemachine.changes.filter_index import FilterIndex
-from raftdoc.statemachine.changes.handlers import register_reader
+from raftdoc.statemachine.changes.handlers import register_validation
 from raftdoc.statemachine.changes.log import LoggedChange, decode_change
 from raftdoc.statemachine.changes.retention import ChangeLog, entry_end_position
 from raftdoc.statemachine.database_slice import DatabaseSlice
@@ -45,8 +44,6 @@ the 1000 checks that cluster version 2 allows.
 """
 FILTER_TESTS_MAX: Final = 10_000_000
 """The maximum number of tests of a change against a query. Cluster version 2 never exceeds it."""
-READER_RENEWAL_MS: Final = CHANGES_UNREAD_MS_MAX // 7
-"""How often validation renews its registration as a reader of the change log."""
 NO_POSITION: Final = -1
 
 
@@ -99,8 +96,7 @@ def find_outdated_queries(
     documents, each a collection and an id key.
     """
     log, staged = target.log, target.staged
-    if log is None or log.first_old is None or staged.time_ms - log.read_ms >= READER_RENEWAL_MS:
-        register_reader(target, with_old=True)
+    register_validation(target)
     told = [
         query
         for query in queries

@@ -63,7 +63,7 @@ def retire(target: DatabaseSlice, command: Command) -> Outcome:
         if not is_gradual:
             _store_inventory(target, layout - 1)
         _release_change_log(target)
-        log = target.log and (target.log.is_kept, target.log.first_old is not None, target.log.keep_ms)
+        log = target.log and (target.log.is_kept, target.log.keeps_old_for_readers, target.log.keep_ms)
         revisions = staged.index + staged.revisions_begin + staged.revisions_above
         own = own._replace(
             stage=SplitStage.RETIRED if is_shard else SplitStage.SERVING,

@@ -405,7 +405,7 @@ def describe_change_log(log: ChangeLog | None, service: ShardRole) -> Collection
     """Describe the primary shard's change log settings for ALIGN, encoded as the fields of SET_CHANGES."""
     fields = [int(ChangesAction.STOP), None, None]
     if log is not None and log.is_kept:
-        fields = [int(ChangesAction.KEEP), log.first_old is not None, log.keep_ms]
+        fields = [int(ChangesAction.KEEP), log.keeps_old_for_readers, log.keep_ms]
     return service.unsettled[LOG_SETTINGS], 0, encode_json(fields), (), False
 
 

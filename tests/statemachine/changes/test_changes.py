@@ -6,7 +6,8 @@ import pytest
 
 from raftdoc.document import id_key
 from raftdoc.errors import Compacted
-from raftdoc.limits import CHANGES_KEEP_MS, CHANGES_UNREAD_MS_MAX
+from raftdoc.levels import Feature
+from raftdoc.limits import CHANGES_KEEP_MS, CHANGES_UNREAD_MS_MAX, VALIDATION_KEEP_MS
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.changes.log import LoggedChange
@@ -15,6 +16,7 @@ from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import BulkMode, ChangeKind
+from raftdoc.statemachine.transactions.checks import unchanged_check
 from tests.statemachine.histories import KEYS, MachineRunner, contents, document
 
 FOLLOW = commands.set_changes(ChangesAction.FOLLOW)
@@ -219,6 +221,59 @@ def test_change_log_continues_after_a_restart() -> None:
     assert _read_changes(again) == _read_changes(runner)
     again.run(commands.put("c", "a", document("a", 2)))
     assert _read_changes(again)[-1].old == document("a", 1)
+
+
+def _validate_query(runner: MachineRunner, time_ms: int) -> bool:
+    check = unchanged_check({"n": 1}, [(KEYS.group, runner.machine.applied_index)])
+    return runner.run_one(commands.transaction([("c", check)], []), time_ms).is_ok
+
+
+def _write_twice(runner: MachineRunner, time_ms: int) -> None:
+    for number in range(2):
+        runner.run_one(commands.put("c", "a", document("a", number)), time_ms)
+
+
+@pytest.mark.parametrize("level", [Feature.VALIDATION_LOGS - 1, Feature.VALIDATION_LOGS])
+def test_log_of_transactions_is_disabled_once_writes_continue_without_them(level: int) -> None:
+    runner = MachineRunner(level=level)
+    _validate_query(runner, 1000)
+    _write_twice(runner, VALIDATION_KEEP_MS)
+    assert runner.machine.change_log is not None
+    _write_twice(runner, 1000 + VALIDATION_KEEP_MS)
+    assert (runner.machine.change_log is None) == (level >= Feature.VALIDATION_LOGS)
+    assert runner.machine.digest() == recompute_digest(runner.engine, KEYS)
+
+
+def test_log_of_transactions_stays_enabled_in_a_quiet_database_for_a_week() -> None:
+    runner = MachineRunner()
+    assert [_validate_query(runner, 1000 + day * DAY_MS) for day in (0, 6, 12, 19)] == [False, True, True, False]
+
+
+def test_log_of_transactions_retains_only_recent_changes() -> None:
+    runner, step_ms = MachineRunner(), VALIDATION_KEEP_MS // 10
+    _validate_query(runner, 1000)
+    for time_ms in range(step_ms, 40 * step_ms + 1, step_ms):
+        _write_twice(runner, time_ms)
+        runner.machine = DatabaseMachine(runner.engine, KEYS)
+        assert _validate_query(runner, time_ms)
+    assert _read_changes(runner)[0].time_ms == 31 * step_ms
+
+
+@pytest.mark.parametrize("is_reader_first", [False, True])
+@pytest.mark.parametrize("action", [ChangesAction.FOLLOW, ChangesAction.KEEP, ChangesAction.BORROW])
+@pytest.mark.parametrize("old", [None, True])
+def test_reader_keeps_its_retention_and_only_the_old_documents_that_it_requested(
+    action: ChangesAction, old: bool | None, is_reader_first: bool
+) -> None:
+    runner, register = MachineRunner(), commands.set_changes(action, old=old)
+    runner.run(*[register] * is_reader_first)
+    _validate_query(runner, 1000)
+    runner.run(*[register] * (not is_reader_first))
+    _write_twice(runner, 2000)
+    _write_twice(runner, DAY_MS // 2)
+    changes = _read_changes(runner)
+    assert (changes[0].time_ms, changes[-1].old is not None) == (2000, bool(old))
+    assert runner.machine.change_log.is_borrowed == (action == ChangesAction.BORROW)
 
 
 def _read_first_position(runner: MachineRunner) -> int:
