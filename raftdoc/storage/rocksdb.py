@@ -82,6 +82,17 @@ except ImportError as error:
 WRITE_BUFFER_BYTES: Final = 48 * MIB
 """Larger than what is applied between two of the node's flushes, so that RocksDB starts no flush of its own."""
 WRITE_BUFFERS_MAX: Final = 2
+BASE_LEVEL_BYTES: Final = 32 * MIB
+"""The capacity of the level below the flushed files.
+
+A flushed file spans almost all keys, from a group's counters to its idempotency records, so its compaction rewrites
+this whole level. Cold documents must therefore be in the levels below, where only the overlapping files are rewritten.
+"""
+TABLE_FILE_BYTES: Final = 8 * MIB
+"""The size of the files in the base level and the next. It doubles with each further level, which bounds their number.
+
+While idempotency records or changes expire, every flush has dense deletions, and so rewrites the files that they hit.
+"""
 DELETE_BATCH_KEYS: Final = 1000
 BLOCK_BYTES: Final = 16 * KIB
 """A disk reads this about as fast as 4 KiB. A cold cache then fills with a quarter of the reads."""
@@ -846,7 +857,9 @@ def _build_options(write_buffer_bytes: int, write_buffers_max: int, open_files_m
     options.set_memtable_prefix_bloom_ratio(0.02)
     options.set_memtable_whole_key_filtering(True)
     options.set_level_compaction_dynamic_level_bytes(True)
-    options.set_target_file_size_base(32 * MIB)
+    options.set_max_bytes_for_level_base(BASE_LEVEL_BYTES)
+    options.set_target_file_size_base(TABLE_FILE_BYTES)
+    options.set_target_file_size_multiplier(2)
     options.set_bytes_per_sync(1 * MIB)
     # Levels are counted from the base level of a small state, so only the files that a flush writes stay uncompressed.
     options.set_compression_per_level([DBCompressionType.none()] + [DBCompressionType.lz4()] * 6)

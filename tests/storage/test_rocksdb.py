@@ -19,7 +19,7 @@ import pytest
 from raftdoc.errors import DiskFailed, DiskFull, StateCorrupt
 from raftdoc.limits import KIB, MIB
 from raftdoc.storage.engine import EngineBusy
-from raftdoc.storage.rocksdb import BLOCK_BYTES, RocksEngine, _ErrorTranslator, has_tables
+from raftdoc.storage.rocksdb import BASE_LEVEL_BYTES, BLOCK_BYTES, RocksEngine, _ErrorTranslator, has_tables
 
 from .engines import open_small_rocks
 
@@ -139,6 +139,27 @@ def test_many_adjacent_deletions_are_compacted_without_further_writes(tmp_path: 
 def test_a_few_deletions_give_their_space_back_without_further_writes(tmp_path: Path) -> None:
     # The deleted documents may be large, and the disk may be full.
     _delete_until_compacted(tmp_path, 200)
+
+
+@pytest.mark.extended
+def test_deletions_after_cold_data_and_writes_before_it_do_not_rewrite_it(tmp_path: Path) -> None:
+    """Every batch of a group writes its counters, which sort before the documents. Its records sort after them."""
+    engine, random = RocksEngine(tmp_path), Random(0)
+    for number in range(BASE_LEVEL_BYTES // MIB + 12):
+        engine.write({b"document%03d" % number: random.randbytes(MIB)})
+    records = [b"record%05d" % number for number in range(2000)]
+    engine.write(dict.fromkeys(records, b"outcome"))
+    engine.compact([(b"a", b"z")])
+    cold = {file["name"] for file in engine._db.live_files() if file["end_key"] < b"record"}
+    engine.write({b"counters": b"1", **dict.fromkeys(records)})
+    engine.flush()
+    deadline_s = time.monotonic() + 30
+    while any(file["num_deletions"] for file in engine._db.live_files()):
+        assert time.monotonic() < deadline_s, engine.statistics()
+        engine.flush()  # there is nothing to flush, but this gives the compaction time to run
+    assert cold
+    assert cold <= {file["name"] for file in engine._db.live_files()}
+    engine.close()
 
 
 def _delete_until_compacted(directory: Path, count: int) -> None:
