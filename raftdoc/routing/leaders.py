@@ -7,6 +7,7 @@ from math import inf
 from typing import Final
 
 from raftdoc.ids import GroupId, Index, NodeId
+from raftdoc.limits import GROUPS_MAX
 from raftdoc.node.loads import LOAD_REPORT_INTERVAL_NS
 from raftdoc.node.node import Node
 from raftdoc.node.round_trips import NEARBY_NS_MAX
@@ -54,6 +55,9 @@ class LeaderTracker:
         return self._heard[group] if is_recent else None
 
     def record_hint(self, group: GroupId, leader: NodeId) -> None:
+        if group not in self._heard and len(self._heard) >= GROUPS_MAX:
+            # Some of these groups no longer exist, most likely the first.
+            self.clear_hint(next(iter(self._heard)))
         self._heard[group] = leader
         self._heard_ns[group] = self._node.clock.now_ns()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Any
 
+import pytest
 import pytest_asyncio
 from bson import ObjectId
 
@@ -45,6 +46,14 @@ async def test_the_server_status_counts_commands_and_connections(wire: WireClien
     assert status["metrics"]["cursor"]["open"]["total"] == 1
     assert status.keys().isdisjoint({"mem", "wiredTiger", "repl"})
     assert (await wire.command("admin", replSetInitiate=1))["code"] == 76
+
+
+async def test_top_evicts_the_least_recently_used_name(wire: WireClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftdoc.gateway.monitoring.usage.NAMESPACES_MAX", 3)
+    for name in ("missing1", "missing2", "orders", "missing3", "new"):
+        await wire.command(find=name)
+    totals = (await wire.command("admin", top=1))["totals"]
+    assert {name.partition(".")[2] for name in totals} - {""} == {"orders", "missing3", "new"}
 
 
 async def test_collection_latency_stats_require_the_monitor_permission(

@@ -212,6 +212,8 @@ class SnapshotCoordinator:
     async def take_here(self, request: Request, database: str) -> ConsistentSnapshot:
         primary = request.shard
         assert primary is not None, database
+        if primary not in self._lines:
+            self._lines = {group: line for group, line in self._lines.items() if group in self._node.replicas}
         line, waiter = self._lines.setdefault(primary, _SnapshotQueue()), _SnapshotWaiter(request.deadline_ns)
         line.waiting.append(waiter)
         try:

@@ -48,7 +48,7 @@ from raftdoc.gateway.transactions.open_transactions import (
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.levels import Feature
-from raftdoc.limits import NS_PER_MS, VALIDATION_KEEP_MS
+from raftdoc.limits import DATABASES_MAX, NS_PER_MS, VALIDATION_KEEP_MS
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.fast_path import maybe_await
 from raftdoc.routing.fingerprints import Fingerprint
@@ -187,6 +187,9 @@ class CommitCommands:
             if source == collection:
                 raise
             await self._enable_change_log(command, database, source)
+        if len(self._followed) >= DATABASES_MAX:
+            # The entries of dropped databases would otherwise stay forever.
+            self._followed.clear()
         self._followed[database] = self._database.primary_shard_of(database), until_ns
 
     async def _claim_transaction(self, command: MongoCommand, transaction: OpenTransaction) -> None:

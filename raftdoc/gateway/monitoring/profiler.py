@@ -21,7 +21,7 @@ from raftdoc.gateway.monitoring.usage import OPCOUNTER_NAMES
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import CommandSpec, MongoCommand, format_bson_for_message, validate_namespace
-from raftdoc.limits import NS_PER_MS, REQUEST_TIMEOUT_MS_MAX
+from raftdoc.limits import DATABASES_MAX, NS_PER_MS, REQUEST_TIMEOUT_MS_MAX
 from raftdoc.query.expressions.calendar import tagged_date
 
 PROFILE_COLLECTION: Final = "system.profile"
@@ -71,6 +71,9 @@ class Profiler:
             self._levels.pop(command.database, None)
         elif level != LEVEL_READ_CURRENT:
             self._levels[command.database] = int(level)
+            if len(self._levels) > DATABASES_MAX:
+                # Some of these databases no longer exist, most likely the first.
+                del self._levels[next(iter(self._levels))]
         return before
 
     def drop_entries(self, command: MongoCommand) -> Body:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Mapping, Sized
 from dataclasses import dataclass
 from types import MappingProxyType
@@ -13,7 +13,7 @@ from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.limits import NS_PER_US
 
 NAMESPACES_MAX: Final = 10_000
-"""The maximum number of collections whose latencies are tracked. Further collections are not tracked."""
+"""The maximum number of collections whose latencies are tracked. Beyond it, the least recently used is evicted."""
 NAMESPACE_CHARS_MAX: Final = 512
 OPCOUNTER_NAMES: Final[Mapping[str, str]] = MappingProxyType(
     {"find": "query", "insert": "insert", "update": "update", "delete": "delete", "getMore": "getmore"}
@@ -66,7 +66,7 @@ class CommandUsageStats:
         self.operations: Counter[str] = Counter()
         self.latencies: Latencies = defaultdict(LatencyTotal)
         self.sessions = RecentSessions()
-        self.by_namespace: dict[tuple[str, str], Latencies] = {}
+        self.by_namespace: OrderedDict[tuple[str, str], Latencies] = OrderedDict()
         """The latencies of successful commands, by database and collection."""
 
     def record_command(self, command: MongoCommand | None, now_ns: int, *, is_ok: bool) -> None:
@@ -86,18 +86,22 @@ class CommandUsageStats:
         _add_latency(self.latencies[name], took_ns)
         if is_ok and (collection := command.diagnostic_collection_name) is not None:
             key = command.database, collection
-            if key not in self.by_namespace and self._can_track_namespace(key):
+            if key not in self.by_namespace and _can_track_namespace(key):
                 self.by_namespace[key] = defaultdict(LatencyTotal)
+                if len(self.by_namespace) > NAMESPACES_MAX:
+                    self.by_namespace.popitem(last=False)
             if key in self.by_namespace:
+                self.by_namespace.move_to_end(key)
                 _add_latency(self.by_namespace[key][name], took_ns)
 
     def latencies_of(self, database: str, collection: str) -> Latencies | None:
         """Return the latencies of the successful commands on a collection, or None if they are not counted."""
         key = database, collection
-        return self.by_namespace.get(key, defaultdict(LatencyTotal) if self._can_track_namespace(key) else None)
+        return self.by_namespace.get(key, defaultdict(LatencyTotal) if _can_track_namespace(key) else None)
 
-    def _can_track_namespace(self, key: tuple[str, str]) -> bool:
-        return len(self.by_namespace) < NAMESPACES_MAX and sum(map(len, key)) <= NAMESPACE_CHARS_MAX
+
+def _can_track_namespace(key: tuple[str, str]) -> bool:
+    return sum(map(len, key)) <= NAMESPACE_CHARS_MAX
 
 
 def _add_latency(latency: LatencyTotal, took_ns: int) -> None:
