@@ -7,6 +7,7 @@
     clock       the time of a run, excluding the time when the harness was starved of CPU
     workloads   the clients' operations, and the checks of their history
     faults      each fault, how it is detected, and how it is healed
+    month       advances the clock of a soak through many days; `resources` checks that resource use levels off
     judge       runs every checker on the files of a run directory, without the cluster
     views       HTML and SVG reports for a run directory
 

@@ -32,6 +32,8 @@ class SharedClientState:
     timeout_s: float = TIMEOUT_S
     mongo_url: str = ""
     """A connection string with all nodes, for a MongoDB driver."""
+    password: str = ""
+    """The password of the harness's user, if the cluster needs authentication."""
     has_splits: bool = False
     """Whether the database is split during the run."""
     urls: Sequence[str] = ()

@@ -15,6 +15,12 @@ class Clock:
         self._began_ns = time.monotonic_ns()
         self.starved_s = 0.0
         """The total time for which a busy machine did not run the harness at all, as measured by `track_starvation`."""
+        self.advanced_s = 0.0
+        """How far the clocks of all nodes have been advanced: see `month`."""
+
+    def cluster_time_s(self) -> float:
+        """Return the seconds since 1970 that the nodes' clocks show."""
+        return time.time() + self.advanced_s
 
     def now_ns(self) -> int:
         return time.monotonic_ns() - self._began_ns

@@ -99,6 +99,7 @@ class Cluster:
         self.settings = dict(settings)
         """The settings of all nodes, including those that join."""
         self._secret = secrets.token_hex(16)
+        self.password = secrets.token_hex(16)
         self.credentials: dict[str, str] = {}
         """The headers that every request needs once authentication is enabled."""
         self._claims: list[socket.socket] = []
@@ -129,9 +130,8 @@ class Cluster:
         Raises:
             NotReady: the cluster rejects either request.
         """
-        password = secrets.token_hex(16)
-        user = {"password": password, "roles": ["root"]}
-        self.credentials["Authorization"] = aiohttp.encode_basic_auth(USER, password)
+        user = {"password": self.password, "roles": ["root"]}
+        self.credentials["Authorization"] = aiohttp.encode_basic_auth(USER, self.password)
         for path, body in ((f"/v1/users/{USER}", user), (f"/v1/tokens/{USER}", {})):
             status, text = await self.send_request(self.founders[0], path, method="PUT", body=body)
             if status != 201:
@@ -235,6 +235,11 @@ class Cluster:
         if self.is_running(node):
             self._send_signal(node, signal.SIGCONT)
             self.nodes[node].is_paused = False
+
+    def reload(self, node: str) -> None:
+        """Send SIGHUP, which makes a node load its changed certificates."""
+        if self.is_running(node):
+            self._send_signal(node, signal.SIGHUP)
 
     def is_running(self, node: str) -> bool:
         """Return whether the node's process is alive. Record the exit if it has just ended."""

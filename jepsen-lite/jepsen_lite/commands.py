@@ -20,6 +20,7 @@ from jepsen_lite.faults.registry import (
 )
 from jepsen_lite.grid import run_grid
 from jepsen_lite.judge import Judgement, check_run
+from jepsen_lite.month import DAYS_MAX
 from jepsen_lite.options import PACKAGE_NEMESIS, Options
 from jepsen_lite.regions import REGION_COUNT_MIN
 from jepsen_lite.run import delete_run_data, run
@@ -97,7 +98,10 @@ def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
         "--rate", type=float, help=f"operations a second (default: {DEFAULT_RATE:.0f}, unless the workload has its own)"
     )
     parser.add_argument("--cores", type=int, default=1, choices=range(1, CORES_MAX + 1), help="processes of each node")
-    parser.add_argument("--soak", action="store_true", help="require memory, descriptors and disk use to level off")
+    parser.add_argument("--soak", action="store_true", help="require the use of resources to level off")
+    parser.add_argument(
+        "--days", type=int, default=0, help="with --soak: let this many days pass on the nodes' clock; implies --locked"
+    )
     parser.add_argument("--store", type=Path, default=DEFAULT_RUNS_DIRECTORY, help="where the directories of runs are")
     parser.add_argument("--locked", action="store_true", help="lock the cluster: all requests bring a token")
     parser.add_argument("--keep", action="store_true", help="keep the nodes' data also when all is well")
@@ -127,6 +131,8 @@ def _handle_run_command(parser: argparse.ArgumentParser, options: argparse.Names
             f"--soak needs several nodes, and supports only the workloads {', '.join(sorted(BOUNDED_WORKLOADS))}"
             f" and the faults {', '.join(sorted(SOAK_FAULTS))}"
         )
+    if options.days and not (options.soak and 0 < options.days <= DAYS_MAX):
+        parser.error(f"--days needs --soak, and a number from 1 to {DAYS_MAX}")
     _check_regions(parser, options, regions, names)
     default_rate = min(WORKLOAD_RATES.get(name, DEFAULT_RATE) for name in workloads)
     plan = Options(
@@ -139,12 +145,13 @@ def _handle_run_command(parser: argparse.ArgumentParser, options: argparse.Names
         options.rate or default_rate,
         has_packages=options.nemesis == PACKAGE_NEMESIS,
         replicas=options.replicas,
-        is_locked=options.locked,
+        is_locked=options.locked or options.days > 0,
         parts=options.parts,
         is_kept=options.keep,
         cores=options.cores,
         is_soak=options.soak,
         regions=regions,
+        days=options.days,
     )
     directory = options.store / f"{time.strftime('%Y%m%d-%H%M%S')}-{plan.workload}-{options.nemesis}-{plan.seed}"
     return _print_judgement(directory, run_and_check(plan, directory))
@@ -193,6 +200,8 @@ def _print_judgement(directory: Path, judgement: Judgement) -> int:
         print(f"{one.verdict.value:8} {one.checker}")
         for detail in one.details:
             print(f"         {detail}")
+    for trend in judgement.trends:
+        print(f"         {trend}")
     print(f"{judgement.verdict.value.upper()}: {directory}")
     return 0 if judgement.verdict is CheckVerdict.OK else 1
 

@@ -13,7 +13,7 @@ from jepsen_lite.exchange import position_of
 from jepsen_lite.nemesis import TARGETS_OPERATION
 from jepsen_lite.options import Options, read_options
 from jepsen_lite.probes import WAIT_S_MAX, ServiceWait
-from jepsen_lite.resources import ResourceSample, check_resources
+from jepsen_lite.resources import ResourceSample, Trend, check_resources, measure_trends
 from jepsen_lite.workloads.registry import WORKLOADS
 from jepsen_lite.workloads.workload import RunEvidence
 from raftdoc.limits import NS_PER_S
@@ -51,6 +51,8 @@ EXPECTED_ERRORS = frozenset(
 class Judgement(NamedTuple):
     verdict: CheckVerdict
     reports: list[CheckReport]
+    trends: Sequence[Trend] = ()
+    """The figures behind the verdict of a soak."""
 
 
 def check_run(directory: Path) -> Judgement:
@@ -67,11 +69,13 @@ def check_run(directory: Path) -> Judgement:
     reports += _run_checker_safely("sanity", lambda: [_check_sanity(events, options, ok_min, found, exchanges)])
     if options.nemesis:
         reports += _run_checker_safely("load", lambda: [_check_load(directory, events, ok_min)])
+    trends: list[Trend] = []
     if options.is_soak:
         samples = [ResourceSample(**one) for one in _read_json(directory, "resources.json")]
-        reports += _run_checker_safely("resources", lambda: [check_resources(samples)])
+        reports += _run_checker_safely("resources", lambda: [check_resources(samples, options.days)])
+        trends = measure_trends(samples, options.days)
     reports.append(build_report("run", list(found.get("findings", ())), list(found["troubles"])))
-    judgement = Judgement(worst_verdict(one.verdict for one in reports), reports)
+    judgement = Judgement(worst_verdict(one.verdict for one in reports), reports, trends)
     _write_results(directory, judgement, events)
     return judgement
 

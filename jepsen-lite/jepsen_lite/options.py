@@ -38,9 +38,11 @@ class Options(NamedTuple):
     cores: int = 1
     """The number of processes of each node."""
     is_soak: bool = False
-    """Whether memory, descriptors and disk use have to level off."""
+    """Whether the use of resources has to level off."""
     regions: tuple[str, ...] = ()
     """The regions, to which the nodes are assigned in turn. Empty for a cluster without labels."""
+    days: int = 0
+    """How many days pass on the nodes' clock during a soak, or 0 for real time."""
 
     @property
     def workloads(self) -> tuple[str, ...]:

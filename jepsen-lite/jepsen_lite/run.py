@@ -29,12 +29,13 @@ from jepsen_lite.faults.regions import REPLICA_COUNTS
 from jepsen_lite.faults.registry import FAULTS
 from jepsen_lite.links import LinkProxies
 from jepsen_lite.logs import read_logs
+from jepsen_lite.month import Month
 from jepsen_lite.nemesis import SOAK_FAULT_TIMING, Nemesis, choose_fault_timing
 from jepsen_lite.observer import LeaderObserver
 from jepsen_lite.options import Options, write_options
 from jepsen_lite.probes import Prober, build_probes
 from jepsen_lite.quorum import QuorumWatch
-from jepsen_lite.resources import SOAK_SETTINGS, SOAK_SPLIT_INTERVAL_S, ResourceSampler
+from jepsen_lite.resources import MONTH_SETTINGS, SOAK_SETTINGS, SOAK_SPLIT_INTERVAL_S, ResourceSampler
 from jepsen_lite.workloads.registry import WORKLOAD_SETTINGS, WORKLOADS
 from jepsen_lite.workloads.workload import ClusterNotRecovered, Workload, send_with_retries
 from raftdoc.simulation.history import HistoryRecorder, write_history
@@ -65,7 +66,7 @@ class _Run:
         settings = {
             **SETTINGS,
             **replicas,
-            **(SOAK_SETTINGS if options.is_soak else {}),
+            **(MONTH_SETTINGS if options.days else SOAK_SETTINGS if options.is_soak else {}),
             **{name: value for one in options.workloads for name, value in WORKLOAD_SETTINGS.get(one, {}).items()},
             **{name: value for one in self._faults for name, value in one.settings.items()},
         }
@@ -76,12 +77,14 @@ class _Run:
             options.clients,
             self._cluster.credentials,
             mongo_url=self._cluster.mongo_url,
+            password=self._cluster.password,
             has_splits="splits" in options.nemesis,
             urls=[node.url for node in self._cluster.nodes.values()],
             backup_folder=directory / "application-backups",
             run_command=partial(run_command, self._cluster),
         )
-        self._sampler = ResourceSampler(self._cluster, self._clock)
+        self._sampler = ResourceSampler(self._cluster, self._clock, lambda: len(self._shared.exchanges))
+        self._month = Month(self._cluster, self._clock, options.days, options.seconds) if options.days else None
         self._prepare_faults()
         self._observer = LeaderObserver(self._cluster, self._clock)
         self._quorum = QuorumWatch(self._cluster, self._links, self._observer, self._clock)
@@ -156,6 +159,8 @@ class _Run:
             raise ClusterNotRecovered(f"no database: {answer}")
         for workload, (first, *_) in self._workloads_with_clients():
             await workload.prepare(first)
+        if self._month is not None:
+            await self._month.prepare(self._clients[0])
         for probe in self._probes:
             await send_with_retries(self._clients[0], probe)
 
@@ -195,11 +200,16 @@ class _Run:
             for client in clients
         ]
         probing = [asyncio.create_task(self._prober.run(node, nemesis.active_faults)) for node in cluster.founders]
-        sampling = asyncio.create_task(self._sampler.run())
-        await self._wait_until_finished({breaking, sampling, *working, *probing})
-        breaking.cancel()
-        sampling.cancel()
-        await asyncio.wait([breaking, sampling])
+        timed = [breaking, asyncio.create_task(self._sampler.run())]
+        aging = None if self._month is None else asyncio.create_task(self._month.run(nemesis.active_faults))
+        await self._wait_until_finished({*timed, *working, *probing})
+        if aging is not None:
+            # Faults and backups postpone the jumps of the clock, so the last days may need more time.
+            await asyncio.wait([aging], timeout=self._options.seconds)
+            timed.append(aging)
+        for task in timed:
+            task.cancel()
+        await asyncio.wait(timed)
         await nemesis.hold_until_nodes_serve(rhythm)
         for task in probing:
             task.cancel()
@@ -208,7 +218,7 @@ class _Run:
         await nemesis.wait_for_restarts()
         stop.set()
         await asyncio.wait(working)
-        self._record_task_errors({breaking, sampling, *working, *probing})
+        self._record_task_errors({*timed, *working, *probing})
         await self._heal(world)
 
     async def _wait_until_finished(self, tasks: set[asyncio.Task[None]]) -> None:
@@ -231,7 +241,7 @@ class _Run:
     async def _run_client(self, workload: Workload, client: Client, stop: asyncio.Event) -> None:
         rate = self._options.rate / self._options.clients
         while not stop.is_set():
-            await workload.step(client)
+            await (workload.step(client) if self._month is None else self._month.step(workload, client))
             await sleep_until_next_arrival(client.random, rate)
 
     async def _heal(self, world: FaultContext) -> None:
@@ -268,6 +278,8 @@ class _Run:
         self._found["metrics"] = {
             node: (await self._cluster.send_request(node, "/metrics"))[1] for node in self._cluster.running_nodes()
         }
+        if self._month is not None:
+            await self._month.check_effects()
 
     async def _commit_final_writes(self) -> None:
         """Commit a final write in every group, by creating a collection in all shards.
@@ -323,7 +335,7 @@ class _Run:
 
 def delete_run_data(directory: Path) -> None:
     """Delete a successful run's data directories, and the undo logs kept for power loss faults."""
-    for name in ("data", "application-backups"):
+    for name in ("data", "application-backups", "month"):
         shutil.rmtree(directory / name, ignore_errors=True)
     for path in directory.glob("disks/*.undo"):
         path.unlink()

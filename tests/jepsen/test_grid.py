@@ -89,6 +89,7 @@ def test_list_command_prints_all_workloads_and_faults() -> None:
         ("run", "--workload", "register", "--nemesis", "partition-ring", "--nodes", "3"),
         ("run", "--workload", "register", "--nemesis", "pause", "--cores", "2"),
         ("run", "--workload", "set", "--soak"),
+        ("run", "--workload", "application", "--days", "30"),
         ("run", "--workload", "set", "--nemesis", "region-kill"),
         ("run", "--workload", "set", "--regions", "eu,us"),
     ],

@@ -61,6 +61,15 @@ def test_the_application_is_ok_with_splits_kills_and_several_cores(tmp_path: Pat
     assert {sample["node"] for sample in json.loads(path.read_text())} == {"n1", "n2", "n3"}
 
 
+@pytest.mark.long
+def test_resources_level_off_while_nine_days_pass(tmp_path: Path) -> None:
+    pytest.importorskip("pymongo")
+    pytest.importorskip("tantivy")
+    options = ("--soak", "--days", "9", "--seed", "1", "--seconds", "150", "--store", str(tmp_path))
+    ran = run_harness("run", "--workload", "application", *options)
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+
+
 @pytest.mark.extended
 def test_a_history_is_exported_for_other_checkers(tmp_path: Path) -> None:
     exported = run_harness("export", "--edn", str(write_run(tmp_path / "run", healthy_recording())))

@@ -5,6 +5,7 @@
     content    the names of collections, and the documents and files that are written
     feeds      one change feed in each library
     backups    takes a backup, restores it, and reads the copy
+    visitors   users, tokens, sessions, databases and collections that come and go, for `jepsen_lite.month`
     checks     the checkers, which need only the history
 
 Every write stores a new version number, so each value that is read identifies the write that it came from.

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Sequence
 from typing import Any, Final, Protocol
 
+from jepsen_lite.clock import Clock
 from jepsen_lite.exchange import Reply
 from jepsen_lite.workloads.application.content import DATABASE_NAME
-from raftdoc import AsyncClient, CallOptions
+from raftdoc import AsyncClient, AsyncCollection, CallOptions
 from raftdoc.client.errors import RaftdocError
+from raftdoc.primitives.uuids import uuid7
 
 TIMEOUT_S: Final = 4.0
 """The deadline of one call with all its retries. It is long enough for an election."""
@@ -41,15 +43,23 @@ class Driver(Protocol):
 class PythonDriver:
     name = "python"
 
-    def __init__(self, urls: Sequence[str]) -> None:
-        self.client = AsyncClient(list(urls), call_options=CallOptions(timeout_s=TIMEOUT_S))
+    def __init__(self, urls: Sequence[str], token: str | None, clock: Clock) -> None:
+        self._clock = clock
+        self.client = AsyncClient(list(urls), token=token, call_options=CallOptions(timeout_s=TIMEOUT_S))
         self.database = self.client[DATABASE_NAME]
 
     async def put(self, collection: str, document: dict[str, Any]) -> None:
-        await self.database[collection].put(document["_id"], document)
+        await self._prepare_write(collection).put(document["_id"], document)
 
     async def insert(self, collection: str, document: dict[str, Any]) -> None:
-        await self.database[collection].insert_one(document)
+        await self._prepare_write(collection).insert_one(document)
+
+    def _prepare_write(self, collection: str) -> AsyncCollection[Any, Any]:
+        """Return a collection for one write. Nodes whose clock is days ahead could reject the client's own key."""
+        if not self._clock.advanced_s:
+            return self.database[collection]
+        key = uuid7(int(self._clock.cluster_time_s() * 1000), 0)
+        return self.database[collection].with_options(idempotency_key=key)
 
     async def aggregate(self, collection: str, pipeline: list[Any]) -> list[dict[str, Any]]:
         return await self.database[collection].aggregate(pipeline)
@@ -75,10 +85,12 @@ class MongoDriver:
 
     name = "pymongo"
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, user: str | None = None, password: str | None = None) -> None:
         from pymongo import AsyncMongoClient
 
-        self._client: AsyncMongoClient[Any] = AsyncMongoClient(url, serverSelectionTimeoutMS=TIMEOUT_S * 1000)
+        self._client: AsyncMongoClient[Any] = AsyncMongoClient(
+            url, username=user, password=password, serverSelectionTimeoutMS=TIMEOUT_S * 1000
+        )
         self.database = self._client[DATABASE_NAME]
 
     async def put(self, collection: str, document: dict[str, Any]) -> None:

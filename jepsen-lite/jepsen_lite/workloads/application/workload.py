@@ -9,7 +9,7 @@ from itertools import count, cycle
 from typing import Any, ClassVar, Final
 
 from jepsen_lite.clients import Client
-from jepsen_lite.cluster import HAS_DRIVER
+from jepsen_lite.cluster import HAS_DRIVER, USER
 from jepsen_lite.exchange import DATABASE_PATH, Reply, Request
 from jepsen_lite.workloads.application import checks
 from jepsen_lite.workloads.application.backups import Backups
@@ -78,12 +78,14 @@ class ApplicationWorkload:
 
     async def prepare(self, client: Client) -> None:
         shared = client.shared
-        if shared.credentials or not HAS_DRIVER:
-            raise ClusterNotRecovered("the application workload needs pymongo, and a cluster without users")
+        if not HAS_DRIVER:
+            raise ClusterNotRecovered("the application workload needs pymongo")
         for request in SETUP_REQUESTS:
             if (reply := await send_with_retries(client, request)).outcome != "ok":
                 raise ClusterNotRecovered(f"{request.method} {request.path} is rejected: {reply}")
-        self._python, self._mongo = PythonDriver(shared.urls), MongoDriver(shared.mongo_url)
+        token = shared.credentials.get("Authorization", "").removeprefix("Bearer ") or None
+        self._python = PythonDriver(shared.urls, token, shared.clock)
+        self._mongo = MongoDriver(shared.mongo_url, *((USER, shared.password) if token else ()))
         assert shared.backup_folder is not None
         self._backups = Backups(self._python, shared.backup_folder)
         self._readers = [
