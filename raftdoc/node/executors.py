@@ -60,7 +60,7 @@ class Executors:
         return run_charged(CURRENT_TENANT.get(), self._deriver, work, *args)
 
     def run_compaction(self, work: Callable[[], T]) -> asyncio.Future[T]:
-        """Run a compaction that a user requested. It can take minutes, so it must not occupy another thread."""
+        """Run a compaction of key ranges. It can take minutes, so it must not occupy another thread."""
         return self._loop.run_in_executor(self._compactor, work)
 
     def close(self) -> None:

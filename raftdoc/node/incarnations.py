@@ -138,6 +138,7 @@ class IncarnationManager:
         if len(changes) == INCARNATION_DROP_KEYS:
             self._position = next(reversed(changes)) + b"\x00"
         else:
+            self._engine.shrunk_ranges.record(start, freed_bytes=byte_count, remaining_bytes=0)
             self._doomed.popleft()
             self._position = b""
         self._schedule_removal()

@@ -5,6 +5,9 @@ truncated up to that point. Entries are retained for lagging members, as reporte
 are receiving a snapshot. When the log is over its budget, entries are no longer retained for lagging members, which
 then need a snapshot.
 
+Deletions slow scans down and occupy disk space until they are flushed and compacted. So they can start a flush too,
+even on a node that gets no other writes. The collections that have lost much data are then compacted.
+
 Source: persistence rule P8 of docs/internals/consensus.md.
 """
 
@@ -15,6 +18,7 @@ import logging
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
 from raftdoc.errors import DiskFailed, DiskFull, Fatal
@@ -104,6 +108,7 @@ class StorageMaintenance:
         self._on_fatal = on_fatal
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="maintenance")
         self._running: asyncio.Future[None] | None = None
+        self._compacting: asyncio.Future[None] | None = None
         self._flush_bytes = flush_bytes
         self._flushed_bytes = self._flushed_freed_bytes = -int(flush_bytes * phase)
         self._freed_at_ns: int | None = None
@@ -113,7 +118,8 @@ class StorageMaintenance:
         self._deletion_count = 0
         self._deletions_due_ns: int | None = None
         """On a full disk: when to flush, if the number of unflushed deletions stays at `_deletion_count`."""
-        self._lingering_due_ns: int | None = None
+        self._lingering: tuple[int, int] | None = None
+        """Since when deletions have been waiting for a flush or a compaction, and the size of the state then."""
 
     def tick(self) -> None:
         """Start a flush if enough was applied since the last one, or release log segments if any are unused.
@@ -129,21 +135,28 @@ class StorageMaintenance:
         unflushed_keys = self._engine.unflushed_key_count() + (FLUSH_DELETION_WEIGHT - 1) * deletions
         frees_much = self._should_compact_deletions()
         is_wanted = self._have_deletions_settled(deletions) or self._node.flushes_wanted
-        if (
-            frees_much
-            or is_wanted
-            or self._have_deletions_lingered(deletions)
-            or self._is_flush_due(applied_bytes, unflushed_keys)
-        ):
+        has_lingered = self._have_deletions_lingered(deletions)
+        if frees_much or is_wanted or has_lingered or self._is_flush_due(applied_bytes, unflushed_keys):
             self._node.flushes_wanted = max(0, self._node.flushes_wanted - 1)
             # If the flush fails, the next one starts after the same amount again.
             self._flushed_bytes, self._flushed_keys = applied_bytes, unflushed_keys
             if frees_much:
                 self._freed_at_ns = self._node.clock.now_ns()
-            self._flushed_freed_bytes, self._lingering_due_ns = self._engine.freed_bytes, None
-            self._running = asyncio.ensure_future(self._run_guarded(self._flush_and_truncate))
+            self._flushed_freed_bytes, self._lingering = self._engine.freed_bytes, None
+            self._start(self._flush_and_truncate)
+            if has_lingered and (self._compacting is None or self._compacting.done()):
+                self._compacting = asyncio.ensure_future(self._run_guarded(self._compact_shrunk_ranges))
         elif self._log.has_releasable_segments():
-            self._running = asyncio.ensure_future(self._run_guarded(self._release_log_segments))
+            self._start(self._release_log_segments)
+
+    def _start(self, work: Callable[[], Coroutine[None, None, None]]) -> None:
+        async def run() -> None:
+            try:
+                await self._run_guarded(work)
+            finally:
+                self._running = None
+
+        self._running = asyncio.ensure_future(run())
 
     def _is_flush_due(self, applied_bytes: int, unflushed_keys: int) -> bool:
         """Return whether a restart would have to replay too many bytes or too many key changes."""
@@ -165,23 +178,28 @@ class StorageMaintenance:
         return True
 
     def _have_deletions_lingered(self, count: int) -> bool:
-        """Return whether deletions have waited long enough for a flush, which lets RocksDB compact them away."""
+        """Return whether unflushed deletions or shrunk ranges have waited long enough, and the disk has space."""
+        shrunk = self._engine.shrunk_ranges.due
         # The phase of the first interval makes `_flushed_freed_bytes` negative.
         freed_bytes = self._engine.freed_bytes - max(0, self._flushed_freed_bytes)
-        if count < LINGERING_DELETIONS_MIN and freed_bytes < LINGERING_FREED_BYTES_MIN:
-            self._lingering_due_ns = None
+        if count < LINGERING_DELETIONS_MIN and freed_bytes < LINGERING_FREED_BYTES_MIN and not shrunk:
+            self._lingering = None
             return False
         now_ns = self._node.clock.now_ns()
-        if self._lingering_due_ns is not None and now_ns < self._lingering_due_ns:
+        if self._lingering is None:
+            self._lingering = now_ns, self._engine.statistics().get("sst_bytes", 0)
+        since_ns, state_bytes = self._lingering
+        delay_s = max(min(state_bytes // LINGER_BYTES_PER_S, LINGER_S_MAX), state_bytes // REWRITE_BYTES_PER_S)
+        is_exempt = sum(shrunk.values()) * REWRITE_EXEMPT_RATIO >= state_bytes
+        if now_ns - since_ns < max(LINGER_S_MIN, 0 if is_exempt else delay_s) * NS_PER_S:
             return False
-        state_bytes = self._engine.statistics().get("sst_bytes", 0)
-        if self._lingering_due_ns is not None and self._log.free_bytes >= min(
-            2 * state_bytes, COMPACTION_FREE_BYTES_MIN
-        ):
-            return True
-        delay_s = min(max(LINGER_S_MIN, state_bytes // LINGER_BYTES_PER_S), LINGER_S_MAX)
-        self._lingering_due_ns = now_ns + max(delay_s, state_bytes // REWRITE_BYTES_PER_S) * NS_PER_S
-        return False
+        self._lingering = None
+        return self._log.free_bytes >= min(2 * state_bytes, COMPACTION_FREE_BYTES_MIN)
+
+    async def _compact_shrunk_ranges(self) -> None:
+        # Use the thread for compactions, because flushes must continue meanwhile.
+        if not self._node.is_closed and (ranges := self._engine.shrunk_ranges.take_due()):
+            await self._node.executors.run_compaction(partial(self._engine.compact, ranges))
 
     def _should_compact_deletions(self) -> bool:
         """Return whether many deleted bytes are slowing down scans, and the node can afford to compact them now."""
@@ -261,8 +279,6 @@ class StorageMaintenance:
             self._on_fatal(error)
         except OSError as error:
             self._on_fatal(DiskFailed(f"the log could not be released: {error}"))
-        finally:
-            self._running = None
 
     def _truncate_all(self, applied: Mapping[Replica, Index]) -> None:
         """Truncate the logs of all groups. `applied` holds the durably applied index of each replica.
@@ -304,6 +320,9 @@ class StorageMaintenance:
         """
         if self._running is not None:
             await self._running
+        if self._compacting is not None:
+            # A node that stops cancels a compaction that has not begun.
+            await asyncio.wait([self._compacting])
         if is_flushing:
             with suppress(DiskFull):
                 await self._run_in_thread(self._engine.flush)

@@ -147,6 +147,9 @@ class DatabaseState:
         self.counted_bytes = None if target.size_limit.quota_bytes is None else target.counted_bytes()
         for name, collection in target.touched.items():
             known = self.collections.get(name)
+            remaining_bytes = 0 if collection is None else collection.document_bytes
+            if known is not None and (freed_bytes := known.document_bytes - remaining_bytes) > 0:
+                self.engine.shrunk_ranges.record(known.prefix, freed_bytes=freed_bytes, remaining_bytes=remaining_bytes)
             if collection is None:
                 self.collections.pop(name, None)
                 self.retired_collections.pop(name, None)

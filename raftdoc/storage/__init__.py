@@ -7,6 +7,7 @@
     overlay          an engine's snapshot with unwritten changes on top
     keyspace         the layout of all keys
     estimate         estimates the number of keys in a range
+    shrunk_ranges    tracks the key ranges whose disk space a compaction would return
     misses           decides which reads would wait for a slow disk
     snapshot         a group's state as chunks, for another node
     spill            temporary files of large queries

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple, Protocol, Self, TypeAlias
 
 from raftdoc.limits import MIB
 from raftdoc.storage.misses import MissDetector
+from raftdoc.storage.shrunk_ranges import ShrunkRanges
 
 KeyChanges: TypeAlias = dict[bytes, bytes | None]
 """The changes of one batch: each key's new value, or None to delete it. Also serves as the overlay during apply."""
@@ -122,6 +123,9 @@ class Engine(Protocol):
 
     A scan still reads these values, until their deletions are flushed and compacted.
     """
+
+    shrunk_ranges: ShrunkRanges
+    """Where documents were deleted. Writers update this too."""
 
     misses: MissDetector
     """Finds the keys whose reads would wait for a slow disk."""

@@ -15,6 +15,7 @@ from typing import Self
 
 from raftdoc.storage.engine import EngineBusy, KeyChanges, KeyValueBatch, group_into_batches, skip_scan_by_reads
 from raftdoc.storage.misses import MissDetector
+from raftdoc.storage.shrunk_ranges import ShrunkRanges
 
 DELETE_BATCH_KEYS = 1000
 
@@ -106,6 +107,7 @@ class MemoryEngine:
     def __init__(self) -> None:
         self.busy_writes = 0
         self.freed_bytes = 0
+        self.shrunk_ranges = ShrunkRanges()
         self._view = _SortedMap([], {})
         self._flushed = _SortedMap([], {})
         # Invariant: applying these to _flushed in order gives _view.

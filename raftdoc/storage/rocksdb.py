@@ -53,6 +53,7 @@ from raftdoc.storage.engine import EngineBusy, KeyChanges, KeyValueBatch, group_
 from raftdoc.storage.estimate import COUNT_EXACT_MAX, SAMPLE_KEY_COUNT, estimate_key_count
 from raftdoc.storage.keyspace import COLLECTION_PREFIX_BYTES, prefix_stop
 from raftdoc.storage.misses import MissDetector
+from raftdoc.storage.shrunk_ranges import ShrunkRanges
 
 try:
     from rocksdict import (
@@ -551,6 +552,7 @@ class RocksEngine:
             StateCorrupt: the database is damaged. The message says how to recover.
         """
         self.freed_bytes = 0
+        self.shrunk_ranges = ShrunkRanges()
         self._translated = _ErrorTranslator(directory)
         if fault := _describe_manifest_damage(directory):
             raise self._translated.translate(fault)

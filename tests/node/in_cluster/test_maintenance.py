@@ -6,7 +6,7 @@ import pytest
 
 from raftdoc.errors import DiskFull, StateCorrupt
 from raftdoc.limits import FLUSH_DELETION_WEIGHT, KIB, MIB, NS_PER_S
-from raftdoc.node.maintenance import COMPACTION_FREE_BYTES_MIN, StorageMaintenance
+from raftdoc.node.maintenance import COMPACTION_FREE_BYTES_MIN, LINGER_S_MIN, StorageMaintenance
 from raftdoc.node.replica import Replica
 from raftdoc.storage.memory import MemoryEngine
 from tests.database.world import CACHE_BYTES_MAX, InProcessCluster, SteadyClock
@@ -267,6 +267,34 @@ async def test_quiet_node_flushes_many_deletions_once_after_a_delay_that_grows_w
             flushed_at_s += [at_s] * int(flushes.value)
         await worker.close(is_flushing=False)
         assert flushed_at_s == ([] if expected_s is None else [expected_s])
+
+
+@pytest.mark.parametrize(
+    ("deleted", "is_compacted"), [("one", False), ("half", True), ("collection", True), ("database", True)]
+)
+async def test_quiet_node_compacts_a_range_once_after_it_has_lost_much_data(
+    monkeypatch: pytest.MonkeyPatch, deleted: str, is_compacted: bool
+) -> None:
+    async with InProcessCluster(1) as world:
+        await world.create()
+        engine, database, compacted = world.members[world.ids[0]].engine, world.database("n1"), []
+        monkeypatch.setattr(engine, "compact", compacted.append)
+        for id in "abcdef":
+            body = b'{"_id":"%b","pad":"%b"}' % (id.encode(), b"x" * MIB)
+            await database.create_documents(world.request(), DB, COLLECTION, [(id, body)], atomic=False)
+        stored = [key for key, value in engine.scan(b"", b"\xff") if len(value) > MIB]
+        if deleted == "collection":
+            await database.drop_collection(world.request(), DB, COLLECTION)
+        elif deleted == "database":
+            await database.drop_database(world.request(), DB)
+        for id in {"one": "a", "half": "ace"}.get(deleted, ""):
+            await database.delete_document(world.request(), DB, COLLECTION, id, if_match=None)
+        await world.wait_until("the deletions are flushed", lambda: world.node("n1").metrics.flushes.value)
+        until_ns = world.node("n1").clock.now_ns() + 3 * LINGER_S_MIN * NS_PER_S
+        await world.wait_until("some delays have passed", lambda: world.node("n1").clock.now_ns() > until_ns)
+        assert [[start <= stored[0] <= stored[-1] < stop for start, stop in each] for each in compacted] == (
+            [[True]] if is_compacted else []
+        )
 
 
 async def test_flush_that_hits_a_full_disk_is_retried_after_another_flush_keys_writes() -> None:
