@@ -54,7 +54,7 @@ class PythonDriver:
     async def insert(self, collection: str, document: dict[str, Any]) -> None:
         await self._prepare_write(collection).insert_one(document)
 
-    def _prepare_write(self, collection: str) -> AsyncCollection[Any, Any]:
+    def _prepare_write(self, collection: str) -> AsyncCollection[Any]:
         """Return a collection for one write. Nodes whose clock is days ahead could reject the client's own key."""
         if not self._clock.advanced_s:
             return self.database[collection]
