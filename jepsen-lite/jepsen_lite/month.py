@@ -98,7 +98,8 @@ class Month:
             self._is_open.clear()
             try:
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self._is_idle.wait(), DRAIN_S)
+                    async with asyncio.timeout(DRAIN_S):
+                        await self._is_idle.wait()
                 if not self._step_starts_s:
                     share = (self._clock.unstarved_elapsed_s() + JUMP_INTERVAL_S - began_s) / self._seconds
                     await self._jump_towards(min(1, share) * total_s)
