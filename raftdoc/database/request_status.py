@@ -43,6 +43,7 @@ from raftdoc.statemachine.idempotency.records import (
     has_expired,
     is_below_horizon,
     is_chunk,
+    is_discarded,
     uuid7_time_ms,
 )
 from raftdoc.statemachine.outcome import OK, Idempotency, IdempotencyRecord, MultiCommandRequest, Outcome
@@ -287,6 +288,8 @@ def status_of_single_command(record: IdempotencyRecord) -> RequestStatus:
 
 def status_of_bulk(record: IdempotencyRecord, others: list[IdempotencyRecord]) -> RequestStatus:
     """Return the status of a multi-command bulk. `record` belongs to its first command."""
+    if discarded := [other for other in others if is_discarded(other.outcome)]:
+        return RequestStatus(record.key, discarded[0].outcome, record.expires_ms)
     records = [record, *others]
     tally = _summarize_results(records)
     whole = record.whole or MultiCommandRequest(1, tally.done + tally.refused, is_ordered=False)

@@ -90,6 +90,21 @@ async def test_retry_after_the_session_has_moved_on_is_rejected_and_not_applied(
     assert await orders.find({}).to_list() == before
 
 
+@pytest.mark.parametrize("is_ordered", [False, True])
+async def test_large_inserts_of_a_session_add_no_records_and_are_not_repeated(
+    twice: DuplicatingSender, wire: WireClient, orders: Any, world: InProcessCluster, is_ordered: bool
+) -> None:
+    command = {"insert": "orders", "documents": [{"text": "x" * 20_000}] * 12, "ordered": is_ordered}
+    await twice(**command)
+    machine = world.node("n1").replicas[world.database("n1").primary_shard_of("shop")].machine
+    count = machine.transactions.progress.request_count
+    for _ in range(RESULTS_MAX):
+        await twice(**command)
+    assert machine.transactions.progress.request_count == count > 3
+    assert (await wire.command("shop", **command, lsid=SESSION, txnNumber=bson.Int64(1)))["code"] == 217
+    assert await orders.count_documents({}) == 12 * (RESULTS_MAX + 1)
+
+
 async def test_commit_after_the_session_has_moved_on_is_not_reported_as_aborted(
     twice: DuplicatingSender, wire: WireClient, orders: Any
 ) -> None:

@@ -379,7 +379,6 @@ class IdempotencyRecords:
         # Safety: a delayed write with a lower number must not displace the result that the driver may still ask for.
         if (
             used >> slot.bit
-            or slot.is_derived
             or record.expires_ms - staged.time_ms > SESSION_RETENTION_MS_MAX
             or staged.progress.feature_level < Feature.SESSION_RECORDS
         ):
@@ -466,7 +465,7 @@ def find_record(keys: GroupKeys, get: ValueGetter, key: str) -> IdempotencyRecor
     stored = get(keys.idempotency_key(key))
     if stored is None:
         if key.startswith(SESSION_PREFIX) and (slot := find_session_slot(key)) is not None:
-            return None if slot.is_derived else _find_in_session(key, slot, _load_session_record(keys, get, slot))
+            return _find_in_session(key, slot, _load_session_record(keys, get, slot))
         return _find_in_shared_record(keys, get, key)
     record = _decode(key, stored)
     return None if _is_left_over(keys, get, record) else record
@@ -514,17 +513,13 @@ def _load_session_record(keys: GroupKeys, get: ValueGetter, slot: SessionSlot) -
 
 
 def _find_in_session(key: str, slot: SessionSlot, session: SessionRecord | None) -> IdempotencyRecord | None:
-    """Return the record of a driver's key, or None if the key is unused. The outcome may be DISCARDED_RESULT.
-
-    Safety: if the result of a request's first command is discarded, the request's derived keys get that outcome too. A
-    retry cannot know how the rest was divided into commands.
-    """
+    """Return the record of a driver's key, or None if the key is unused. The outcome may be DISCARDED_RESULT."""
     from_number = 0 if session is None else int.from_bytes(session.used) >> slot.bit
     if session is None or not from_number & 1:
         return None
     later_count = from_number.bit_count() - 1
     if later_count < len(session.results) and session.results[later_count]:
-        return None if slot.is_derived else _decode(key, session.results[later_count])
+        return _decode(key, session.results[later_count])
     latest = _decode(key, session.results[0])
     outcome = DISCARDED_RESULT._replace(time_ms=latest.outcome.time_ms)
     return IdempotencyRecord(key, latest.fingerprint, outcome, session.expires_ms)

@@ -1,6 +1,6 @@
 """Session records, which keep the space for drivers' retries proportional to the sessions instead of the writes.
 
-The key of a driver's write is `m:<session>:<transaction number>`, followed by a suffix for each statement after the
+The key of a driver's write is `m:<session>:<transaction number>`, with a suffix for each statement or chunk after the
 first. A driver retries only its session's latest write. For earlier numbers it is enough to know that they were used,
 so that a delayed copy of a command is not applied again.
 
@@ -37,7 +37,7 @@ a few operations of one session concurrently can then still retry each of them.
 QUEUED_BYTES: Final = 512
 """The size that an eviction queue charges for a session record, whose real size changes while it is queued."""
 
-_SESSION_KEY: Final = re.compile(rf"({SESSION_PREFIX}[0-9a-f]{{32}}):(0|[1-9][0-9]*)([:/][^\x1f]*|)(\x1f.*)?")
+_SESSION_KEY: Final = re.compile(rf"({SESSION_PREFIX}[0-9a-f]{{32}}):(0|[1-9][0-9]*)([:/\x1f].*|)")
 
 
 class SessionSlot(NamedTuple):
@@ -46,8 +46,6 @@ class SessionSlot(NamedTuple):
     name: str
     """The name of the session record, which takes the place of an idempotency key in the engine and the queues."""
     bit: int
-    is_derived: bool
-    """Whether the key is derived from the key that has this place. A derived key has its own idempotency record."""
 
 
 class SessionRecord(NamedTuple):
@@ -72,9 +70,9 @@ def find_session_slot(key: str) -> SessionSlot | None:
     match = _SESSION_KEY.fullmatch(key)
     if match is None:
         return None
-    session, number, statement, derived = match.groups()
+    session, number, suffix = match.groups()
     block, bit = divmod(int(number), NUMBERS_PER_RECORD)
-    return SessionSlot(f"{session}:{block}{statement}{SESSION_RECORD_SUFFIX}", bit, derived is not None)
+    return SessionSlot(f"{session}:{block}{suffix}{SESSION_RECORD_SUFFIX}", bit)
 
 
 def decode_session_record(value: bytes) -> SessionRecord:

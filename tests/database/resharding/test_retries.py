@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from raftdoc.database.request_status import attempt_key
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.errors import KeyExpired, KeyReused, RaftdocError
@@ -156,6 +157,33 @@ async def test_a_session_replays_its_latest_write_and_repeats_no_earlier_one(
     await check_retries()
     await shop.wait_until_archived()
     await check_retries()
+
+
+@pytest.mark.parametrize("write", [update_many, make_bulk_writer(BulkMode.UNORDERED)])
+async def test_status_is_unknown_if_only_a_later_chunk_has_lost_its_result(shop: ShopFixture, write: Write) -> None:
+    ids, session = await shop.create(1, 1200), f"m:{0:032x}"
+
+    def build_request(key: str) -> Request:
+        request = shop.request(key, is_fresh=True)
+        request.idempotency = request.idempotency._replace(retention_ms=SESSION_RETENTION_MS_MAX)
+        return request
+
+    await write(shop, build_request(f"{session}:0"), ids)
+    last = next(
+        number
+        for number in count()
+        if not shop.database.components.reads.has_local_outcome(
+            shop.request(), NAME, attempt_key(f"{session}:0", number + 1)
+        )
+    )
+    assert last
+    for number in range(1, RESULTS_MAX + 1):
+        await patch_one(shop, build_request(attempt_key(f"{session}:{number}", last)), ids)
+    documents = await shop.find()
+    await shop.split(2)
+    with pytest.raises(KeyExpired):
+        await write(shop, build_request(f"{session}:0"), ids)
+    assert await shop.find() == documents
 
 
 class WriteInterrupter:

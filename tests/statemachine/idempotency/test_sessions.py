@@ -31,6 +31,7 @@ from tests.statemachine.resharding.test_switch import old_shard
 
 INCREMENT = update_steps.encode_change(ChangeKind.UPDATE, {"$inc": {"n": 1}})
 PADDINGS = {"small": 0, "medium": 5000, "large": INLINE_BYTES_MAX}
+SUFFIXES = "", "", ":1", f"{DERIVED_KEY_SEPARATOR}1"
 RECORD_KINDS = [kind for kind in KeyKind if kind >= KeyKind.DEDUP]
 
 
@@ -81,7 +82,7 @@ def test_each_key_is_applied_once_and_the_highest_number_keeps_its_result(seed: 
         time_ms += random.randrange(SESSION_RETENTION_MS_MAX // 40)
         newest = NUMBERS_PER_RECORD - 30 + step // 5
         drawn = [
-            (random.randrange(2), newest - random.choice((0, 0, 1, 2, 3, 9)), random.choice(("", "", ":1")))
+            (random.randrange(2), newest - random.choice((0, 0, 1, 2, 3, 9)), random.choice(SUFFIXES))
             for _ in range(random.randrange(1, 4))
         ]
         # A key that has expired may be applied again, so a caller must not send it.
@@ -139,13 +140,6 @@ def test_records_of_cluster_version_4_are_replayed_after_the_session_has_moved_o
     runner.level = CLUSTER_VERSION_MAX
     runner.run(increment(session_key(3)), increment(session_key(4)))
     assert runner.run(*writes) == [outcome._replace(replayed=True) for outcome in first]
-
-
-def test_request_whose_first_result_is_discarded_cannot_be_continued(runner: MachineRunner) -> None:
-    second, third = (increment(session_key(1, f"{DERIVED_KEY_SEPARATOR}{part}")) for part in (1, 2))
-    assert all(map(is_applied, runner.run(increment(session_key(1), "medium"), second, increment(session_key(2)))))
-    replayed, rejected = runner.run(second, third)
-    assert (replayed.is_ok, replayed.replayed, is_discarded(rejected)) == (True, True, True)
 
 
 def test_custom_key_that_only_looks_like_a_drivers_keeps_its_result(runner: MachineRunner) -> None:
