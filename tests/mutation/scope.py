@@ -35,6 +35,7 @@ MODULES = (
     "raftdoc.statemachine.idempotency.archive",
     "raftdoc.statemachine.idempotency.queues",
     "raftdoc.statemachine.idempotency.records",
+    "raftdoc.statemachine.idempotency.sessions",
     "raftdoc.routing.fingerprints",
     "raftdoc.api.protocol.idempotency",
     # Resharding
@@ -134,6 +135,7 @@ TESTS = (
     "tests/statemachine/idempotency/test_archive.py",
     "tests/statemachine/idempotency/test_ledger.py",
     "tests/statemachine/idempotency/test_records.py",
+    "tests/statemachine/idempotency/test_sessions.py",
     "tests/statemachine/resharding",
     "tests/statemachine/shards/test_shards.py",
     "tests/statemachine/test_database_machine.py",

@@ -22,8 +22,8 @@ STATE = (
     InjectedBug(
         "an idempotency key that answers any request",
         "raftdoc.statemachine.idempotency.records",
-        "if record.fingerprint != fingerprint:",
-        "if len(record.fingerprint) != len(fingerprint):",
+        "if record.fingerprint != fingerprint and",
+        "if len(record.fingerprint) != len(fingerprint) and",
         test="statemachine/idempotency/test_records.py::test_different_request_with_a_used_key_is_rejected_and_the_record_is_kept",
     ),
     InjectedBug(
@@ -91,8 +91,8 @@ STATE = (
     InjectedBug(
         "refusals that are not remembered",
         "raftdoc.statemachine.idempotency.records",
-        "        self._store_record(staged, record,",
-        "        if outcome.is_ok:\n            self._store_record(staged, record,",
+        "            self._store_record(staged, record,",
+        "            if outcome.is_ok:\n                self._store_record(staged, record,",
         test="statemachine/idempotency/test_records.py::test_every_outcome_decided_at_apply_is_remembered",
     ),
     InjectedBug(

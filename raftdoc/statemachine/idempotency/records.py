@@ -205,8 +205,8 @@ class IdempotencyRecords:
         """Return the stored outcome for the request's key. If the key is new, run the handler and store its outcome."""
         key, fingerprint, retention_ms, *more = request
         record_key = self._keys.idempotency_key(key)
-        stored = staged.get(record_key)
         slot = session = None
+        stored = staged.get(record_key)
         if stored is not None:
             known = _decode(key, stored)
             if staged.progress.feature_level < Feature.RETAINED_KEYS or not _is_key_reusable(
