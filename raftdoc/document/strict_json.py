@@ -117,10 +117,11 @@ def parse_strictly(body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> JsonV
 def is_too_deep(value: JsonValue, body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> bool:
     """Return whether value has more than depth_max levels of arrays and objects."""
     # Scan the bytes only if they are short: scanning a long text would hold the GIL, while the walk below releases it.
-    if len(body) <= SINGLE_DECODE_BYTES_MAX and (
-        body.count(b"{") + body.count(b"[") <= depth_max or _is_surely_shallow(body, depth_max)
-    ):
-        return False
+    if len(body) <= SINGLE_DECODE_BYTES_MAX:
+        # Unlike `count`, `replace` searches with memchr, and stops once it has found enough brackets.
+        rest = body.replace(b"{", b"", depth_max + 1).replace(b"[", b"", depth_max + 1)
+        if len(body) - len(rest) <= depth_max or _is_surely_shallow(body, depth_max):
+            return False
     if not isinstance(value, dict | list):
         return False
     containers: list[Any] = [value]

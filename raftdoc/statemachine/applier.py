@@ -18,7 +18,7 @@ from raftdoc.statemachine.effort import READ_BYTES_PER_US, UNLIMITED_EFFORT, Eff
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.staging import PrecomputedEntry, StagedWrites
 from raftdoc.statemachine.transactions.locks import evict_ended_transactions
-from raftdoc.storage.engine import EngineBusy, is_large_value
+from raftdoc.storage.engine import EngineBusy, select_large_values
 
 SEALED_KEYS_MIN: Final = 2000
 """If an entry computed in a worker thread has this many changes or a large value, that thread also builds the engine
@@ -77,7 +77,7 @@ class Applier:
         outcomes = self._apply_entry(target, entry)
         staged = target.staged
         staged.sort_changes()
-        if len(staged.changes) >= SEALED_KEYS_MIN or any(map(is_large_value, staged.changes.values())):
+        if len(staged.changes) >= SEALED_KEYS_MIN or select_large_values(staged.changes):
             target.finish()
             staged.changes, staged.is_sealed = self._state.engine.seal(staged.changes), True
         return outcomes

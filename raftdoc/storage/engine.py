@@ -28,9 +28,9 @@ KeyValueBatch: TypeAlias = tuple[list[bytes], list[bytes]]
 LARGE_VALUE_BYTES: Final = 2 * MIB
 
 
-def is_large_value(value: bytes | None) -> bool:
-    """Return whether a value is so large that each copy of it takes noticeable time. `seal` avoids one copy."""
-    return value is not None and len(value) >= LARGE_VALUE_BYTES
+def select_large_values(changes: KeyChanges) -> KeyChanges:
+    """Return the changes whose values are so large that each copy takes noticeable time. `seal` avoids one copy."""
+    return {key: value for key, value in changes.items() if value is not None and len(value) >= LARGE_VALUE_BYTES}
 
 
 class EngineBusy(Exception):

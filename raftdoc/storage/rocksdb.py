@@ -33,10 +33,11 @@ from __future__ import annotations
 import re
 import shutil
 from bisect import bisect_left, insort
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice, repeat, takewhile
+from itertools import chain, filterfalse, islice, repeat, takewhile
 from operator import itemgetter
 from pathlib import Path
 from struct import Struct
@@ -49,7 +50,7 @@ from typing import Any, Final, Self
 from raftdoc.errors import DiskFailed, DiskFull, Fatal, StateCorrupt
 from raftdoc.limits import BLOCK_CACHE_BYTES, KIB, MIB, STATE_OPEN_FILES_MAX
 from raftdoc.platform.current import system
-from raftdoc.storage.engine import EngineBusy, KeyChanges, KeyValueBatch, group_into_batches, is_large_value
+from raftdoc.storage.engine import EngineBusy, KeyChanges, KeyValueBatch, group_into_batches, select_large_values
 from raftdoc.storage.estimate import COUNT_EXACT_MAX, SAMPLE_KEY_COUNT, estimate_key_count
 from raftdoc.storage.keyspace import COLLECTION_PREFIX_BYTES, prefix_stop
 from raftdoc.storage.misses import MissDetector
@@ -523,7 +524,7 @@ class _SealedChanges(dict[bytes, bytes | None]):
     def __init__(self, changes: KeyChanges) -> None:
         super().__init__(changes)
         # A batch is one buffer, which is copied whenever it grows. So put the large values last.
-        large = {key: value for key, value in changes.items() if is_large_value(value)}
+        large = select_large_values(changes)
         in_order = {key: value for key, value in changes.items() if key not in large} | large if large else changes
         self._batch: WriteBatch | None = _build_write_batch(in_order)
 
@@ -633,8 +634,11 @@ class RocksEngine:
         # `items` lacks. It is bounded, or at the end of an empty range it would skip over all the tombstones that
         # follow.
         witness = self._db.iter(options)
-        checked = self._scan_reverse if reverse else self._scan_forward
-        return checked(items, witness, start, stop)
+        if reverse:
+            return self._scan_reverse(items, witness, start, stop)
+        # `append` returns None, so this passes every item on and remembers the last one, without running Python code.
+        last = deque[tuple[Any, Any]](maxlen=1)
+        return chain(filterfalse(last.append, items), self._check_scan_end(last, witness, start, stop))
 
     def snapshot(self) -> RocksSnapshot:
         db, (short, long, unconfined) = self._db, self._snapshot_options
@@ -646,14 +650,12 @@ class RocksEngine:
                 unchanged = _UnchangedState(db, self._borrow, sequence_number, self._translated)
                 return RocksSnapshot(values, iterators, self._translated, unchanged)
 
-    def _scan_forward(
-        self, items: Iterator[tuple[Any, Any]], witness: RdictIter, start: bytes, stop: bytes
+    def _check_scan_end(
+        self, last: deque[tuple[Any, Any]], witness: RdictIter, start: bytes, stop: bytes
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the items, then use the witness iterator to verify that they did not end early."""
-        key = None
-        for item in items:
-            key = item[0]
-            yield item
+        """Use the witness iterator to verify that a forward scan did not end early. Yields nothing."""
+        yield from ()
+        key = last[0][0] if last else None
         with self._translated:
             witness.seek(start if key is None else key)
             if witness.valid() and witness.key() == key:

@@ -13,7 +13,7 @@ from raftdoc.levels import Feature
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, UNCOMMITTED_BYTES_MAX_GROUP
 from raftdoc.statemachine.documents.update_steps import STEPS_MAX, BulkMode, StepResult
 from raftdoc.statemachine.idempotency.records import DERIVED_KEY_SEPARATOR
-from raftdoc.statemachine.outcome import Idempotency, MultiCommandRequest
+from raftdoc.statemachine.outcome import OK, Idempotency, MultiCommandRequest
 
 T = TypeVar("T")
 
@@ -83,7 +83,8 @@ def follow_up_key(idempotency: Idempotency | None, position: int, number: int) -
 
 def count_steps_before_deferral(results: Sequence[StepResult]) -> int | None:
     """Return how many steps of a chunk were executed if the rest was deferred, or None if all were executed."""
-    return next((number for number, result in enumerate(results) if result.is_deferred), None)
+    deferred = (number for number, result in enumerate(results) if result.code != OK and result.is_deferred)
+    return next(deferred, None)
 
 
 def chunk_key(

@@ -9,18 +9,19 @@ from typing import Any, Final
 import orjson
 from bson.decimal128 import Decimal128
 from bson.errors import BSONError
+from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
 from raftdoc.document import DocumentId, check_id, document_from_value, encode_json, with_id
 from raftdoc.document.document import ParsedDocument, json_bytes_max
 from raftdoc.document.strict_json import is_too_deep
-from raftdoc.document.tagged import tag_of
 from raftdoc.document.types import check_tagged
 from raftdoc.errors import InvalidDocument, TooLarge
 from raftdoc.gateway.codec.encoding import DocumentArray, encode_documents
 from raftdoc.gateway.codec.pieces import encode_in_pieces
 from raftdoc.gateway.codec.values import JSON_CONVERTERS_BY_TYPE, bson_to_json, json_to_bson
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, KIB, MONGO_MESSAGE_BYTES_MAX
+from raftdoc.primitives.type_tags import OBJECT_ID_TAG
 
 INLINE_CONVERSION_BYTES_MAX: Final = 64 * KIB
 """The largest response that is converted to BSON on the event loop, which takes about 2 ms."""
@@ -43,6 +44,9 @@ def to_stored_document(
     normal = _serialize_directly(document)
     if normal is None or (len(normal) > bytes_max and not _fits_by_bson_size(document, normal, bytes_max, sent_bytes)):
         normal, id = convert_and_validate(document, bytes_max)
+    elif type(sent_id := document.get("_id")) is ObjectId and normal.startswith(b'{"_id":'):
+        # Fast path for the id that drivers generate: every ObjectId is valid, and it is already the first field.
+        return {OBJECT_ID_TAG: sent_id.binary.hex()}, normal
     else:
         id = check_id(bson_to_json(document["_id"])) if "_id" in document else None
     id = new_id() if id is None else id
@@ -81,7 +85,7 @@ def _serialize_directly(document: dict[str, Any]) -> bytes | None:
         nonlocal tagged_count
         made = JSON_CONVERTERS_BY_TYPE[type(value)](value)
         if type(made) is dict:
-            tagged_count += tag_of(made) is not None
+            tagged_count += 1
             if type(value) is Decimal128:
                 check_tagged(made)
         return made

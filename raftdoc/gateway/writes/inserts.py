@@ -54,7 +54,7 @@ class InsertRunner:
             RaftdocError: the error is not specific to a document, and the command may be retried.
         """
         new_ids: IdGenerator = partial(derive_object_id, command)
-        if any(type(document) is dict and "_id" not in document for document in documents):
+        if [document for document in documents if type(document) is dict and "_id" not in document]:
             new_ids = await create_id_generator(self._database, command)
         convert = partial(
             _build_insert_items,
@@ -73,7 +73,7 @@ class InsertRunner:
             items = {position: item for position, item in items.items() if position < stop and position not in failed}
         if items:
             failed = failed | await self._insert_items(command, collection, items, first, is_ordered=is_ordered)
-        results = [failed.get(position) for position in range(len(documents))]
+        results = [*map(failed.get, range(len(documents)))]
         if is_ordered and failed:
             # The documents after the failed one were not attempted.
             return results[: min(failed) + 1]
@@ -123,12 +123,12 @@ class InsertRunner:
         mode = BulkMode.ORDERED if is_ordered else BulkMode.UNORDERED
         bulk = await self._database.write_bulk(*target, [*items.values()], mode=mode, bytes_max=self._bytes_max)
         refused = {}
-        async for (position, item), result in iter_cooperatively(zip(items.items(), bulk.results, strict=False)):
-            if result.code != "ok":
-                names = {"collection": target.collection, "document": format_id(item.id)}
-                refused[position] = error = error_from_code(result.code, names, result.reason)
-                if should_fail_command(command, error, len(items)):
-                    raise error
+        failures = [pair for pair in zip(items, bulk.results, strict=False) if pair[1].code != "ok"]
+        async for position, result in iter_cooperatively(failures):
+            names = {"collection": target.collection, "document": format_id(items[position].id)}
+            refused[position] = error = error_from_code(result.code, names, result.reason)
+            if should_fail_command(command, error, len(items)):
+                raise error
         return refused
 
 

@@ -452,7 +452,7 @@ def _apply_steps(
 
 
 def _build_bulk_outcome(results: list[StepResult], resume: bytes | None, time_ms: int) -> Outcome:
-    revision = max((result.revision for result in results if result.flags), default=0)
+    revision = max([result.revision for result in results if result.flags], default=0)
     data = {"results": encode_results(_with_bounded_reasons(results)), "resume": resume}
     return Outcome(OK, revision, data=data, time_ms=time_ms)
 
