@@ -12,8 +12,9 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -22,7 +23,7 @@ from typing import Any
 
 import orjson
 import pytest
-from bson import Binary, Int64, ObjectId
+from bson import Binary, DatetimeMS, Int64, ObjectId
 
 import raftdoc
 from raftdoc.api.connection import Connection
@@ -46,6 +47,9 @@ BUDGETS = {
     "transaction": 1338,
 }
 """The calls that each method of `Clients` may cost. Python 3.12 needs fewer, because it inlines comprehensions."""
+DOCUMENT_BUDGETS = {"insert_many": 15, "build_index": 0.3, "find_many": 3.6}
+"""The calls that each further document may add to these methods of `Clients`."""
+BULK_DOCUMENTS = 400
 SAMPLE_COUNT = 11
 """The median sample counts, because a few fill caches or start together with periodic work."""
 PAGE_DOCUMENTS = 20
@@ -120,6 +124,22 @@ class Clients:
         await self.update_by_id(**options)
         await self._command("admin", commitTransaction=1, **options)
 
+    async def insert_many(self, count: int) -> None:
+        documents = [
+            {"_id": ObjectId(number.to_bytes(12)), "at": DatetimeMS(1000 * number), **ORDER} for number in range(count)
+        ]
+        response = await self._command(insert=f"bulk{count}", documents=documents, txnNumber=next(self._numbers))
+        assert response["n"] == count
+
+    async def build_index(self, count: int) -> None:
+        await self._command(createIndexes=f"bulk{count}", indexes=[{"key": {"customer": 1, "at": -1}, "name": "new"}])
+
+    async def find_many(self, count: int) -> None:
+        response = await self._command(
+            find=f"bulk{count}", filter={"customer": "ada"}, sort={"at": -1}, limit=count, batchSize=count
+        )
+        assert len(response["cursor"]["firstBatch"]) == count
+
     async def _call(self, method: str, body: bytes = b"") -> None:
         head = f"{method} /v1/dbs/shop/collections/orders/docs/a HTTP/1.1\r\nHost: localhost\r\n"
         if body:
@@ -160,7 +180,8 @@ async def count_calls_by_module(send: Callable[[], Awaitable[None]]) -> Counter[
     return Counter(module for module in modules if not module.startswith(TEST_DOUBLES))
 
 
-async def test_common_requests_stay_within_their_call_budgets(monkeypatch: pytest.MonkeyPatch) -> None:
+@asynccontextmanager
+async def loaded_clients(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Clients]:
     async with InProcessCluster(1) as world:
         database, on_fatal = world.database("n1"), world.members["n1"].fatal.append
         http = HttpServer(database, HttpSettings(), Registry(), on_fatal)
@@ -170,6 +191,24 @@ async def test_common_requests_stay_within_their_call_budgets(monkeypatch: pytes
         # Let time pass only between requests, so that no timer fires during one.
         monkeypatch.setattr(virtual_time, "TURN_NS_MAX", 1)
         monkeypatch.setattr(virtual_time, "LOOK_NS", 0)
+        yield clients
+
+
+async def test_bulk_work_stays_within_its_call_budgets_per_document(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with loaded_clients(monkeypatch) as clients:
+        over_budget = []
+        for name, budget in DOCUMENT_BUDGETS.items():
+            send = getattr(clients, name)
+            # The first request fills caches. The difference of the others leaves out the fixed cost of a request.
+            sizes = BULK_DOCUMENTS // 2, BULK_DOCUMENTS, 2 * BULK_DOCUMENTS
+            _, small, large = [await count_calls_by_module(partial(send, size)) for size in sizes]
+            if (calls := (large.total() - small.total()) / BULK_DOCUMENTS) > budget:
+                over_budget.append(f"{name}: {calls} calls, budget {budget}; most in {(large - small).most_common(5)}")
+        assert not over_budget, "\n".join(over_budget)
+
+
+async def test_common_requests_stay_within_their_call_budgets(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with loaded_clients(monkeypatch) as clients:
         over_budget = []
         for name, budget in BUDGETS.items():
             samples = [await count_calls_by_module(getattr(clients, name)) for _ in range(SAMPLE_COUNT)]
