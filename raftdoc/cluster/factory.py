@@ -34,7 +34,7 @@ from raftdoc.statemachine.catalog.machine import CatalogMachine
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.keyspace import GroupKeys
-from raftdoc.storage.log.log import LogRecord, RecoveredGroup, SharedLog, log_record
+from raftdoc.storage.log.log import LogRecord, RecoveredGroup, SharedLog
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +127,7 @@ class ReplicaFactory:
         incarnation = self.incarnations.allocate(group, above=0 if before is None else before.incarnation)
         machine = self.load_state_machine(group, incarnation)
         replica = self._build_replica(group, incarnation, restored, machine, is_new=before is None)
-        record = log_record(group, hard_state=hard_state, configuration=configuration, incarnation=incarnation)
+        record = LogRecord(group, hard_state=hard_state, configuration=configuration, incarnation=incarnation)
         return replica, record
 
     @property

@@ -19,7 +19,7 @@ from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.statemachine.catalog.access_records import AccessState
 from raftdoc.statemachine.catalog.machine import CatalogMachine, GroupRecord
 from raftdoc.storage.keyspace import GroupKeys
-from raftdoc.storage.log.log import log_record
+from raftdoc.storage.log.log import LogRecord
 
 log = logging.getLogger("raftdoc.cluster")
 
@@ -85,7 +85,7 @@ class Reconciler:
         if not all(group in records for group in groups):
             for group in self._factory.removed_groups:
                 if group not in records and group < catalog.next_group:
-                    node.queue_log_record(log_record(group, tombstone=True))
+                    node.queue_log_record(LogRecord(group, tombstone=True))
 
     def update_peer_addresses(self) -> None:
         """Pass the peers' addresses to the transport, if they have changed."""

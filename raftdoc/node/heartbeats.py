@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, TypeAlias
 
-from raftdoc.ids import GroupId, NodeId, Term
+from raftdoc.ids import BootId, GroupId, NodeId, Term
 from raftdoc.node.replica import Replica
 from raftdoc.raft.messages import AppendEntries, AppendResponse, HeartbeatResponse
 from raftdoc.wire.messages import HeartbeatBatch, HeartbeatResponseBatch, ReadRound
@@ -23,19 +23,11 @@ GroupHeartbeatResponse: TypeAlias = tuple[GroupId, HeartbeatResponse]
 
 def coalesce_heartbeats(beats: Iterable[GroupHeartbeat]) -> list[HeartbeatBatch]:
     """Coalesce empty appends into as few messages as possible: one per send time."""
-    found: dict[tuple[int, int], list[GroupHeartbeat]] = {}
-    for beat in beats:
-        found.setdefault((beat[1].sent_ns, beat[1].boot_id), []).append(beat)
-    return [_build_heartbeats_message(same) for same in found.values()]
-
-
-def _build_heartbeats_message(beats: list[GroupHeartbeat]) -> HeartbeatBatch:
-    first = beats[0][1]
-    rows = [
-        (group, beat.term, beat.prev_index, beat.prev_term, beat.commit_index, ReadRound(beat.read_round))
-        for group, beat in beats
-    ]
-    return HeartbeatBatch(first.sent_ns, first.boot_id, *zip(*rows, strict=True))
+    rows: dict[tuple[int, BootId], list[tuple[Any, ...]]] = {}
+    for group, beat in beats:
+        row = group, beat.term, beat.prev_index, beat.prev_term, beat.commit_index, beat.read_round
+        rows.setdefault((beat.sent_ns, beat.boot_id), []).append(row)
+    return [HeartbeatBatch(*shared, *zip(*same, strict=True)) for shared, same in rows.items()]
 
 
 def try_heartbeats_fast_path(
@@ -61,19 +53,10 @@ def try_heartbeats_fast_path(
 
 def coalesce_heartbeat_responses(responses: Iterable[GroupHeartbeatResponse]) -> list[HeartbeatResponseBatch]:
     """Coalesce heartbeat responses into as few messages as possible: one per send time of their heartbeats."""
-    found: dict[tuple[int, int], list[GroupHeartbeatResponse]] = {}
-    for response in responses:
-        found.setdefault((response[1].sent_ns, response[1].boot_id), []).append(response)
-    return [
-        HeartbeatResponseBatch(
-            sent_ns,
-            same[0][1].boot_id,
-            tuple([group for group, _ in same]),
-            tuple([response.term for _, response in same]),
-            tuple([ReadRound(response.read_round) for _, response in same]),
-        )
-        for (sent_ns, _), same in found.items()
-    ]
+    rows: dict[tuple[int, BootId], list[tuple[Any, ...]]] = {}
+    for group, response in responses:
+        rows.setdefault((response.sent_ns, response.boot_id), []).append((group, response.term, response.read_round))
+    return [HeartbeatResponseBatch(*shared, *zip(*same, strict=True)) for shared, same in rows.items()]
 
 
 def split_heartbeat_responses(message: HeartbeatResponseBatch) -> Iterator[GroupHeartbeatResponse]:

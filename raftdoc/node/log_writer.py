@@ -34,7 +34,7 @@ from raftdoc.limits import (
     NS_PER_US,
 )
 from raftdoc.raft import PersistTask
-from raftdoc.storage.log.log import LogRecord, PendingWrite, log_record
+from raftdoc.storage.log.log import LogRecord, PendingWrite
 
 MOVING_AVERAGE_WRITES = 8
 """The approximate window of the moving average, in small writes."""
@@ -75,7 +75,7 @@ class Persister(Protocol):
 def build_persist_record(group: GroupId, task: PersistTask) -> LogRecord:
     """Return the log record that makes a core's persist task durable atomically (P6)."""
     reset = task.reset
-    return log_record(
+    return LogRecord(
         group,
         truncate_from=task.truncate_from,
         compacted=None if reset is None else (reset.index, reset.index_term),

@@ -27,7 +27,7 @@ from raftdoc.limits import FLUSH_APPLIED_BYTES, FLUSH_DELETION_WEIGHT, FLUSH_KEY
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.storage.engine import Engine
-from raftdoc.storage.log.log import SharedLog, log_record
+from raftdoc.storage.log.log import LogRecord, SharedLog
 
 log = logging.getLogger("raftdoc.node")
 
@@ -308,7 +308,7 @@ class StorageMaintenance:
         if index > core.log.compacted_index and core.may_compact(self._node.clock.now_ns()):
             term, configuration = core.log.term_at(index), core.configuration_at(index)
             core.compact(index)
-            self._node.queue_log_record(log_record(replica.group, compacted=(index, term), configuration=configuration))
+            self._node.queue_log_record(LogRecord(replica.group, compacted=(index, term), configuration=configuration))
 
     async def _run_in_thread(self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._executor, work)

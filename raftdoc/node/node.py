@@ -47,7 +47,7 @@ from raftdoc.node.usage import UsageSampler
 from raftdoc.raft.messages import HardState
 from raftdoc.statemachine.commands import check_proposable
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.storage.log.log import LogRecord, SharedLog, log_record
+from raftdoc.storage.log.log import LogRecord, SharedLog
 from raftdoc.telemetry.tracing import Tracer
 from raftdoc.transport.transport import Transport
 from raftdoc.wire.messages import (
@@ -418,7 +418,7 @@ class Node:
         self.staleness.forget_group(group)
         self.snapshots.drop_group(group)
         promised = None if is_gone else HardState(replica.core.term, replica.core.vote)
-        self.records.append(log_record(group, tombstone=True, hard_state=promised))
+        self.records.append(LogRecord(group, tombstone=True, hard_state=promised))
         self.schedule_turn()
 
     def is_hosting(self, replica: Replica) -> bool:

@@ -362,8 +362,8 @@ class ProposalQueue:
         in_flight = self.in_flight
         while in_flight and in_flight[0].index <= entry.index:
             batch = in_flight.popleft()
-            self._untrack_batch(batch)
             if batch.index == entry.index and batch.term == entry.term:
+                self._untrack_batch(batch)
                 assert len(outcomes) == len(batch.proposals), (entry.index, len(outcomes), len(batch.proposals))
                 for proposal, outcome in zip(batch.proposals, outcomes, strict=True):
                     if not proposal.waiter.done():
@@ -381,20 +381,14 @@ class ProposalQueue:
         Their outcome is unknown, because another node may still commit them.
         """
         while self.in_flight and self.in_flight[-1].index >= index:
-            batch = self.in_flight.pop()
-            self._untrack_batch(batch)
-            self._fail_batch(
-                batch, OutcomeUnknown("a new leader replaced the entry on this node; another node may still have it")
-            )
+            error = OutcomeUnknown("a new leader replaced the entry on this node; another node may still have it")
+            self._fail_batch(self.in_flight.pop(), error)
 
     def on_snapshot_installed(self, index: Index) -> None:
         """Fail the proposals up to `index` with an unknown outcome, because a snapshot has replaced their entries."""
         while self.in_flight and self.in_flight[0].index <= index:
-            batch = self.in_flight.popleft()
-            self._untrack_batch(batch)
-            self._fail_batch(
-                batch, OutcomeUnknown("a snapshot replaced the entry; it may or may not contain the write")
-            )
+            error = OutcomeUnknown("a snapshot replaced the entry; it may or may not contain the write")
+            self._fail_batch(self.in_flight.popleft(), error)
 
     def expire(self, now_ns: int) -> None:
         """Fail the proposals whose deadline has passed."""
@@ -413,11 +407,8 @@ class ProposalQueue:
         self.queued = []
         self.is_due = False
         while self.in_flight:
-            batch = self.in_flight.popleft()
-            self._untrack_batch(batch)
-            self._fail_batch(
-                batch, OutcomeUnknown(f"the write was in progress when this node gave it up: {error.detail}")
-            )
+            unknown = OutcomeUnknown(f"the write was in progress when this node gave it up: {error.detail}")
+            self._fail_batch(self.in_flight.popleft(), unknown)
 
     def _expire_queued(self, now_ns: int) -> None:
         expired = [proposal for proposal in self.queued if proposal.deadline_ns <= now_ns]
@@ -435,6 +426,7 @@ class ProposalQueue:
             self.is_due = bool(self.queued)
 
     def _fail_batch(self, batch: ProposalBatch, error: RaftdocError) -> None:
+        self._untrack_batch(batch)
         for proposal in batch.proposals:
             if not proposal.waiter.done():
                 proposal.waiter.set_exception(error.copy())

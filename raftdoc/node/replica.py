@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import InitVar, dataclass, field
 from typing import Protocol
 
 from raftdoc.errors import DiskFull, NoLeader, NotHosted, NotLeader, OverBudget, RaftdocError, Unavailable
-from raftdoc.ids import CATALOG_GROUP, GroupId, Incarnation, Index
+from raftdoc.ids import CATALOG_GROUP, NO_INDEX, GroupId, Incarnation, Index
 from raftdoc.levels import Feature
 from raftdoc.limits import APPLY_REST_MS, DIGEST_INTERVAL_ENTRIES, NS_PER_MS, NS_PER_US, PIECE_BYTES
 from raftdoc.node.health import HealthVerdict
@@ -94,93 +95,54 @@ class StateMachine(Protocol):
         """
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Replica:
     """One group's replica on this node. Only the turn changes its state, and no method awaits."""
 
-    __slots__ = (
-        "applied_bytes",
-        "applied_entries",
-        "applied_us",
-        "core",
-        "digest_taken",
-        "due_ns",
-        "durable_applied_index",
-        "group",
-        "incarnation",
-        "is_busy",
-        "is_parked",
-        "is_working_out",
-        "logged_role",
-        "machine",
-        "matched_everywhere",
-        "prefetching",
-        "proposals",
-        "quiesced_index",
-        "reads",
-        "rests_until_ns",
-        "seen_served_us",
-        "served_us",
-        "to_apply",
-        "used_ns",
-        "woke_ns",
-    )
+    group: GroupId
+    incarnation: Incarnation
+    core: Raft
+    machine: StateMachine
+    piece_bytes: InitVar[int] = PIECE_BYTES
+    proposals: ProposalQueue = field(init=False)
+    reads: PendingReads = field(default_factory=PendingReads)
+    to_apply: deque[Entry] = field(default_factory=deque)
+    logged_role: RoleChange | None = None
+    """The last role that was logged. The core repeats its role in every pre-vote round, but it is logged only once."""
+    rests_until_ns: int = 0
+    """After catching up, the replica batches new entries until this time, unless a request is waiting."""
+    is_busy: bool = False
+    """True if the engine rejected the last apply. The next tick retries."""
+    is_working_out: bool = False
+    """True while a thread computes the next entry, which takes long. Nothing is applied until it has finished."""
+    prefetching: list[Index] = field(default_factory=list)
+    """The first entry of each running prefetch. Apply stops before the lowest of them."""
+    due_ns: int = 0
+    """Ticks before this time are skipped, so an idle group costs one comparison. Only a turn can make it earlier."""
+    durable_applied_index: Index = field(init=False)
+    digest_taken: tuple[Index, dict[str, str]] | None = None
+    """The (index, digest) of the last sample, until it is sent to the peers."""
+    applied_bytes: int = 0
+    applied_entries: int = 0
+    """The payload bytes and the number of entries applied since this node started."""
+    applied_us: int = 0
+    served_us: int = 0
+    """Estimated CPU time since this node started: for applying entries, and for serving clients."""
+    matched_everywhere: Index = NO_INDEX
+    """Every member is known to hold the log durably up to here."""
+    is_parked: bool = False
+    """The node does not tick this replica: see `quiescent_groups`."""
+    quiesced_index: Index = NO_INDEX
+    """The applied index at which the replica last became quiescent."""
+    woke_ns: int | None = None
+    """When the replica was last unparked, or None if it has never been parked."""
+    used_ns: int = 0
+    seen_served_us: int = 0
+    """When the group was last seen in use, and `served_us` at that time. Ticks sample this, so requests pay nothing."""
 
-    def __init__(
-        self,
-        group: GroupId,
-        incarnation: Incarnation,
-        core: Raft,
-        machine: StateMachine,
-        piece_bytes: int = PIECE_BYTES,
-    ) -> None:
-        self.group = group
-        self.incarnation = incarnation
-        self.core = core
-        self.logged_role: RoleChange | None = None
-        """The last role that was logged.
-
-        The core repeats its role in every pre-vote round, but it is logged only once.
-        """
-        self.machine = machine
-        self.proposals = ProposalQueue(group, piece_bytes)
-        self.reads = PendingReads()
-        self.to_apply: deque[Entry] = deque()
-        self.rests_until_ns = 0
-        """After catching up, the replica batches new entries until this time, unless a request is waiting."""
-        self.is_busy = False
-        """True if the engine rejected the last apply. The next tick retries."""
-        self.is_working_out = False
-        """True while a thread computes the next entry, which takes long. Nothing is applied until it has finished."""
-        self.prefetching: list[Index] = []
-        """The first entry of each running prefetch. Apply stops before the lowest of them."""
-        self.due_ns = 0
-        """Ticks before this time are skipped, so an idle group costs one comparison.
-
-        Only a turn can make it earlier.
-        """
-        self.durable_applied_index = machine.applied_index
-        self.digest_taken: tuple[Index, dict[str, str]] | None = None
-        """The (index, digest) of the last sample, until it is sent to the peers."""
-        self.applied_bytes = 0
-        self.applied_entries = 0
-        """The payload bytes and the number of entries applied since this node started."""
-        self.applied_us = 0
-        self.served_us = 0
-        """Estimated CPU time since this node started: for applying entries, and for serving clients."""
-        self.matched_everywhere = Index(0)
-        """Every member is known to hold the log durably up to here."""
-        self.is_parked = False
-        """The node does not tick this replica: see `quiescent_groups`."""
-        self.quiesced_index = Index(0)
-        """The applied index at which the replica last became quiescent."""
-        self.woke_ns: int | None = None
-        """When the replica was last unparked, or None if it has never been parked."""
-        self.used_ns = 0
-        self.seen_served_us = 0
-        """When the group was last seen in use, and `served_us` at that time.
-
-        Ticks sample this, so requests pay nothing.
-        """
+    def __post_init__(self, piece_bytes: int) -> None:
+        self.proposals = ProposalQueue(self.group, piece_bytes)
+        self.durable_applied_index = self.machine.applied_index
 
     @property
     def has_waiters(self) -> bool:

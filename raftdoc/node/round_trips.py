@@ -57,11 +57,6 @@ class RoundTrips:
         self.by_peer_ns.pop(peer, None)
         self._gauges.drop(peer=peer)
 
-    def to_peer_ms(self, peer: NodeId) -> float | None:
-        """Return the round-trip time to a peer, or None if the peer is not connected or has not responded yet."""
-        estimate_ns = self.by_peer_ns.get(peer)
-        return None if estimate_ns is None else estimate_ns / NS_PER_MS
-
     def across_regions_ns(self, peer: NodeId | None) -> int:
         """Return the round-trip time to a peer in another region, and 0 for any other node."""
         return max(1, self.by_peer_ns.get(peer, 0)) if peer is not None and peer in self.remote else 0

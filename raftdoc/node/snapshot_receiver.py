@@ -56,30 +56,6 @@ class SnapshotReceiveStage(Enum):
 class IncomingSnapshot:
     """One snapshot that is being received."""
 
-    __slots__ = (
-        "after",
-        "began_ns",
-        "chunk_count",
-        "damage_count",
-        "digest",
-        "end",
-        "flushing",
-        "gap_at",
-        "heard_ns",
-        "id",
-        "is_held_up",
-        "keys",
-        "machine",
-        "meta",
-        "progress",
-        "queue",
-        "raw_bytes",
-        "replica",
-        "sender",
-        "stage",
-        "writer",
-    )
-
     def __init__(
         self, begin: SnapshotBegin, replica: Replica, sender: NodeId, incarnation: Incarnation, now_ns: int
     ) -> None:

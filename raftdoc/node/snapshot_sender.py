@@ -58,29 +58,6 @@ class SnapshotSendStage(Enum):
 class OutgoingSnapshot:
     """One snapshot that is being sent to one peer."""
 
-    __slots__ = (
-        "acked",
-        "began_ns",
-        "digest",
-        "heard_ns",
-        "id",
-        "in_flight",
-        "in_flight_bytes",
-        "is_accepted",
-        "logged_ns",
-        "marker_base",
-        "meta",
-        "passed",
-        "peer",
-        "raw_bytes",
-        "reader",
-        "replica",
-        "said_ns",
-        "sequence",
-        "stage",
-        "state_format",
-    )
-
     def __init__(
         self,
         id: int,

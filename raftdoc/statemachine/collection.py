@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 from dataclasses import dataclass, field
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any, Final
 
 import msgpack
@@ -93,25 +93,10 @@ class Collection:
         return any(index.claims for index in self.indexes)
 
     def copy(self) -> Collection:
-        return Collection(
-            self.name,
-            self.id,
-            self.created_ms,
-            self.options,
-            self.prefix,
-            self.document_count,
-            self.document_bytes,
-            self.digest,
-            self.next_index_id,
-            [*map(CollectionIndex.copy, self.indexes)],
-            self.rules,
-            self.order and self.order.copy(),
-            self.is_view,
-            self.derived,
-            self.has_collation,
-            self.columns,
-            self.watch,
-        )
+        copy = Collection(*_COLLECTION_FIELDS(self))
+        copy.indexes, copy.order = [*map(CollectionIndex.copy, self.indexes)], self.order and self.order.copy()
+        copy.is_described_anew = False
+        return copy
 
     def end_watch(self) -> None:
         if self.watch:
@@ -190,6 +175,9 @@ class Collection:
             orjson.loads(self.options),
             self.format_digest(),
         )
+
+
+_COLLECTION_FIELDS: Final = attrgetter(*Collection.__match_args__)
 
 
 def has_watch(collection: Collection | None, watch: int) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, NamedTuple
 
 from raftdoc.access.staging import TEMPORARY_MARK
@@ -31,7 +32,7 @@ from raftdoc.statemachine.changes.retention import (
     should_close_segment,
     trim_expired,
 )
-from raftdoc.statemachine.claims.ledger import NO_PERMITS, ClaimLedger
+from raftdoc.statemachine.claims.ledger import NO_PERMITS, ClaimLedger, Permits
 from raftdoc.statemachine.collection import Collection, new_collection
 from raftdoc.statemachine.commands.collections import encode_collection_options
 from raftdoc.statemachine.commands.ops import ONE_DOCUMENT_OPS, Command
@@ -95,87 +96,54 @@ class Savepoint(NamedTuple):
     log: ChangeLog | None
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class DatabaseSlice:
     """The state that the handlers of DatabaseMachine change."""
 
     needs_permits: ClassVar[bool] = True
     """Whether writes must claim the keys of cross-shard unique indexes."""
 
-    __slots__ = (
-        "_change_bounds",
-        "_collection_count",
-        "_collections",
-        "_committed_bytes",
-        "closed",
-        "conditions",
-        "dropped",
-        "guards",
-        "handlers",
-        "is_restoring",
-        "ledger",
-        "log",
-        "next_collection_id",
-        "participation",
-        "permits",
-        "service",
-        "size_limit",
-        "staged",
-        "touched",
-        "writer",
-    )
+    staged: StagedWrites
+    handlers: Mapping[int, Handler[DatabaseSlice]]
+    committed: Mapping[str, Collection]
+    """The collections before this slice."""
+    next_collection_id: int
+    dropped: dict[str, bytes]
+    """The key ranges being deleted. Maps a META name (`dropped_documents_name`, `dropped_entries_name`) to the next
+    position in its range.
+    """
+    closed: str | None
+    service: ShardRole | None
+    """This group's role in a sharded database, or None if the database is not sharded."""
+    log: ChangeLog | None
+    change_bounds: ChangeLogLimits
+    participation: SplitParticipation = NOT_IN_SPLIT
+    size_limit: SizeLimit = NO_SIZE_LIMIT
+    committed_bytes: int | None = None
+    """The counted size of the collections before this slice, or None if it has not been computed."""
+    touched: dict[str, Collection | None] = field(default_factory=dict)
+    """Copies of the collections that this slice has used. The value is None for a dropped collection."""
+    guards: WriteGuards | None = None
+    """The current command's row filters, or None if its sender may write all documents."""
+    conditions: dict[str, FilterIndex[tuple[bytes, Filter | None]]] = field(default_factory=dict)
+    """A cache for `locks.conditions_in`, by collection."""
+    writer: ChangeWriter | None = None
+    """Writes to the change log, or None if changes are not logged."""
+    is_restoring: bool = False
+    """Whether the current command belongs to a restore. Capped collections evict nothing during a restore."""
+    permits: Permits = NO_PERMITS
+    ledger: ClaimLedger | None = None
+    """The current command's ledger, if the command writes to a collection with claims."""
+    _collection_count: int = field(init=False)
 
-    def __init__(
-        self,
-        staged: StagedWrites,
-        handlers: Mapping[int, Handler[DatabaseSlice]],
-        collections: Mapping[str, Collection],
-        *,
-        next_collection_id: int,
-        dropped: dict[str, bytes],
-        closed: str | None,
-        service: ShardRole | None,
-        log: ChangeLog | None,
-        change_bounds: ChangeLogLimits,
-        participation: SplitParticipation = NOT_IN_SPLIT,
-        size_limit: SizeLimit = NO_SIZE_LIMIT,
-        committed_bytes: int | None = None,
-    ) -> None:
-        self.staged = staged
-        self.handlers = handlers
-        self._collections = collections
-        self._collection_count = len(collections)
-        self.touched: dict[str, Collection | None] = {}
-        """Copies of the collections that this slice has used. The value is None for a dropped collection."""
-        self.next_collection_id = next_collection_id
-        self.dropped = dropped.copy()
-        """The key ranges being deleted. Maps a META name (`dropped_documents_name`, `dropped_entries_name`) to the next
-        position in its range.
-        """
-        self.closed = closed
-        self.service = service
-        """This group's role in a sharded database, or None if the database is not sharded."""
-        self.participation = participation
-        self.log = log
-        self.size_limit = size_limit
-        self._committed_bytes = committed_bytes
-        """The counted size of the collections before this slice, or None if it has not been computed."""
-        self._change_bounds = change_bounds
-        self.guards: WriteGuards | None = None
-        """The current command's row filters, or None if its sender may write all documents."""
-        self.conditions: dict[str, FilterIndex[tuple[bytes, Filter | None]]] = {}
-        """A cache for `locks.conditions_in`, by collection."""
-        self.writer: ChangeWriter | None = None
-        """Writes to the change log, or None if changes are not logged."""
-        self.is_restoring = False
-        """Whether the current command belongs to a restore. Capped collections evict nothing during a restore."""
-        self.permits = NO_PERMITS
-        self.ledger: ClaimLedger | None = None
-        """The current command's ledger, if the command writes to a collection with claims."""
+    def __post_init__(self) -> None:
+        self._collection_count = len(self.committed)
+        self.dropped = self.dropped.copy()
 
     def prefetch(self, commands: Sequence[Command]) -> None:
         if commands and not self.staged.progress.feature_level and commands[0].level >= Feature.TIMED_REVISIONS:
             self._init_revision_base()
-        collections, record_key = self._collections, self.staged.keys.idempotency_key
+        collections, record_key = self.committed, self.staged.keys.idempotency_key
         foreseen = self.staged.foreseen = []
         for command in commands:
             if (request := command.request) is not None:
@@ -188,7 +156,7 @@ class DatabaseSlice:
         try:
             return self.touched[name]
         except KeyError:
-            committed = self._collections.get(name)
+            committed = self.committed.get(name)
         if committed is None:
             return None
         copy = self.touched[name] = committed.copy()
@@ -196,19 +164,19 @@ class DatabaseSlice:
 
     def peek_collection(self, name: str) -> Collection | None:
         """Return a collection without making a copy of it. The caller must not change it."""
-        return self.touched.get(name, self._collections.get(name))
+        return self.touched.get(name, self.committed.get(name))
 
     def collections(self) -> dict[str, Collection]:
         """Return all collections, with the changes of this slice."""
-        merged = {**self._collections, **self.touched}
+        merged = {**self.committed, **self.touched}
         return {name: collection for name, collection in merged.items() if collection is not None}
 
     def counted_bytes(self) -> int:
         """Return the size that counts towards the quota, with the changes of this slice."""
-        committed, touched = self._collections, self.touched
-        if self._committed_bytes is None:
-            self._committed_bytes = count_bytes(committed.values())
-        return self._committed_bytes + count_bytes(touched.values()) - count_bytes(map(committed.get, touched))
+        committed, touched = self.committed, self.touched
+        if self.committed_bytes is None:
+            self.committed_bytes = count_bytes(committed.values())
+        return self.committed_bytes + count_bytes(touched.values()) - count_bytes(map(committed.get, touched))
 
     @property
     def has_collections(self) -> bool:
@@ -354,9 +322,9 @@ class DatabaseSlice:
         assert log is not None
         if log.validated_ms and (log := end_validation(log, progress)) is not self.log:
             self.set_change_log(log)
-        if log is not None and should_close_segment(log, progress, self._change_bounds):
+        if log is not None and should_close_segment(log, progress, self.change_bounds):
             log = close_segment(log, progress)
-            log = trim_expired(log, progress.log_time_ms, self._document_bytes(), self._change_bounds)
+            log = trim_expired(log, progress.log_time_ms, self._document_bytes(), self.change_bounds)
             self.set_change_log(log)
         self.writer = None if log is None else WRITER if log.first_old is None else WRITER_WITH_OLD
 

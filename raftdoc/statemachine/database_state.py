@@ -221,7 +221,7 @@ class DatabaseState:
         slice_of = partial(
             DraftSlice,
             handlers=select_handlers(self.service, closed=None),
-            collections=collections,
+            committed=collections,
             next_collection_id=self.next_collection_id,
             dropped=self.dropped,
             closed=None,

@@ -96,8 +96,7 @@ def _decode_payload(entry: Entry) -> Sequence[Sequence[Any]]:
         arrays = msgpack.unpackb(entry.payload, use_list=False)
     except ValueError as error:
         raise StateCorrupt(f"the payload of entry {entry.index} is not msgpack: {error}") from error
-    has_only_arrays = isinstance(arrays, tuple) and {tuple}.issuperset(map(type, arrays))
-    if not has_only_arrays or (arrays and min(map(len, arrays)) <= 3):
+    if not isinstance(arrays, tuple) or {*map(type, arrays)} - {tuple} or (arrays and min(map(len, arrays)) <= 3):
         raise StateCorrupt(f"the payload of entry {entry.index} is not an array of commands")
     return arrays
 

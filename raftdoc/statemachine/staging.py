@@ -10,8 +10,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from operator import itemgetter
+from dataclasses import dataclass, field
+from functools import partial
+from operator import attrgetter, itemgetter
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import msgpack
@@ -114,30 +115,10 @@ class MachineProgress:
     """How many of the `kept_count` records are in the DEDUP_SESSION queue."""
 
     def copy(self) -> MachineProgress:
-        return MachineProgress(
-            self.applied_index,
-            self.log_time_ms,
-            self.feature_level,
-            self.request_count,
-            self.request_ticket,
-            self.request_horizon_ms,
-            self.request_digest,
-            self.meta_digest,
-            self.request_bytes,
-            self.kept_count,
-            self.kept_bytes,
-            self.answer_count,
-            self.answer_bytes,
-            self.change_position,
-            self.change_ms,
-            self.change_bytes,
-            self.change_digest,
-            self.prepared_count,
-            self.condition_count,
-            self.decision_count,
-            self.ended_count,
-            self.session_count,
-        )
+        return MachineProgress(*_PROGRESS_FIELDS(self))
+
+
+_PROGRESS_FIELDS: Final = attrgetter(*MachineProgress.__match_args__)
 
 
 class TransactionLocks(NamedTuple):
@@ -214,93 +195,65 @@ class PrecomputedEntry(Generic[_T]):
         self._entry, self._target, self._outcomes = entry, target, outcomes
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class StagedWrites:
     """A slice's pending writes (`changes`). `index`, `time_ms` and `ordinal` describe the current entry."""
 
-    __slots__ = (
-        "_effort_stop",
-        "_work_bytes_before",
-        "changed_keys",
-        "changes",
-        "command",
-        "effort",
-        "effort_max",
-        "engine",
-        "fetched",
-        "foreseen",
-        "freed_bytes",
-        "gathered",
-        "index",
-        "index_bytes",
-        "is_alone",
-        "is_sealed",
-        "keys",
-        "ordinal",
-        "prepared",
-        "progress",
-        "queues",
-        "revisions_above",
-        "revisions_begin",
-        "session",
-        "time_before_ms",
-        "time_ms",
-        "transaction",
-        "violations",
-        "work_bytes",
-        "work_keys",
-    )
+    engine: EngineReads
+    keys: GroupKeys
+    progress: MachineProgress
+    """The slice's own copy of the counters that it was created with."""
+    effort_max: int = UNLIMITED_EFFORT
+    """The budget for one entry (see `effort`)."""
+    changes: KeyChanges = field(default_factory=dict)
+    changed_keys: dict[bytes, ChangedKeys] = field(default_factory=dict)
+    """Sorted changed keys, by index prefix. See `indexes.holders`."""
+    is_sealed: bool = False
+    """Whether the changes are final. See `Engine.seal`."""
+    foreseen: list[bytes] = field(default_factory=list)
+    """The keys that `get` will probably need next, in this order."""
+    fetched: dict[bytes, bytes | None] = field(default_factory=dict)
+    """Prefetched engine values for some of the `foreseen` keys. They cannot change before this slice is written."""
+    index: Index = field(init=False)
+    time_ms: int = field(init=False)
+    time_before_ms: int = field(init=False)
+    """The log times of the current entry and of the previous entry."""
+    is_alone: bool = False
+    """Whether the current command is the only one in its entry."""
+    ordinal: int = 0
+    command: int = 0
+    """The number of the current command in its entry."""
+    transaction: bytes | None = None
+    """The cross-shard transaction whose writes are currently being applied, if any."""
+    session: bytes = b""
+    """The `LoggedChange.session` of the writes that are currently being applied."""
+    prepared: Mapping[bytes, TransactionLocks] = field(default_factory=dict)
+    """The prepared cross-shard transactions that await their decision. The mapping is replaced, never mutated."""
+    gathered: PieceBuffer = EMPTY_PIECE_BUFFER
+    revisions_above: int = 0
+    """An offset added to the log index to form revisions. See the command BEGIN_RESTORE."""
+    revisions_begin: int = 0
+    """Another offset added to the log index, derived from the time of the group's first command."""
+    queues: dict[EvictionQueue, QueueSlice] = field(default_factory=partial(defaultdict, QueueSlice))
+    """This slice's changes to those eviction queues of idempotency records that it has used."""
+    _work_bytes_before: int = 0
+    work_bytes: int = 0
+    """The size of the documents examined, not counting those in the commands themselves."""
+    freed_bytes: int = 0
+    """The size of the stored values that `first_keys` has scanned. It may differ between replicas."""
+    effort: int = 0
+    _effort_stop: int = field(init=False)
+    work_keys: int = 0
+    """The number of document and index entry writes and deletes. Repeated writes of one key count separately."""
+    index_bytes: int = 0
+    """The memory of the array index entries that the current entry has added or removed: see `indexes.room`."""
+    violations: tuple[int, str] | None = None
+    """The current command's schema violations. See `Outcome`."""
 
-    def __init__(
-        self, engine: EngineReads, keys: GroupKeys, progress: MachineProgress, *, effort_max: int = UNLIMITED_EFFORT
-    ) -> None:
-        """Start a slice. `effort_max` is the budget for one entry (see `effort`)."""
-        self.engine = engine
-        self.keys = keys
-        self.progress = progress.copy()
-        self.changes: KeyChanges = {}
-        self.changed_keys: dict[bytes, ChangedKeys] = {}
-        """Sorted changed keys, by index prefix. See `indexes.holders`."""
-        self.is_sealed = False
-        """Whether the changes are final. See `Engine.seal`."""
-        self.foreseen: list[bytes] = []
-        """The keys that `get` will probably need next, in this order."""
-        self.fetched: dict[bytes, bytes | None] = {}
-        """Prefetched engine values for some of the `foreseen` keys. They cannot change before this slice is written."""
-        self.index = progress.applied_index
+    def __post_init__(self) -> None:
+        self.progress = progress = self.progress.copy()
+        self.index, self._effort_stop = progress.applied_index, self.effort_max
         self.time_ms = self.time_before_ms = progress.log_time_ms
-        """The log times of the current entry and of the previous entry."""
-        self.is_alone = False
-        """Whether the current command is the only one in its entry."""
-        self.ordinal = 0
-        self.command = 0
-        """The number of the current command in its entry."""
-        self.transaction: bytes | None = None
-        """The cross-shard transaction whose writes are currently being applied, if any."""
-        self.session = b""
-        """The `LoggedChange.session` of the writes that are currently being applied."""
-        self.prepared: Mapping[bytes, TransactionLocks] = {}
-        """The prepared cross-shard transactions that await their decision. The mapping is replaced, never mutated."""
-        self.gathered = EMPTY_PIECE_BUFFER
-        self.revisions_above = 0
-        """An offset added to the log index to form revisions. See the command BEGIN_RESTORE."""
-        self.revisions_begin = 0
-        """Another offset added to the log index, derived from the time of the group's first command."""
-        self.queues: dict[EvictionQueue, QueueSlice] = defaultdict(QueueSlice)
-        """This slice's changes to those eviction queues of idempotency records that it has used."""
-        self.work_bytes = self._work_bytes_before = 0
-        """The size of the documents examined, not counting those in the commands themselves."""
-        self.freed_bytes = 0
-        """The size of the stored values that `first_keys` has scanned. It may differ between replicas."""
-        self.effort = 0
-        self.effort_max = self._effort_stop = effort_max
-        self.work_keys = 0
-        """The number of document and index entry writes and deletes. Repeated writes of one key count separately."""
-        self.index_bytes = 0
-        """The memory used by the array index entries that the current entry has added or
-        removed. See `indexes.room`.
-        """
-        self.violations: tuple[int, str] | None = None
-        """The current command's schema violations. See `Outcome`."""
 
     def begin_entry(self, entry: Entry) -> None:
         """Advance to the next entry."""

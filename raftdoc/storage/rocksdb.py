@@ -637,7 +637,7 @@ class RocksEngine:
         if reverse:
             return self._scan_reverse(items, witness, start, stop)
         # `append` returns None, so this passes every item on and remembers the last one, without running Python code.
-        last = deque[tuple[Any, Any]](maxlen=1)
+        last = deque[Any](maxlen=1)
         return chain(filterfalse(last.append, items), self._check_scan_end(last, witness, start, stop))
 
     def snapshot(self) -> RocksSnapshot:

@@ -17,7 +17,7 @@ from raftdoc.client.control import call
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.raft.messages import Entry, EntryKind, HardState
 from raftdoc.storage.keyspace import KeyKind, group_range, parse_head
-from raftdoc.storage.log.log import LogRecord, SharedLog, log_record
+from raftdoc.storage.log.log import LogRecord, SharedLog
 from raftdoc.storage.log.segments import parse_segment_name
 from raftdoc.storage.rocksdb import RocksEngine
 from raftdoc.tools.recovery.stopped_node import open_stopped
@@ -176,7 +176,7 @@ def append(data: Path, record: LogRecord) -> None:
 def test_catalog_state_older_than_compacted_log_is_reported(data: Path) -> None:
     with open_stopped(data) as node:
         (first,) = node.entries(CATALOG_GROUP, Index(1), 1)
-    append(data, log_record(CATALOG_GROUP, compacted=(first.index, first.term)))
+    append(data, LogRecord(CATALOG_GROUP, compacted=(first.index, first.term)))
     shutil.rmtree(data / "state")
     RocksEngine(data / "state").close()
     ended = inspect(data)
@@ -194,7 +194,7 @@ def test_damaged_known_peers_file_is_reported(data: Path, name: str) -> None:
 
 
 def test_fresh_incarnation_does_not_reuse_that_of_a_tombstoned_replica(data: Path) -> None:
-    append(data, log_record(GroupId(1), tombstone=True, hard_state=HardState()))
+    append(data, LogRecord(GroupId(1), tombstone=True, hard_state=HardState()))
     engine = RocksEngine(data / "state")
     engine.write({key: None for key, _ in engine.scan(*group_range(GroupId(1)))})
     engine.close()
@@ -209,7 +209,7 @@ def test_digest_detects_damaged_log_entry_that_startup_does_not_read(data: Path)
     while max((data / "log").glob("*.log")) == first:
         group = log.groups[GROUP]
         entry = Entry(Index(group.last_index + 1), group.last_term, EntryKind.NOOP, 1, b"intact" * 100_000)
-        pending = log.append([log_record(GROUP, entries=(entry,))])
+        pending = log.append([LogRecord(GROUP, entries=(entry,))])
         log.write([pending])
         log.durable(pending)
     log.close()

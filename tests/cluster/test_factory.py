@@ -13,7 +13,7 @@ from raftdoc.limits import MIB
 from raftdoc.node.clock import SystemClock
 from raftdoc.raft import Configuration
 from raftdoc.storage.keyspace import GroupKeys
-from raftdoc.storage.log.log import SharedLog, log_record
+from raftdoc.storage.log.log import LogRecord, SharedLog
 from raftdoc.storage.log.memory_files import MemoryFiles
 from raftdoc.storage.memory import MemoryEngine
 
@@ -60,7 +60,7 @@ async def test_state_of_a_removed_replica_is_kept_until_its_tombstone_is_durable
     assert is_stored(engine, left)
 
     # The tombstone is not durable yet, so the replica could reappear after a crash.
-    tombstone = log.append([log_record(LEFT, tombstone=True)])
+    tombstone = log.append([LogRecord(LEFT, tombstone=True)])
     factory.incarnations.drop(others[1])
     await wait_until_deleted(engine, others[1])
     assert is_stored(engine, left)

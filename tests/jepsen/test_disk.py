@@ -16,7 +16,7 @@ from jepsen_lite.faults.disk_library import Disk, build_library, find_compiler
 from raftdoc.ids import GroupId, Incarnation
 from raftdoc.limits import MIB
 from raftdoc.storage.log.log import SharedLog
-from raftdoc.storage.log.records import log_record
+from raftdoc.storage.log.records import LogRecord
 from raftdoc.storage.rocksdb import RocksEngine
 
 pytestmark = pytest.mark.skipif(
@@ -137,7 +137,7 @@ def test_io_error_on_opening_the_log_is_reported_as_disk_failure(disk: Disk, tmp
     (tmp_path / "data" / "log").mkdir()
     # Leave the log open, as kill -9 would.
     killed = SharedLog.open(tmp_path / "data" / "log", segment_bytes=MIB)
-    killed.write([killed.append([log_record(GroupId(1), incarnation=Incarnation(1))])])
+    killed.write([killed.append([LogRecord(GroupId(1), incarnation=Incarnation(1))])])
     disk.set_switch("sync_error", errno.EIO)
     command = [sys.executable, "-c", OPENING_LOG, str(tmp_path / "data" / "log")]
     environment = {**os.environ, **disk.environment, "LD_PRELOAD": disk.library}

@@ -14,7 +14,7 @@ ME, PEER = NodeId("n1"), NodeId("n2")
 def record(trips: RoundTrips, *samples_ms: int) -> float | None:
     for sample_ms in samples_ms:
         trips.record(PEER, sample_ms * NS_PER_MS)
-    return trips.to_peer_ms(PEER)
+    return trips.by_peer_ns[PEER] / NS_PER_MS if PEER in trips.by_peer_ns else None
 
 
 def test_estimate_ignores_pauses_and_follows_a_slower_route() -> None:

@@ -16,7 +16,7 @@ from raftdoc.server.config import load_settings
 from raftdoc.server.runtime import Runtime
 from raftdoc.storage.data_directory import DataDirectory
 from raftdoc.storage.keyspace import GroupKeys
-from raftdoc.storage.log.log import SharedLog, log_record
+from raftdoc.storage.log.log import LogRecord, SharedLog
 from raftdoc.storage.rocksdb import RocksEngine
 from tests.integration.processes import free_port
 
@@ -27,7 +27,7 @@ def fail(error: BaseException) -> NoReturn:
 
 def write_compacted_log(path: Path) -> None:
     log = SharedLog.open(path, segment_bytes=MIB)
-    pending = log.append([log_record(CATALOG_GROUP, compacted=(Index(5), Term(1)), incarnation=Incarnation(1))])
+    pending = log.append([LogRecord(CATALOG_GROUP, compacted=(Index(5), Term(1)), incarnation=Incarnation(1))])
     log.write([pending])
     log.durable(pending)
     log.close()

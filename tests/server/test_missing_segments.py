@@ -12,7 +12,7 @@ from raftdoc.ids import ClusterId, GroupId, NodeId
 from raftdoc.server.config import load_settings
 from raftdoc.server.runtime import _open_log
 from raftdoc.storage.data_directory import DataDirectory
-from raftdoc.storage.log.log import log_record
+from raftdoc.storage.log.log import LogRecord
 from tests.storage.log.model import entries
 
 
@@ -21,7 +21,7 @@ def _fill(data: DataDirectory) -> list[Path]:
     values = {"node": "n1", "cluster_id": "c", "data": str(data.path), "log_segment_bytes": "1MiB"}
     with closing(_open_log(load_settings(values), data)) as log:
         for entry in entries(1, 2):
-            log.write([log.append([log_record(GroupId(1), entries=(entry._replace(payload=bytes(600_000)),))])])
+            log.write([log.append([LogRecord(GroupId(1), entries=(entry._replace(payload=bytes(600_000)),))])])
     return sorted(data.log_path.glob("*.log"))
 
 

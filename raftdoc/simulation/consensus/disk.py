@@ -17,7 +17,7 @@ from raftdoc.raft import Configuration
 from raftdoc.raft.invariants import require
 from raftdoc.raft.messages import HardState, Message
 from raftdoc.raft.ready import LogMark
-from raftdoc.storage.log.log import LogRecord, PendingWrite, RecoveredGroup, SharedLog, log_record
+from raftdoc.storage.log.log import LogRecord, PendingWrite, RecoveredGroup, SharedLog
 from raftdoc.storage.log.memory_files import MemoryFiles
 from raftdoc.storage.memory import MemoryEngine
 
@@ -201,7 +201,7 @@ class Disk:
             files=self.files,
             epoch=0,
         )
-        record = log_record(GROUP, hard_state=HardState(), configuration=configuration, incarnation=FIRST_INCARNATION)
+        record = LogRecord(GROUP, hard_state=HardState(), configuration=configuration, incarnation=FIRST_INCARNATION)
         log.write([log.append([record])])
         self.files.make_durable()
 

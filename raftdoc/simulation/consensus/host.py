@@ -28,7 +28,7 @@ from raftdoc.statemachine.effort import UNLIMITED_EFFORT
 from raftdoc.statemachine.idempotency.records import IdempotencyLimits
 from raftdoc.statemachine.outcome import IdempotencyUsage, Outcome
 from raftdoc.storage.keyspace import GroupKeys
-from raftdoc.storage.log.log import log_record
+from raftdoc.storage.log.log import LogRecord
 
 COLLECTION = "registers"
 
@@ -428,7 +428,7 @@ class SimulatedHost:
             configuration = core.configuration_at(index)
             core.compact(index)
             self.world.count("compactions")
-            record = log_record(GROUP, compacted=compacted, configuration=configuration)
+            record = LogRecord(GROUP, compacted=compacted, configuration=configuration)
             self.disk_model.submit(record, self.world.now_ns, None, [])
             self.world.on_step(self)
             self._start_write()

@@ -47,23 +47,6 @@ from raftdoc.statemachine.staging import StagedWrites
 class CatalogSlice:
     """The state that catalog handlers modify. It is copied in full, because it is small and rarely written."""
 
-    __slots__ = (
-        "access",
-        "backups",
-        "changed_groups",
-        "cluster",
-        "databases",
-        "default_policy",
-        "followed_until_ms",
-        "handlers",
-        "next_group",
-        "nodes",
-        "quotas",
-        "rebalancing",
-        "shards",
-        "staged",
-    )
-
     def __init__(
         self,
         staged: StagedWrites,

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import repeat
-from operator import add
+from operator import add, attrgetter
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
@@ -108,24 +108,9 @@ class CollectionIndex:
     """The effort of the last build step that this node has applied. It is not part of the replicated state."""
 
     def copy(self) -> CollectionIndex:
-        return CollectionIndex(
-            self.definition,
-            self.maker,
-            self.prefix,
-            self.created_ms,
-            self.built_to,
-            self.documents_done,
-            self.failure,
-            self.entry_count,
-            self.digest,
-            self.left_out,
-            self.last_request,
-            self.cohort,
-            self.was_in_force,
-            self.claims and self.claims.copy(),
-            self.entry_bytes,
-            self.step_effort,
-        )
+        copy = CollectionIndex(*_INDEX_FIELDS(self))
+        copy.claims = self.claims and self.claims.copy()
+        return copy
 
     @property
     def allows_shared_keys(self) -> bool:
@@ -272,6 +257,9 @@ class CollectionIndex:
 
     def info(self) -> IndexInfo:
         return IndexInfo(self.definition, self.created_ms, self.entry_count, self.documents_done, self.failure)
+
+
+_INDEX_FIELDS: Final = attrgetter(*CollectionIndex.__match_args__)
 
 
 def _encode_lengths(keys: list[bytes]) -> Iterator[bytes]:

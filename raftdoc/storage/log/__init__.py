@@ -12,7 +12,7 @@ The caller must follow these rules:
 
 Typical use:
 
-    pending = log.append([log_record(group, hard_state=..., entries=...), ...])     # one turn, all groups
+    pending = log.append([LogRecord(group, hard_state=..., entries=...), ...])     # one turn, all groups
     log.write([pending, ...])                                                       # in the writer's thread
     log.durable(pending)                                                            # back on the loop
 

@@ -14,14 +14,14 @@ from raftdoc.storage.log.files import DirectoryFiles, LogFiles
 from raftdoc.storage.log.frames import FrameFlags
 from raftdoc.storage.log.group_log import GroupLog, RecoveredGroup, apply_tombstone
 from raftdoc.storage.log.reading import FrameReader, GroupReader
-from raftdoc.storage.log.records import LogRecord, encode_records, log_record
+from raftdoc.storage.log.records import LogRecord, encode_records
 from raftdoc.storage.log.recovery import RecoveredLog, recover
 from raftdoc.storage.log.segments import segment_name
 from raftdoc.storage.log.space import LogSpaceManager
 from raftdoc.storage.log.tail import LogTail
 from raftdoc.storage.log.writing import PendingWrite, SegmentWriter
 
-__all__ = ["LogRecord", "PendingWrite", "RecoveredGroup", "SharedLog", "log_record"]
+__all__ = ["LogRecord", "PendingWrite", "RecoveredGroup", "SharedLog"]
 
 RELOCATION_LIVE_DIVISOR: Final = 4
 """Segments are freed by relocation only if their live entries are at most their size divided by this."""
@@ -214,7 +214,7 @@ class SharedLog:
         for group, span in sorted(held, key=lambda item: item[1].segment):
             if bytes_max > 0:
                 copied = self.reader(group).read(span.first, Index(span.stop - 1), bytes_max)
-                records.append(log_record(group, relocated=True, entries=tuple(copied)))
+                records.append(LogRecord(group, relocated=True, entries=tuple(copied)))
                 bytes_max -= sum(len(entry.payload) for entry in copied)
         return self.append(records)
 

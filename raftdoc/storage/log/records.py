@@ -20,45 +20,27 @@ class LogRecord(NamedTuple):
     """
 
     group: GroupId
-    tombstone: bool
+    tombstone: bool = False
     """True if the group has left this node. All other fields except hard_state are then ignored.
 
     If hard_state is set, only the replica has left, and the group continues elsewhere. The replica's votes and
     acknowledgements are then retained, in case another replica is created here.
     """
-    truncate_from: Index | None
+    truncate_from: Index | None = None
     """Remove this entry and all after it."""
-    compacted: tuple[Index, Term] | None
+    compacted: tuple[Index, Term] | None = None
     """Remove the entries up to this index, because the durable state contains their effect."""
-    entries: tuple[Entry, ...]
+    entries: tuple[Entry, ...] = ()
     """Entries to append. They follow the last existing entry without a gap."""
-    hard_state: HardState | None
-    configuration: Configuration | None
+    hard_state: HardState | None = None
+    configuration: Configuration | None = None
     """The configuration in force at `compacted`, or when the replica was created. Later ones are in the entries."""
-    incarnation: Incarnation | None
-    relocated: bool
+    incarnation: Incarnation | None = None
+    relocated: bool = False
     """True if the entries are copies of existing ones, made so that an old segment can be released.
 
     See `SharedLog.relocate`.
     """
-
-
-def log_record(
-    group: GroupId,
-    *,
-    tombstone: bool = False,
-    truncate_from: Index | None = None,
-    compacted: tuple[Index, Term] | None = None,
-    entries: tuple[Entry, ...] = (),
-    hard_state: HardState | None = None,
-    configuration: Configuration | None = None,
-    incarnation: Incarnation | None = None,
-    relocated: bool = False,
-) -> LogRecord:
-    """Return a record with the given parts."""
-    return LogRecord(
-        group, tombstone, truncate_from, compacted, entries, hard_state, configuration, incarnation, relocated
-    )
 
 
 def encode_records(records: Sequence[LogRecord]) -> bytes:

@@ -42,7 +42,7 @@ from raftdoc.statemachine.catalog.records import DatabaseRecord, GroupRecord
 from raftdoc.statemachine.commands.resharding import advance_split
 from raftdoc.storage.data_directory import DataDirectory
 from raftdoc.storage.log.group_log import GroupLog
-from raftdoc.storage.log.log import LogRecord, SharedLog, log_record
+from raftdoc.storage.log.log import LogRecord, SharedLog
 from raftdoc.tools.recovery.reports import FENCE, TERM_BLOCK, CatalogReport
 from raftdoc.tools.recovery.stopped_node import StoppedNode, configuration_of
 
@@ -296,6 +296,6 @@ def _record(log: SharedLog, plan: GroupPlan, payload: bytes) -> LogRecord:
     replaced = entries[0].index if last_index < recovered.last_index else None
     # On every survivor, `last_term` is below `block`, so 3 * block exceeds the terms of the new entries.
     hard_state = HardState(Term(3 * block), None, recovered.hard_state.commit)
-    return log_record(
+    return LogRecord(
         plan.group, truncate_from=replaced, entries=entries, hard_state=hard_state, incarnation=plan.incarnation
     )

@@ -7,7 +7,7 @@ import pytest
 from raftdoc.ids import GroupId, Index, Term
 from raftdoc.limits import FLUSH_APPLIED_BYTES, LOG_BYTES_MAX, LOG_SEGMENT_BYTES
 from raftdoc.node.maintenance import OVER_BUDGET_FLUSH_FACTOR, RELOCATE_BYTES
-from raftdoc.storage.log.log import log_record
+from raftdoc.storage.log.log import LogRecord
 from raftdoc.storage.log.memory_files import MemoryFiles
 
 from .model import commit, entries, open_log
@@ -26,13 +26,13 @@ def test_copy_forward_keeps_up_with_writes_for_any_share_of_a_lagging_group(lagg
     for index in range(1, 3 * LOG_BYTES_MAX // SCALE // TURN_BYTES):
         commit(
             log,
-            log_record(BUSY, entries=entries(index, index, 1, bytes(TURN_BYTES - lagging_bytes))),
-            log_record(LAGGING, entries=entries(index, index, 1, bytes(lagging_bytes))),
+            LogRecord(BUSY, entries=entries(index, index, 1, bytes(TURN_BYTES - lagging_bytes))),
+            LogRecord(LAGGING, entries=entries(index, index, 1, bytes(lagging_bytes))),
         )
         assert log.bytes_total * SCALE <= LOG_BYTES_MAX + 2 * LOG_SEGMENT_BYTES
         if index % turns_per_flush == 0:
             groups = {BUSY, *log.groups_over_budget()}
-            commit(log, *[log_record(group, compacted=(Index(index), Term(1))) for group in groups])
+            commit(log, *[LogRecord(group, compacted=(Index(index), Term(1))) for group in groups])
             if (pending := log.relocate(RELOCATE_BYTES // SCALE)) is not None:
                 log.write([pending])
                 log.durable(pending)
@@ -54,9 +54,9 @@ def test_total_bytes_are_correct_with_segments_of_different_sizes(sizes: tuple[i
         log = open_log(files, epoch=epoch, segment_bytes=segment_bytes)
         for _ in range(100):
             index += 1
-            commit(log, log_record(BUSY, entries=entries(index, index, 1, bytes(payload_bytes))))
+            commit(log, LogRecord(BUSY, entries=entries(index, index, 1, bytes(payload_bytes))))
             assert log.bytes_total == segment_bytes_of(files)
-        commit(log, log_record(BUSY, compacted=(Index(index - 60), Term(1))))
+        commit(log, LogRecord(BUSY, compacted=(Index(index - 60), Term(1))))
         assert log.release_segments()
         assert log.bytes_total == segment_bytes_of(files)
         log.close()
@@ -70,7 +70,7 @@ def test_changing_the_segment_size_does_not_change_which_groups_are_over_budget(
     files = MemoryFiles()
     log = open_log(files, segment_bytes=16384)
     for index in range(1, 100):
-        commit(log, log_record(BUSY, entries=entries(index, index, 1, bytes(1000))))
+        commit(log, LogRecord(BUSY, entries=entries(index, index, 1, bytes(1000))))
     log.close()
     log = open_log(files, epoch=2, segment_bytes=segment_bytes, log_bytes_max=segment_bytes_of(files) - excess_bytes)
     assert log.groups_over_budget() == ({BUSY} if excess_bytes else set())

@@ -10,7 +10,7 @@ import pytest
 
 from raftdoc.errors import DiskFailed
 from raftdoc.ids import GroupId, Index, Term
-from raftdoc.storage.log.log import LogRecord, log_record
+from raftdoc.storage.log.log import LogRecord
 from raftdoc.storage.log.memory_files import DiskOperation, MemoryFiles
 
 from .model import LogModel, commit, entries, make_hard_state, open_log, read_log_model
@@ -26,19 +26,19 @@ SURVIVAL: dict[str, Callable[[int], bool]] = {
 
 def make_record_batches() -> list[list[LogRecord]]:
     """Return batches of records that roll segments, replace a tail, compact, and drop a group."""
-    made: list[list[LogRecord]] = [[log_record(SECOND, hard_state=make_hard_state(1, "n1"), entries=entries(1, 3))]]
+    made: list[list[LogRecord]] = [[LogRecord(SECOND, hard_state=make_hard_state(1, "n1"), entries=entries(1, 3))]]
     for index in range(1, 24):
         made.append(
             [
-                log_record(
+                LogRecord(
                     FIRST, hard_state=make_hard_state(1, "n1", index - 1), entries=entries(index, index, 1, b"x" * 400)
                 )
             ]
         )
-    made.append([log_record(FIRST, hard_state=make_hard_state(2), truncate_from=Index(20), entries=entries(20, 22, 2))])
-    made.append([log_record(FIRST, compacted=(Index(18), Term(1))), log_record(SECOND, compacted=(Index(2), Term(1)))])
-    made.append([log_record(FIRST, entries=entries(23, 23, 2, b"y" * 900)), log_record(SECOND, tombstone=True)])
-    made.append([log_record(FIRST, entries=entries(24, 24, 2, b"z" * 3000))])
+    made.append([LogRecord(FIRST, hard_state=make_hard_state(2), truncate_from=Index(20), entries=entries(20, 22, 2))])
+    made.append([LogRecord(FIRST, compacted=(Index(18), Term(1))), LogRecord(SECOND, compacted=(Index(2), Term(1)))])
+    made.append([LogRecord(FIRST, entries=entries(23, 23, 2, b"y" * 900)), LogRecord(SECOND, tombstone=True)])
+    made.append([LogRecord(FIRST, entries=entries(24, 24, 2, b"z" * 3000))])
     return made
 
 
@@ -85,7 +85,7 @@ def test_recovered_log_accepts_appends_and_survives_a_second_crash() -> None:
         expected = read_log_model(log)
         for _ in range(random.randint(1, 8)):
             last = log.groups[FIRST].last_index if FIRST in log.groups else Index(0)
-            record = log_record(FIRST, entries=entries(last + 1, last + 1, 9, b"n" * random.randint(1, 900)))
+            record = LogRecord(FIRST, entries=entries(last + 1, last + 1, 9, b"n" * random.randint(1, 900)))
             pending = log.append([record])
             log.write([pending])
             log.durable(pending)
@@ -114,7 +114,7 @@ def test_p9_data_recovered_after_a_failed_write_survives_the_next_power_loss(is_
         log = open_log(files, epoch=3)
         expected = read_log_model(log)
         last = log.groups[FIRST].last_index if FIRST in log.groups else Index(0)
-        record = log_record(FIRST, entries=entries(last + 1, last + 1, 9))
+        record = LogRecord(FIRST, entries=entries(last + 1, last + 1, 9))
         log.write([log.append([record])])
         files.crash_after(0, SURVIVAL["nothing"])
         assert read_log_model(open_log(files, epoch=4)) == expected.apply([record]), written
@@ -127,7 +127,7 @@ def test_unsynced_writes_of_a_killed_process_are_durable_after_recovery() -> Non
     log = open_log(files, epoch=2)
     files.make_durable()
     last = log.groups[FIRST].last_index
-    log.write([log.append([log_record(FIRST, entries=entries(last + 1, last + 9, 9))])])
+    log.write([log.append([LogRecord(FIRST, entries=entries(last + 1, last + 9, 9))])])
     files.simulate_process_exit()
     found = read_log_model(open_log(files, epoch=3))
     assert found.groups[FIRST].last_index == last + 9
@@ -140,13 +140,13 @@ def test_unsynced_writes_of_a_killed_process_are_durable_after_recovery() -> Non
 def test_two_torn_footers_that_add_up_to_the_first_do_not_hide_the_frames_between_them(lost: int) -> None:
     files = MemoryFiles(auto_settle=False)
     log = open_log(files, segment_bytes=16384)
-    commit(log, *[log_record(GroupId(group), hard_state=make_hard_state(1, "n1")) for group in range(1, 71)])
-    too_long = log_record(FIRST, entries=entries(1, 1, 1, b"x" * 16384))
+    commit(log, *[LogRecord(GroupId(group), hard_state=make_hard_state(1, "n1")) for group in range(1, 71)])
+    too_long = LogRecord(FIRST, entries=entries(1, 1, 1, b"x" * 16384))
     files.make_durable()
     log.write([log.append([too_long])])
     files.crash_after(0, lambda sector: sector != lost)
     log = open_log(files, epoch=2, segment_bytes=16384)
-    commit(log, log_record(FIRST, hard_state=make_hard_state(2, "n2")))
+    commit(log, LogRecord(FIRST, hard_state=make_hard_state(2, "n2")))
     files.make_durable()
     log.write([log.append([too_long])])
     files.crash_after(0, lambda sector: sector == lost)

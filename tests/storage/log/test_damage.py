@@ -9,7 +9,7 @@ import pytest
 
 from raftdoc.errors import LogCorrupt
 from raftdoc.ids import GroupId, Index
-from raftdoc.storage.log.log import LogRecord, SharedLog, log_record
+from raftdoc.storage.log.log import LogRecord, SharedLog
 from raftdoc.storage.log.memory_files import MemoryFiles
 
 from .damage import copy_disk, flip_bit, truncate, zero_range
@@ -32,11 +32,11 @@ class SmallLog(NamedTuple):
 
 
 TURNS = [
-    [log_record(FIRST, hard_state=make_hard_state(1, "n1")), log_record(SECOND, hard_state=make_hard_state(1, "n2"))],
-    [log_record(FIRST, entries=entries(1, 2))],
-    [log_record(SECOND, entries=entries(1, 1)), log_record(FIRST, entries=entries(3, 3))],
-    [log_record(FIRST, hard_state=make_hard_state(2), truncate_from=Index(3), entries=entries(3, 4, term=2))],
-    [log_record(SECOND, entries=entries(2, 3))],
+    [LogRecord(FIRST, hard_state=make_hard_state(1, "n1")), LogRecord(SECOND, hard_state=make_hard_state(1, "n2"))],
+    [LogRecord(FIRST, entries=entries(1, 2))],
+    [LogRecord(SECOND, entries=entries(1, 1)), LogRecord(FIRST, entries=entries(3, 3))],
+    [LogRecord(FIRST, hard_state=make_hard_state(2), truncate_from=Index(3), entries=entries(3, 4, term=2))],
+    [LogRecord(SECOND, entries=entries(2, 3))],
 ]
 
 
@@ -184,11 +184,11 @@ def test_p10_recycled_segment_exposes_no_stale_frames() -> None:
     index = 0
     while not log.release_segments():
         index += 1
-        commit(log, log_record(FIRST, entries=entries(index, index, payload=b"x" * 500)))
-        commit(log, log_record(FIRST, compacted=(Index(index), entries(index, index)[0].term)))
+        commit(log, LogRecord(FIRST, entries=entries(index, index, payload=b"x" * 500)))
+        commit(log, LogRecord(FIRST, compacted=(Index(index), entries(index, index)[0].term)))
     while log.segment_count < 3:
         index += 1
-        commit(log, log_record(FIRST, entries=entries(index, index, payload=b"x" * 500)))
+        commit(log, LogRecord(FIRST, entries=entries(index, index, payload=b"x" * 500)))
     assert read_log_model(open_log(files, epoch=2)) == read_log_model(log)
 
 
@@ -197,8 +197,8 @@ def test_p10_recycled_segment_exposes_no_stale_frame_at_an_aligned_offset() -> N
     files = MemoryFiles()
     log = open_log(files)
     for index in range(1, 320):
-        commit(log, log_record(FIRST, entries=entries(index, index, payload=b"x" * 500)))
-        commit(log, log_record(FIRST, compacted=(Index(index), entries(index, index)[0].term)))
+        commit(log, LogRecord(FIRST, entries=entries(index, index, payload=b"x" * 500)))
+        commit(log, LogRecord(FIRST, compacted=(Index(index), entries(index, index)[0].term)))
         log.release_segments()
         if index > 256:
             assert read_log_model(open_log(deepcopy(files), epoch=2)) == read_log_model(log), index
@@ -222,7 +222,7 @@ def make_three_segment_log() -> tuple[MemoryFiles, SharedLog]:
     index = 0
     while log.segment_count < 3:
         index += 1
-        commit(log, log_record(FIRST, entries=entries(index, index, payload=b"x" * 300)))
+        commit(log, LogRecord(FIRST, entries=entries(index, index, payload=b"x" * 300)))
     return files, log
 
 

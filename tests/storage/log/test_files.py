@@ -15,7 +15,7 @@ from raftdoc.errors import DiskFailed
 from raftdoc.ids import GroupId, Incarnation, Index, Term
 from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.storage.log.files import DirectoryFiles, LogFiles
-from raftdoc.storage.log.log import SharedLog, log_record
+from raftdoc.storage.log.log import LogRecord, SharedLog
 from raftdoc.storage.log.memory_files import MemoryFiles
 from tests.descriptors import no_descriptors_left
 
@@ -118,14 +118,14 @@ WRITER = """
 import sys
 from pathlib import Path
 from raftdoc.raft.messages import Entry
-from raftdoc.storage.log.log import SharedLog, log_record
+from raftdoc.storage.log.log import SharedLog, LogRecord
 
 log = SharedLog.open(Path(sys.argv[1]), segment_bytes=256 * 1024)
 found = log.groups.get(1)
 index = found.last_index if found else 0
 while True:
     index += 1
-    pending = log.append([log_record(1, entries=(Entry(index, 1, 1, index, b"%d" % index * 100),))])
+    pending = log.append([LogRecord(1, entries=(Entry(index, 1, 1, index, b"%d" % index * 100),))])
     log.write([pending])
     log.durable(pending)
     print(index, flush=True)
@@ -167,7 +167,7 @@ def test_p10_a_page_that_cannot_be_read_is_not_the_end_of_the_log(
     """Linux returns a short read up to an unreadable page. Only a read that starts in the page fails."""
     log = SharedLog.open(tmp_path, segment_bytes=256 * 1024, reserve_bytes=0)
     for index in range(1, 20):
-        log.write([pending := log.append([log_record(GROUP, entries=entries(index))])])
+        log.write([pending := log.append([LogRecord(GROUP, entries=entries(index))])])
         log.durable(pending)
     pread, page = os.pread, range(9 * 4096, 10 * 4096)
 
@@ -188,7 +188,7 @@ def test_a_log_whose_volume_goes_away_reports_a_failure_of_the_disk(tmp_path: Pa
     directory = tmp_path / "log"
     directory.mkdir()
     log = SharedLog.open(directory, segment_bytes=256 * 1024, reserve_bytes=0)
-    log.write([pending := log.append([log_record(GROUP, entries=entries(1))])])
+    log.write([pending := log.append([LogRecord(GROUP, entries=entries(1))])])
     log.durable(pending)
     directory.rename(tmp_path / "away")
     with pytest.raises(DiskFailed, match=r"free space.*/log"):
@@ -210,7 +210,7 @@ class SyncCountingFiles(DirectoryFiles):
 
 def test_p8_opening_the_log_syncs_the_directory_before_any_write(tmp_path: Path) -> None:
     log = SharedLog.open(tmp_path, segment_bytes=64 * 1024, reserve_bytes=0)
-    log.write([log.append([log_record(GROUP, incarnation=Incarnation(1))])])
+    log.write([log.append([LogRecord(GROUP, incarnation=Incarnation(1))])])
     log.close()
     files = SyncCountingFiles(tmp_path)
     SharedLog.open(tmp_path, segment_bytes=64 * 1024, reserve_bytes=0, files=files).close()
@@ -222,7 +222,7 @@ def test_log_rolls_to_new_segments_when_file_descriptors_are_exhausted(tmp_path:
     with no_descriptors_left():
         for index in range(1, 40):
             compacted = (Index(index - 1), Term(1)) if index > 1 else None
-            log.write([pending := log.append([log_record(GROUP, compacted=compacted, entries=entries(index))])])
+            log.write([pending := log.append([LogRecord(GROUP, compacted=compacted, entries=entries(index))])])
             log.durable(pending)
             log.release_segments()
         with pytest.raises(OSError, match="Too many open files"):

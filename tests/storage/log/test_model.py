@@ -12,7 +12,7 @@ import pytest
 from raftdoc.ids import GroupId, Incarnation, Index, NodeId, Term
 from raftdoc.raft import Configuration
 from raftdoc.storage.log.frames import HEADER_BYTES
-from raftdoc.storage.log.log import LogRecord, PendingWrite, log_record
+from raftdoc.storage.log.log import LogRecord, PendingWrite
 from raftdoc.storage.log.memory_files import MemoryFiles
 
 from .damage import read_files
@@ -76,21 +76,21 @@ class LogSimulation:
         term = max(1, model.last_term) + (self.random.random() < 0.1)
         first, count = model.last_index + 1, self.random.randint(1, 4)
         made = entries(first, first + count - 1, term, self.random.randbytes(self.random.randint(0, self.entry_bytes)))
-        return log_record(group, hard_state=make_hard_state(term) if self.random.random() < 0.5 else None, entries=made)
+        return LogRecord(group, hard_state=make_hard_state(term) if self.random.random() < 0.5 else None, entries=made)
 
     def make_replace_record(self, group: GroupId, model: GroupModel) -> LogRecord:
         first = max(model.compacted[0] + 1, model.last_index + 1 - self.random.randint(0, 6))
         made = entries(first, first + self.random.randint(-1, 4), model.last_term + 1, b"another")
-        return log_record(group, truncate_from=Index(first), entries=made)
+        return LogRecord(group, truncate_from=Index(first), entries=made)
 
     def make_compaction_record(self, group: GroupId, model: GroupModel) -> LogRecord:
         gone = model.entries[: self.random.randint(0, len(model.entries))]
-        return log_record(group, compacted=(gone[-1].index, gone[-1].term) if gone else model.compacted)
+        return LogRecord(group, compacted=(gone[-1].index, gone[-1].term) if gone else model.compacted)
 
     def make_vote_record(self, group: GroupId, model: GroupModel) -> LogRecord:
         vote = self.random.choice([None, "n1", "n2"])
         configuration = Configuration((NodeId("n1"), NodeId("n3"))) if self.random.random() < 0.3 else None
-        return log_record(
+        return LogRecord(
             group, hard_state=make_hard_state(self.random.randint(1, 99), vote), configuration=configuration
         )
 
@@ -98,11 +98,11 @@ class LogSimulation:
         if not model.entries:
             return self.make_vote_record(group, model)
         start = self.random.randrange(len(model.entries))
-        return log_record(group, relocated=True, entries=model.entries[start : start + self.random.randint(1, 5)])
+        return LogRecord(group, relocated=True, entries=model.entries[start : start + self.random.randint(1, 5)])
 
     def make_snapshot_record(self, group: GroupId, model: GroupModel) -> LogRecord:
         point = (Index(model.last_index + self.random.randint(0, 9)), Term(model.last_term + 1))
-        return log_record(
+        return LogRecord(
             group,
             hard_state=make_hard_state(point[1]),
             compacted=point,
@@ -111,7 +111,7 @@ class LogSimulation:
         )
 
     def make_tombstone_record(self, group: GroupId, model: GroupModel) -> LogRecord:
-        return log_record(group, tombstone=True)
+        return LogRecord(group, tombstone=True)
 
     def write(self) -> None:
         self.log.write([pending for pending, _ in self.waiting[self.written_count :]])
@@ -213,9 +213,9 @@ def test_retiring_erases_a_removed_group_from_all_files_and_keeps_the_others(see
         world.step()
         if step % 5 == 0:
             model = world.newest.groups.get(leaving, GroupModel())
-            append(log_record(leaving, compacted=(model.last_index, model.last_term)))
-            append(log_record(leaving, entries=entries(model.last_index + 1, model.last_index + 1, 1, secret)))
-    append(log_record(leaving, tombstone=True))
+            append(LogRecord(leaving, compacted=(model.last_index, model.last_term)))
+            append(LogRecord(leaving, entries=entries(model.last_index + 1, model.last_index + 1, 1, secret)))
+    append(LogRecord(leaving, tombstone=True))
     world.settle()
     assert any(secret in content for content in read_files(world.files))
     assert world.log.retire_segments()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftdoc.ids import GroupId, Incarnation, Index, Term
-from raftdoc.storage.log.log import LogRecord, SharedLog, log_record
+from raftdoc.storage.log.log import LogRecord, SharedLog
 from raftdoc.storage.log.memory_files import MemoryFiles
 
 from .damage import copy_disk
@@ -27,11 +27,11 @@ def fill(log: SharedLog, segment_count: int, group: GroupId = BUSY) -> Index:
 
 def append_one(log: SharedLog, group: GroupId) -> None:
     last = log.groups[group].last_index if group in log.groups else 0
-    commit(log, log_record(group, entries=entries(last + 1, last + 1, 1, b"x" * 600)))
+    commit(log, LogRecord(group, entries=entries(last + 1, last + 1, 1, b"x" * 600)))
 
 
 def compact(log: SharedLog, group: GroupId, index: int) -> None:
-    commit(log, log_record(group, compacted=(Index(index), Term(1))))
+    commit(log, LogRecord(group, compacted=(Index(index), Term(1))))
 
 
 def segment_names(files: MemoryFiles) -> list[str]:
@@ -61,7 +61,7 @@ def test_segments_are_released_oldest_first_up_to_the_first_live_entry() -> None
 def test_p8_no_segment_is_released_before_the_truncation_point_is_durable() -> None:
     log = open_log(MemoryFiles())
     last = fill(log, 3)
-    pending = log.append([log_record(BUSY, compacted=(last, Term(1)))])
+    pending = log.append([LogRecord(BUSY, compacted=(last, Term(1)))])
     assert log.release_segments() == []
     log.write([pending])
     assert log.release_segments() == []
@@ -72,7 +72,7 @@ def test_p8_no_segment_is_released_before_the_truncation_point_is_durable() -> N
 def test_p8_a_dropped_group_keeps_its_segments_until_its_tombstone_is_durable() -> None:
     log = open_log(MemoryFiles())
     fill(log, 3)
-    pending = log.append([log_record(BUSY, tombstone=True)])
+    pending = log.append([LogRecord(BUSY, tombstone=True)])
     assert BUSY not in log.groups
     assert log.release_segments() == []
     log.write([pending])
@@ -82,7 +82,7 @@ def test_p8_a_dropped_group_keeps_its_segments_until_its_tombstone_is_durable() 
 
 @pytest.mark.parametrize(
     "record",
-    [log_record(BUSY, compacted=(Index(99), Term(1))), log_record(BUSY, tombstone=True)],
+    [LogRecord(BUSY, compacted=(Index(99), Term(1))), LogRecord(BUSY, tombstone=True)],
     ids=["compacted", "tombstone"],
 )
 def test_p8_no_segment_is_released_while_the_freeing_record_is_being_appended(record: LogRecord) -> None:
@@ -107,7 +107,7 @@ def test_p8_no_segment_is_released_while_the_freeing_record_is_being_appended(re
 def test_an_idle_group_pins_nothing_because_each_segment_repeats_its_state() -> None:
     files = MemoryFiles()
     log = open_log(files)
-    commit(log, log_record(IDLE, hard_state=make_hard_state(7, "n2")))
+    commit(log, LogRecord(IDLE, hard_state=make_hard_state(7, "n2")))
     for _ in range(5):
         compact(log, BUSY, fill(log, log.segment_count + 1))
         log.release_segments()
@@ -130,9 +130,9 @@ def test_older_segments_are_not_released_until_the_new_segment_is_durable() -> N
     """The state of idle groups would be lost, because the only other copy is in the new segment's table."""
     files = MemoryFiles()
     log = open_log(files)
-    commit(log, log_record(IDLE, hard_state=make_hard_state(7, "n2")))
+    commit(log, LogRecord(IDLE, hard_state=make_hard_state(7, "n2")))
     for _ in range(5):
-        log.append([log_record(IDLE, hard_state=make_hard_state(8))] * 80)
+        log.append([LogRecord(IDLE, hard_state=make_hard_state(8))] * 80)
     assert log.segment_count > 1
     assert log.release_segments() == []
     assert open_log(files, epoch=2).groups[IDLE].hard_state == make_hard_state(7, "n2")
@@ -142,8 +142,8 @@ def test_entries_appended_after_a_full_compaction_pin_their_segment() -> None:
     files = MemoryFiles()
     log = open_log(files)
     append_one(log, IDLE)
-    compaction = log.append([log_record(IDLE, compacted=(Index(1), Term(1)))])
-    awakening = log.append([log_record(IDLE, entries=entries(2, 2))])
+    compaction = log.append([LogRecord(IDLE, compacted=(Index(1), Term(1)))])
+    awakening = log.append([LogRecord(IDLE, entries=entries(2, 2))])
     log.write([compaction, awakening])
     log.durable(compaction)
     log.durable(awakening)
@@ -168,7 +168,7 @@ def test_released_segments_are_reused_without_new_allocation() -> None:
 def test_oversized_segment_is_not_reused() -> None:
     files = MemoryFiles()
     log = open_log(files)
-    commit(log, log_record(BUSY, entries=entries(1, 1, 1, b"x" * 3 * SEGMENT_BYTES)))
+    commit(log, LogRecord(BUSY, entries=entries(1, 1, 1, b"x" * 3 * SEGMENT_BYTES)))
     compact(log, BUSY, fill(log, 2))
     log.release_segments()
     assert {files.open(name).size() for name in files.list_names() if name.startswith("spare")} == {SEGMENT_BYTES}
@@ -205,7 +205,7 @@ def test_a_crash_at_every_step_of_a_release_keeps_the_log() -> None:
 def test_few_entries_of_a_lagging_group_are_relocated_so_old_segments_are_released() -> None:
     files = MemoryFiles()
     log = open_log(files, log_bytes_max=4 * SEGMENT_BYTES)
-    commit(log, log_record(IDLE, entries=entries(1, 3, 1, b"lagging")))
+    commit(log, LogRecord(IDLE, entries=entries(1, 3, 1, b"lagging")))
     for _ in range(12):
         compact(log, BUSY, fill(log, log.segment_count + 1))
         while (pending := log.relocate(10)) is not None:
@@ -221,7 +221,7 @@ def test_few_entries_of_a_lagging_group_are_relocated_so_old_segments_are_releas
 def lagging_log() -> SharedLog:
     """Return a log over its budget. The only live entries in its oldest segment are 1 to 3 of one group."""
     log = open_log(MemoryFiles(), log_bytes_max=2 * SEGMENT_BYTES)
-    commit(log, log_record(IDLE, entries=entries(1, 3, 1, b"lagging")))
+    commit(log, LogRecord(IDLE, entries=entries(1, 3, 1, b"lagging")))
     compact(log, BUSY, fill(log, 5))
     return log
 
@@ -243,7 +243,7 @@ def test_entries_replaced_during_relocation_are_read_in_their_new_version() -> N
     log = lagging_log()
     pending = log.relocate(1000)
     assert pending is not None
-    later = log.append([log_record(IDLE, truncate_from=Index(3), entries=entries(3, 3, 2, b"new"))])
+    later = log.append([LogRecord(IDLE, truncate_from=Index(3), entries=entries(3, 3, 2, b"new"))])
     log.write([pending, later])
     log.durable(pending)
     log.durable(later)
@@ -258,7 +258,7 @@ def test_group_that_fills_the_log_by_itself_is_not_relocated() -> None:
 
 def test_nothing_is_relocated_below_the_size_budget() -> None:
     log = open_log(MemoryFiles(), log_bytes_max=8 * SEGMENT_BYTES)
-    commit(log, log_record(IDLE, entries=entries(1, 3)))
+    commit(log, LogRecord(IDLE, entries=entries(1, 3)))
     compact(log, BUSY, fill(log, 6))
     assert log.relocate(1 << 20) is None
 
@@ -267,11 +267,11 @@ def test_recovery_locates_relocated_entries_after_their_segment_is_released() ->
     """Found by seed 1042: the segment table lists entries of a released segment, which later records relocate."""
     files = MemoryFiles()
     log = open_log(files)
-    commit(log, log_record(IDLE, entries=entries(1, 4)))
+    commit(log, LogRecord(IDLE, entries=entries(1, 4)))
     compact(log, BUSY, fill(log, 2))
-    commit(log, log_record(IDLE, relocated=True, entries=entries(3, 3)))
-    commit(log, log_record(IDLE, compacted=(Index(2), Term(1)), entries=entries(5, 5)))
-    commit(log, log_record(IDLE, relocated=True, entries=entries(4, 4)))
+    commit(log, LogRecord(IDLE, relocated=True, entries=entries(3, 3)))
+    commit(log, LogRecord(IDLE, compacted=(Index(2), Term(1)), entries=entries(5, 5)))
+    commit(log, LogRecord(IDLE, relocated=True, entries=entries(4, 4)))
     assert len(log.release_segments()) == 1
     assert read_log_model(open_log(files, epoch=2)) == read_log_model(log)
 
@@ -279,10 +279,10 @@ def test_recovery_locates_relocated_entries_after_their_segment_is_released() ->
 @pytest.mark.parametrize(
     "records",
     [
-        [log_record(IDLE, compacted=(Index(3), Term(2)), incarnation=Incarnation(2))],
+        [LogRecord(IDLE, compacted=(Index(3), Term(2)), incarnation=Incarnation(2))],
         [
-            log_record(IDLE, truncate_from=Index(3), entries=entries(3, 3, 2)),
-            log_record(IDLE, compacted=(Index(3), Term(2))),
+            LogRecord(IDLE, truncate_from=Index(3), entries=entries(3, 3, 2)),
+            LogRecord(IDLE, compacted=(Index(3), Term(2))),
         ],
     ],
     ids=["snapshot", "new leader"],
@@ -291,7 +291,7 @@ def test_idle_group_with_a_truncated_log_pins_no_segment_after_a_restart(records
     """The first footer lists entries both before and after the index of the group's now empty log."""
     files = MemoryFiles()
     log = open_log(files)
-    commit(log, log_record(IDLE, entries=entries(1, 5)))
+    commit(log, LogRecord(IDLE, entries=entries(1, 5)))
     fill(log, 2)
     commit(log, *records)
     last = fill(log, 4)
@@ -305,7 +305,7 @@ def test_hard_state_of_a_removed_replica_survives_segment_release_and_restarts()
     files = MemoryFiles()
     log = open_log(files)
     last = fill(log, 3)
-    commit(log, log_record(BUSY, tombstone=True, hard_state=make_hard_state(7, "n2")))
+    commit(log, LogRecord(BUSY, tombstone=True, hard_state=make_hard_state(7, "n2")))
     assert BUSY not in log.groups
     assert len(log.release_segments()) == 2
     for epoch in (2, 3):
@@ -320,8 +320,8 @@ def test_recreated_group_starts_at_index_1_and_keeps_its_earlier_floor() -> None
     files = MemoryFiles()
     log = open_log(files)
     last = fill(log, 2)
-    commit(log, log_record(BUSY, tombstone=True, hard_state=make_hard_state(7)))
-    commit(log, log_record(BUSY, hard_state=make_hard_state(8), incarnation=Incarnation(2), entries=entries(1, 3)))
+    commit(log, LogRecord(BUSY, tombstone=True, hard_state=make_hard_state(7)))
+    commit(log, LogRecord(BUSY, hard_state=make_hard_state(8), incarnation=Incarnation(2), entries=entries(1, 3)))
     for found in (log, open_log(copy_disk(files), epoch=2)):
         assert found.departed_groups == {}
         group = found.groups[BUSY]
@@ -332,8 +332,8 @@ def test_tombstone_without_hard_state_removes_the_group_completely() -> None:
     files = MemoryFiles()
     log = open_log(files)
     fill(log, 2)
-    commit(log, log_record(BUSY, tombstone=True, hard_state=make_hard_state(7)))
-    commit(log, log_record(BUSY, tombstone=True))
+    commit(log, LogRecord(BUSY, tombstone=True, hard_state=make_hard_state(7)))
+    commit(log, LogRecord(BUSY, tombstone=True))
     for found in (log, open_log(copy_disk(files), epoch=2)):
         assert found.group(BUSY) is None
 
@@ -341,8 +341,8 @@ def test_tombstone_without_hard_state_removes_the_group_completely() -> None:
 def test_segment_in_which_a_group_has_only_lost_entries_is_not_pinned_by_its_later_ones() -> None:
     log = open_log(MemoryFiles())
     append_one(log, IDLE)
-    frames = [log.append([log_record(IDLE, compacted=(Index(1), Term(1)))])]
-    frames.append(log.append([log_record(IDLE, entries=entries(2, 2, 1, b"x" * SEGMENT_BYTES))]))
+    frames = [log.append([LogRecord(IDLE, compacted=(Index(1), Term(1)))])]
+    frames.append(log.append([LogRecord(IDLE, entries=entries(2, 2, 1, b"x" * SEGMENT_BYTES))]))
     log.write(frames)
     for frame in frames:
         log.durable(frame)

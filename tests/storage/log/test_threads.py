@@ -9,7 +9,7 @@ from random import Random
 from threading import Thread
 
 from raftdoc.ids import GroupId, Index
-from raftdoc.storage.log.log import PendingWrite, SharedLog, log_record
+from raftdoc.storage.log.log import LogRecord, PendingWrite, SharedLog
 
 from .model import LogModel, entries, read_log_model
 
@@ -74,10 +74,10 @@ def test_concurrent_append_write_and_release_lose_nothing(tmp_path: Path) -> Non
         group = GroupId(random.randint(1, 5))
         found = model.groups.get(group)
         first = found.last_index + 1 if found else 1
-        records = [log_record(group, entries=entries(first, first, 1, random.randbytes(random.randint(0, 800))))]
+        records = [LogRecord(group, entries=entries(first, first, 1, random.randbytes(random.randint(0, 800))))]
         if found and found.entries and random.random() < 0.3:
             gone = random.choice(found.entries)
-            records.append(log_record(group, compacted=(gone.index, gone.term)))
+            records.append(LogRecord(group, compacted=(gone.index, gone.term)))
         model = model.apply(records)
         threads.to_write.put(log.append(records))
         waiting += 1

@@ -23,7 +23,7 @@ from raftdoc.statemachine.catalog.machine import CatalogMachine
 from raftdoc.statemachine.catalog.records import DatabaseRecord, GroupRecord, NodeRecord, ShardRecord
 from raftdoc.storage.data_directory import DataDirectory
 from raftdoc.storage.keyspace import GroupKeys
-from raftdoc.storage.log.log import SharedLog, log_record
+from raftdoc.storage.log.log import LogRecord, SharedLog
 from raftdoc.storage.rocksdb import RocksEngine
 from raftdoc.tools.recovery import checks, recover
 from raftdoc.tools.recovery.agreement import compute_agreement
@@ -184,10 +184,10 @@ def create_node_directory(path: Path, last: int, cluster: str = "c") -> None:
     entries = tuple(Entry(Index(index), Term(1), EntryKind.COMMANDS, 1, payload) for index in range(1, last + 1))
     state = HardState(Term(1), None, Index(1))
     shared = SharedLog.open(directory.log_path, segment_bytes=1 << 20, reserve_bytes=0)
-    records = [log_record(CATALOG_GROUP, entries=entries, hard_state=state, configuration=Configuration(node_ids(ALL)))]
+    records = [LogRecord(CATALOG_GROUP, entries=entries, hard_state=state, configuration=Configuration(node_ids(ALL)))]
     if path.name == "n2":
         noop = Entry(Index(1), Term(1), EntryKind.NOOP, 1, b"")
-        records.append(log_record(SHOP, entries=(noop,), configuration=Configuration(node_ids("n2 n3 n4"))))
+        records.append(LogRecord(SHOP, entries=(noop,), configuration=Configuration(node_ids("n2 n3 n4"))))
     pending = shared.append(records)
     shared.write([pending])
     shared.durable(pending)

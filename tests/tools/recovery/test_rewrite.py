@@ -25,7 +25,7 @@ from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.storage.data_directory import DataDirectory
 from raftdoc.storage.keyspace import GroupKeys
-from raftdoc.storage.log.log import SharedLog, log_record
+from raftdoc.storage.log.log import LogRecord, SharedLog
 from raftdoc.storage.memory import MemoryEngine
 from raftdoc.storage.rocksdb import RocksEngine
 from raftdoc.tools.recovery.reports import TERM_BLOCK
@@ -51,7 +51,7 @@ def create_node_directory(path: Path, node: NodeId, *, term: int, last: int = 0,
     terms = terms or (1,) * last
     entries = tuple(Entry(Index(index), Term(of), EntryKind.NOOP, 0, b"") for index, of in enumerate(terms, 1))
     hard_state = HardState(Term(term), NodeId("n2"), Index(len(terms)))
-    pending = log.append([log_record(CATALOG_GROUP, entries=entries, hard_state=hard_state, configuration=LOST)])
+    pending = log.append([LogRecord(CATALOG_GROUP, entries=entries, hard_state=hard_state, configuration=LOST)])
     log.write([pending])
     log.durable(pending)
     log.close()
@@ -173,7 +173,7 @@ def test_database_that_lost_its_log_tail_never_reuses_a_revision(tmp_path: Path)
         kind, payload = (EntryKind.COMMANDS, commands.encode_batch([put], level)) if group else (EntryKind.NOOP, b"")
         entry = Entry(Index(1), Term(1), kind, 1, payload)
         hard_state = HardState(Term(1), None, Index(1))
-        records.append(log_record(group, entries=(entry,), hard_state=hard_state, configuration=LOST))
+        records.append(LogRecord(group, entries=(entry,), hard_state=hard_state, configuration=LOST))
     pending = log.append(records)
     log.write([pending])
     log.durable(pending)
