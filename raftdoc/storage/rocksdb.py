@@ -624,6 +624,7 @@ class RocksEngine:
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         if start >= stop:
             return iter(())
+        items: Iterator[Any]
         if reverse:
             options = _build_read_options(stop=stop, is_confined=_is_within_prefix(start, stop, reverse=True))
             items = self._db.items(backwards=True, from_key=stop, read_opt=options)
@@ -637,7 +638,7 @@ class RocksEngine:
         if reverse:
             return self._scan_reverse(items, witness, start, stop)
         # `append` returns None, so this passes every item on and remembers the last one, without running Python code.
-        last = deque[Any](maxlen=1)
+        last: deque[Any] = deque(maxlen=1)
         return chain(filterfalse(last.append, items), self._check_scan_end(last, witness, start, stop))
 
     def snapshot(self) -> RocksSnapshot:

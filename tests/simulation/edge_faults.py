@@ -463,8 +463,8 @@ SERVING = (
     InjectedBug(
         "a read on the leader that does not wait for what is committed",
         "raftdoc.database.reads.documents",
-        "    if replica.machine.applied_index < replica.core.commit_index:\n        return None\n",
-        "",
+        "replica.can_serve_lease_read(self._now_ns())",
+        "replica.core.is_lease_valid(self._now_ns())",
         "nodes",
         test="database/test_database.py::test_a_new_leader_serves_no_reads_until_it_has_applied_acknowledged_writes",
     ),
