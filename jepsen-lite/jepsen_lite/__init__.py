@@ -9,6 +9,7 @@
     faults      each fault, how it is detected, and how it is healed
     month       advances the clock of a soak through many days; `resources` checks that resource use levels off
     judge       runs every checker on the files of a run directory, without the cluster
+    network     scenarios on separate hosts, with faults of real packets, DNS and nginx
     views       HTML and SVG reports for a run directory
 
 These rules apply throughout:

@@ -1,4 +1,4 @@
-"""The command line: run, check, report, export, list, grid."""
+"""The command line: run, check, report, export, list, grid, network."""
 
 from __future__ import annotations
 
@@ -21,6 +21,8 @@ from jepsen_lite.faults.registry import (
 from jepsen_lite.grid import run_grid
 from jepsen_lite.judge import Judgement, check_run
 from jepsen_lite.month import DAYS_MAX
+from jepsen_lite.network.commands import run_scenarios
+from jepsen_lite.network.scenarios import SCENARIOS
 from jepsen_lite.options import PACKAGE_NEMESIS, Options
 from jepsen_lite.regions import REGION_COUNT_MIN
 from jepsen_lite.run import delete_run_data, run
@@ -54,6 +56,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     grid.add_argument("--seed", type=int, default=1)
     grid.add_argument("--store", type=Path, default=DEFAULT_RUNS_DIRECTORY)
     grid.add_argument("--again", action="store_true", help="run those again that were not ok")
+    network = commands.add_parser("network", help="run scenarios on separate hosts, which are network namespaces")
+    network.add_argument("scenarios", nargs="*", help=f"none: all of {', '.join(SCENARIOS)}")
     commands.add_parser("list", help="show workloads and faults, and what cannot be had here")
     options = parser.parse_args(arguments)
     if options.command == "run":
@@ -77,6 +81,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
             is_again=options.again,
         )
         return 0 if is_ok else 1
+    if options.command == "network":
+        if unknown := [name for name in options.scenarios if name not in SCENARIOS]:
+            parser.error(f"no scenario {unknown[0]!r}; `network --help` shows them")
+        return 0 if run_scenarios(options.scenarios or list(SCENARIOS)) else 1
     return _list_workloads_and_faults()
 
 

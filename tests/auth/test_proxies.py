@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -20,6 +21,7 @@ from raftdoc.server.setting_values import parse_networks
 from raftdoc.telemetry.metrics import Registry
 from tests.api.wire import Wire
 from tests.database.world import InProcessCluster
+from tests.deploy.deployment import DEPLOY
 
 from .conftest import PASSWORD, SendHttpRequest
 
@@ -101,3 +103,11 @@ async def test_ready_port_listens_only_while_the_node_is_ready_and_keeps_its_con
             await wire.close()
         task.cancel()
         await asyncio.wait([task])
+
+
+def test_nginx_example_prefers_the_ready_ports_and_overwrites_the_forwarded_address() -> None:
+    config = (DEPLOY / "nginx/nginx.conf").read_text()
+    (ready_port,) = re.findall(r"--ready-port (\d+)", config)
+    servers = re.findall(r"^ +server \S+:(\d+) max_fails=0( backup)?;", config, re.MULTILINE)
+    assert servers == [(ready_port, "")] * 3 + [("8101", " backup")] * 3
+    assert "proxy_set_header X-Forwarded-For $remote_addr;" in config

@@ -1,6 +1,6 @@
-"""A cluster on separate hosts, set up as in docs/operate/security.md. Covers what loopback tests cannot.
+"""Clusters on separate hosts, which cover what loopback tests cannot.
 
-This is a single test, because each step depends on the state that the previous step leaves.
+The setup of docs/operate/security.md is a single test, because each step needs the state that the previous one leaves.
 """
 
 from __future__ import annotations
@@ -13,9 +13,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from jepsen_lite.network.commands import run_scenario
+from jepsen_lite.network.hosts import HostsUnavailable, SimulatedHosts, create_hosts
+from jepsen_lite.network.scenarios import SCENARIOS
 
 from tests.certificates import LOOPBACK, Certificates
-from tests.integration.hosts import HostsUnavailable, SimulatedHosts, create_hosts
 from tests.integration.processes import PATIENT, wait_until
 
 pytestmark = pytest.mark.processes
@@ -63,6 +65,16 @@ def hosts(tmp_path: Path) -> Iterator[SimulatedHosts]:
             pytest.skip(str(error))
         made.variables["PYTHONPATH"] = str(Path(__file__).parents[2])
         yield made
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_network_scenario_holds(name: str) -> None:
+    try:
+        holds, seen = run_scenario(name)
+    except HostsUnavailable as error:
+        pytest.skip(str(error))
+    assert holds, seen
 
 
 @pytest.mark.extended
@@ -139,8 +151,7 @@ async def write_during_leader_partition(hosts: SimulatedHosts) -> list[str]:
     for way in ways:
         hosts.drop_packets(*way)
     await wait_for_more_writes("during the cut")
-    for way in ways:
-        hosts.restore_link(*way)
+    hosts.heal()
     await wait_for_more_writes("after the cut")
     writer.communicate()
     assert writer.returncode == 0
