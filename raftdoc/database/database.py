@@ -174,11 +174,11 @@ class Database(DocumentStore):
     def node_unready_reasons(self) -> list[str]:
         """Return why this process, or another process of its node, is not ready.
 
-        A rolling restart waits for all of them.
+        A rolling restart waits for all of them. Unlike the start of a process, this also depends on remote groups.
         """
-        return self.unready_reasons() or [
-            f"process {id} is not ready" for id in self.components.status.unready_processes
-        ]
+        status = self.components.status
+        processes = [f"process {id} is not ready" for id in status.unready_processes]
+        return self.unready_reasons() or processes or status.unreached_leader_reasons()
 
     def cursor_key(self) -> CursorKey:
         """Return the key that encrypts and decrypts the cluster's cursors.

@@ -106,6 +106,10 @@ class LoadTracker:
         """Return a node, other than those in `but`, that led the group as of its last report, or None."""
         return next((node for node, leads in self._leads.items() if group in leads and node not in but), None)
 
+    def led_groups(self, *, but: Container[NodeId]) -> set[GroupId]:
+        """Return the groups for which `reported_leader` returns a node."""
+        return set[GroupId]().union(*[leads for node, leads in self._leads.items() if node not in but])
+
     def _compute_average(self, replica: Replica, elapsed_ns: int) -> _LoadAverage:
         before = self._means.get(replica.group)
         counters = replica.machine.applied_index, replica.applied_us, replica.served_us

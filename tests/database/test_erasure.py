@@ -10,6 +10,11 @@ import pytest
 from raftdoc.database import erasure
 from raftdoc.ids import NodeId
 from raftdoc.placement import PlacementPolicy
+from raftdoc.query import spill
+from raftdoc.query.context import QueryBudget
+from raftdoc.query.reads.paging import RemainingRows
+from raftdoc.query.spool import Spool
+from raftdoc.routing.requests import Request
 from tests.database.world import InProcessCluster
 from tests.storage.log.damage import read_files
 
@@ -59,6 +64,27 @@ async def test_data_is_reported_as_leaving_until_no_file_has_it(
         assert not any(SECRET in value for _, value in member.engine.scan(b"", b"\xff" * 9))
         assert (leaving.exists(), staying.exists(), member.unerased_groups) == (False, True, set())
         assert any(b"stays" in content for content in read_files(member.files))
+
+
+@pytest.mark.parametrize(("region", "kept_count"), [("us", 0), ("eu", 1)])
+async def test_temporary_files_of_cursors_are_closed_only_if_the_data_must_leave_the_region(
+    monkeypatch: pytest.MonkeyPatch, region: str, kept_count: int
+) -> None:
+    monkeypatch.setattr(spill._MemoryFile, "is_on_disk", True)
+    async with InProcessCluster(3, localities=("eu", "us", "us")) as world:
+        await create_and_put(world, "shop", SECRET)
+        await world.join("n4", locality="eu")
+        database = world.database(N1)
+        group = world.processes[N1].directory.catalog.databases["shop"].group
+        budget = QueryBudget()
+        with database.open_spill("") as budget.spill:
+            rows = RemainingRows(Spool(budget))
+        database.results.add_rows(Request(0, group=group), rows)
+        await database.change_placement(world.request(), "shop", {"regions": (region,)})
+        await database.drain_member(world.request(), N1, undo=False)
+        await world.wait_until("it has moved", lambda: group not in world.node(N1).replicas, 60)
+        await world.wait_until("it is erased", lambda: not database.diagnostics.health.list_unerased_groups())
+        assert len(database.results) == kept_count
 
 
 async def test_cluster_without_regions_erases_nothing() -> None:

@@ -189,6 +189,26 @@ class StatusReporter:
         is_behind = lag > READY_LAG_ENTRIES_MAX or core.is_blocked_by_full_disk(reported)
         return f"group {group} has {lag} entries to apply" if is_behind else ""
 
+    def unreached_leader_reasons(self) -> list[str]:
+        """Return why this node cannot serve groups of which it has no replica, if clients should use other nodes.
+
+        A group without a reachable majority may be down for all nodes, which must stay ready for the other databases.
+        So such a group counts only if this node can serve none at all.
+        """
+        node, directory, records = self._node, self._directory, self._directory.catalog.groups
+        lost = {peer for peer in directory.nodes() if peer != node.node and node.is_peer_lost(peer)}
+        if not lost:
+            return []
+        lost_shares = {
+            group: len(lost.intersection(records[group].replicas)) / len(records[group].replicas)
+            for group in records.keys() - node.loads.led_groups(but=lost)
+            if not lost.isdisjoint(records[group].replicas)
+            and directory.group_replica(group) is None
+            and self._leaders.leader_for_display(group) in (None, *lost)
+        }
+        groups = [group for group, share in lost_shares.items() if share < 1 / 2 or len(lost_shares) == len(records)]
+        return [f"this node reaches no leader of group {group}" for group in sorted(groups)[:NOT_READY_REASONS_MAX]]
+
     def urls_of(self, record: DatabaseRecord | None) -> tuple[str, ...]:
         """Return the URLs of the nodes that host a database: the leader first, then the responsive nodes.
 
