@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import math
 import socket
 import ssl
 import urllib.error
@@ -55,7 +56,7 @@ class _HttpConnection(http.client.HTTPConnection):
     """A connection that detects a silent machine in seconds, however long the response may take."""
 
     def connect(self) -> None:
-        response_timeout_s, self.timeout = self.timeout, CONNECT_TIMEOUT_S
+        response_timeout_s, self.timeout = self.timeout, min(self.timeout or math.inf, CONNECT_TIMEOUT_S)
         super().connect()
         self.sock.settimeout(response_timeout_s)
         system.limit_peer_silence(self.sock, SILENCE_MS_MAX)

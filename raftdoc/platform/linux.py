@@ -218,7 +218,7 @@ class Linux(Posix):
         return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != TCP_ESTABLISHED
 
     def retransmission_count(self, sock: socket.socket) -> int:
-        # `tcpi_retransmits` is the third byte.
+        # The count is the third byte of struct tcp_info.
         return 0 if sock.family == socket.AF_UNIX else sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 3)[2]
 
     def acknowledged_bytes(self, sock: socket.socket) -> int:

@@ -7,7 +7,7 @@ import contextlib
 import logging
 import secrets
 import ssl
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection
 from random import Random
 from typing import Any, Final, Protocol
@@ -126,11 +126,10 @@ class Sender:
         self.queue = FrameQueue(settings.queue_frames_max, settings.queue_bytes_max[lane])
         self._host, self._port = parse_address(address)
         self._resolver = names.resolver_of(self._host)
-        self._timeout_count = 0
-        """After each timeout, the next dial starts with the next address.
-
-        The reason is that a silent address uses up the whole timeout.
-        """
+        self._timeout_counts: defaultdict[str, int] = defaultdict(int)
+        """A silent address uses up the whole timeout, so a dial starts with the address that has had the fewest."""
+        self._dialled = ""
+        """The address that was tried last."""
         self._local = local
         self._tls = tls
         self._settings = settings
@@ -364,14 +363,13 @@ class Sender:
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 addresses = await self._resolver.resolve_addresses(timeout_ms / 1000 * DNS_TIME_FRACTION)
-                first = self._timeout_count % len(addresses)
-                await self._connect(link, addresses[first:] + addresses[:first])
+                await self._connect(link, sorted(addresses, key=self._timeout_counts.__getitem__))
                 if await asyncio.shield(link.opened):
                     return None
         except TimeoutError:
             if not addresses:
                 return f"the name {self._host} was not resolved within {timeout_ms} ms"
-            self._timeout_count += 1
+            self._timeout_counts[self._dialled] += 1
             link.abort(f"no handshake with {self.address} within {timeout_ms} ms")
         except (OSError, UnicodeError) as error:
             return f"dialling {self.address}: {describe_failure(error)}"
@@ -406,6 +404,7 @@ class Sender:
     async def _open(self, link: OutboundLink, addresses: list[str], **tls: Any) -> None:
         """Connect to the first address that accepts the connection."""
         for address in addresses:
+            self._dialled = address
             try:
                 await asyncio.get_running_loop().create_connection(lambda: link, address, self._port, **tls)
             except OSError as error:

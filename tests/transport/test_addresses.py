@@ -125,3 +125,19 @@ async def test_a_node_listens_on_its_last_address_only_while_dns_is_down(
     network.error_code = error_code
     network.answers.set()
     assert await HostNames({"db2": [REFUSING]}).choose_listen_host("db2") == expected
+
+
+async def test_a_silent_address_is_avoided_even_if_dns_rotates_its_results(
+    dialler: tuple[TcpTransport, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    n1, address = dialler
+    network = Network(monkeypatch)
+    network.addresses.append(SILENT)
+
+    async def rotate(host: str) -> list[str]:
+        network.addresses.reverse()
+        return list(network.addresses)
+
+    monkeypatch.setattr(resolver, "look_up", rotate)
+    n1._add(N2, Lane.BULK, address)
+    await wait_until(lambda: n1._senders[N2, Lane.BULK].is_up)
