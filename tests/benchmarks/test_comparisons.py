@@ -122,3 +122,11 @@ def test_result_comparison_ignores_only_rounding_date_format_and_touched_field()
     assert is_same([ours], [order])
     others = [{"at": datetime(2025, 1, 2)}, {"total": 1.5}, {"lines": order["lines"] * 2}, {"more": None}]
     assert [other for other in others if is_same([ours], [order | other])] == []
+
+
+@pytest.mark.extended
+@pytest.mark.processes
+def test_contention_benchmark_keeps_its_invariants(tmp_path: Path) -> None:
+    flags = "--only", "flash sale: raftdoc 4 shards", "--seconds", 0.2, "--port", 32100, "--json", tmp_path / "rows"
+    output_of([sys.executable, "-m", "tests.benchmarks.compare_contention", *flags], cwd=ROOT)
+    assert [row["commits"] > 0 for row in json.loads((tmp_path / "rows").read_text())] == [True] * 2
