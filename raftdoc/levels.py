@@ -28,6 +28,7 @@ module named `legacy`, at most one per layer:
 
     api.legacy                      forwards requests by HTTP (without RPC)
     database.outputs.legacy         writes a large `$out` into its target in steps (without ATOMIC_OUTPUTS)
+    database.transactions.legacy    searches the shards for an update with an ordinary query (without SEARCH_CHECKS)
     document.legacy                 detects extended types, and parses old commands as their release did
     gateway.codec.legacy            converts or rejects the BSON values of drivers (without EXTENDED_TYPES)
     query.legacy                    converts or rejects computed results (without EXTENDED_TYPES)
@@ -337,5 +338,7 @@ class Feature:
     """Nodes report to each other how far the deletion of expired documents is behind."""
     TRANSACTION_TURNS: Final = 5
     """Transactions that conflict wait in line by age, and nodes report the documents that they compete for."""
+    PINNED_UPDATES: Final = 5
+    """The primary shard can record only the id that an update by filter has found. The write then runs by that id."""
     NORMALIZED_SEARCH: Final = 5
     """Search indexes find words without their accents and compounds by their parts, and have an Arabic analyzer."""

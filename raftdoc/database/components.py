@@ -61,6 +61,7 @@ from raftdoc.database.transactions.precommit_checks import PrecommitChecks
 from raftdoc.database.transactions.transactions import TransactionCommitter
 from raftdoc.database.transactions.turns import TransactionTurns
 from raftdoc.database.updates.holds import DocumentHolds
+from raftdoc.database.updates.pins import DocumentPins
 from raftdoc.database.updates.reservation import DocumentHoldClient
 from raftdoc.database.updates.shard_search import ShardedSearch
 from raftdoc.database.updates.updates import UpdateService
@@ -254,8 +255,9 @@ class DatabaseComponents:
         self.cut_bulks = SplitAwareBulks(
             placements, retries, self.predecessors, primary, self.bulks, group_bulks, joined
         )
+        self.pins = DocumentPins()
         self.cut_changes = SplitAwareUpdates(
-            placements, retries, dispatcher, self.predecessors, primary, writes, self.updates, queries
+            placements, retries, dispatcher, self.predecessors, primary, writes, self.updates, queries, self.pins
         )
         self.snapshots = snapshots = SnapshotCoordinator(node, router, placements, dispatcher, janitor.start_task)
         self.history = DatabaseHistory(
@@ -275,7 +277,7 @@ class DatabaseComponents:
             directory, router, placements, dispatcher, primary, snapshots, reads, queries, self.results
         )
         self.sharded_feeds = ShardedFeeds(directory, placements, dispatcher, primary, snapshots, now_ns)
-        self.sharded_search = ShardedSearch(dispatcher, self.updates, reads, queries)
+        self.sharded_search = ShardedSearch(directory, dispatcher, self.updates, reads, queries)
         self.found_changes = ShardedSingleUpdates(
             dispatcher,
             router,
@@ -284,6 +286,7 @@ class DatabaseComponents:
             cross_shard,
             self.updates,
             self.sharded_search,
+            self.pins,
             reads,
             queries,
             self.sharded.change,

@@ -100,7 +100,7 @@ class OutStageExecutor:
             try:
                 if conflict_count >= CONFLICTS_BEFORE_HOLD:
                     await reservation.reserve_collection(groups)
-                    await reservation.admit_lease(progress.lease.epoch)
+                    await reservation.admit((output.collection, progress.lease.epoch))
                 watches = await self._switch.watch_target() if self._is_atomic else None
                 groups = list(watches or ())
                 if (made := await self._prepare_result(make)) is not None:

@@ -16,6 +16,7 @@ import orjson
 
 from raftdoc.auth.permissions import redact_outcome, redact_reason
 from raftdoc.database.reads.queries import QueryRunner
+from raftdoc.database.updates.pins import DocumentPins
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.progress import (
     ProcessedRange,
@@ -69,6 +70,7 @@ class SplitAwareUpdates:
         writes: CommandWriter,
         updates: UpdateService,
         queries: QueryRunner,
+        pins: DocumentPins,
     ) -> None:
         self._placements = placements
         self._retries = retries
@@ -78,11 +80,19 @@ class SplitAwareUpdates:
         self._writes = writes
         self._updates = updates
         self._queries = queries
+        self._pins = pins
 
     def change(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> Awaitable[FilterUpdateResult]:
         """Run an update or a deletion: see `UpdateService.change`."""
+        if spec.multi or not isinstance(spec.filter, dict) or "_id" in spec.filter:
+            return self._change_step(request, database, collection, spec)
+        return self._pins.change(self._change_step, request, database, collection, spec)
+
+    def _change_step(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec
+    ) -> Awaitable[FilterUpdateResult]:
         request.is_deletion = spec.is_delete
         send = partial(self._send_or_replay, request, database, collection, spec)
         attempt = partial(self._predecessors.run_write, request, database, send)

@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -52,6 +52,7 @@ from raftdoc.query.sharded.targets import candidate_shard_sets
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.routing.claims import UniqueKeyClaimer
 from raftdoc.routing.directory import ClusterDirectory
+from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import KEY_REUSED_MESSAGE, error_from_code, reject_claim_only_replay
 from raftdoc.routing.placement import Placement, PlacementResolver, to_query_shards
 from raftdoc.routing.requests import Request
@@ -63,6 +64,7 @@ from raftdoc.statemachine.documents.update_steps import StepResult, creates_docu
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.shards.service import RESHARDED, Distribution, is_claim_outcome
 from raftdoc.statemachine.transactions.checks import Check, CheckKind, has_read_set, with_near_option
+from raftdoc.statemachine.transactions.decide import is_commit_decision
 
 NOT_ATTEMPTED_CODE: Final = "kept"
 """The code for a transaction that was not attempted, because a shard may already have
@@ -196,6 +198,15 @@ class CrossShardTransactions:
         reject_claim_only_replay(outcome)
         return outcome
 
+    async def record_answer(self, request: Request, database: str, answer: bytes) -> Outcome:
+        """Record an answer under the request's key in the primary shard, unless the key has an outcome."""
+        primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
+        command = commands.transaction([], [], answer=answer, idempotency=request.idempotency)
+        outcome = await self._send_command(request, database, primary, command, request.deadline_ns)
+        request.merge_outcome_index(primary, outcome)
+        reject_claim_only_replay(outcome)
+        return outcome
+
     async def address_to_primary(self, request: Request, database: str) -> Request:
         """Return a request addressed to the primary shard, which has the records of ordered bulks."""
         return request.for_shard((await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group)
@@ -255,7 +266,11 @@ class CrossShardTransactions:
         claimer = self._router.create_claimer(primary, request.deadline_ns)
         key, ask = request.idempotency, partial(self._send_command, voting, database, claimer=claimer)
         is_alone = len(participants) == 1 and primary not in participants and not any(results)
-        claiming = None
+        claiming = take_turn = None
+        if turn is not None and not is_alone and participants.keys() - {primary}:
+            take_turn = partial(self._turns.take_once, turn, request, [*participants.values()])
+            if self._turns.has_queues:
+                await take_turn(only_if_queued=True)
         if is_alone and (key is None or (request.is_key_fresh and not undecided)):
             decided = await self._commit_in_shard(request, database, participants, bytes_max, answer)
             if not is_claim_outcome(decided.outcome.data):
@@ -269,9 +284,6 @@ class CrossShardTransactions:
             # Claim the key concurrently with preparing the shards, so that it adds no latency.
             claiming = asyncio.ensure_future(self._primary.claim_in_shards(to_claim, voting, database))
             ask, undecided = partial(_request_vote_during_claim, claiming, primary, ask), (NOT_ATTEMPTED_CODE,)
-        take_turn = None if turn is None else partial(self._turns.take_once, turn, request, [*participants.values()])
-        if take_turn is not None and self._turns.has_queues:
-            await take_turn(only_if_queued=True)
         own = participants.pop(primary, ParticipantShare())
         decisive = key or self._router.new_idempotency_key(primary)
         aside = self._queries.run_in_thread
@@ -295,6 +307,11 @@ class CrossShardTransactions:
         if wants := keys_to_claim_in_advance(self._directory, participants):
             await claimer.claim_in_advance(wants)
         decided = await self._coordinator.commit(work, request.deadline_ns)
+        if wait is not None and turn is not None and turn.is_granted and is_commit_decision(decided.outcome.data):
+            # Keep the turn until the locks are released. If the next PREPARE followed the FINISH directly, writes that
+            # do not queue would never find the documents unlocked.
+            with suppress(RaftdocError):
+                await fan_out(wait(group, decided.outcome.data["transaction"]) for group in participants)
         if request.written is not None and decided.answers:
             request.written.record(primary, decided.outcome)
         if key is None:

@@ -5,6 +5,8 @@ records under the request's key which document was changed, or that none matched
 node first searches for the document. If another write changes it before the commit, nothing is recorded, and the search
 is repeated. If that keeps happening, the document is reserved. The commit also validates the search if the write
 depends on more than that document (`updates.shard_search`), and then the whole collection is reserved.
+
+An update that leaves its document matching, such as a counter's, needs no two-phase commit (`updates.pins`).
 """
 
 from __future__ import annotations
@@ -15,8 +17,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, TypeAlias
 
-import orjson
-
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import grant_filter_of, redact_outcome
 from raftdoc.database import rpcs
@@ -24,18 +24,25 @@ from raftdoc.database.descriptions import RequestStatus
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.request_status import INTERNAL_RESULT_PREFIX
+from raftdoc.database.transactions import legacy
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
 from raftdoc.database.updates.contention import ContentionQueues, add_contention_cause
+from raftdoc.database.updates.pins import DocumentPins, FilterKey, build_filter_key, step_key
 from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan, UpdateSpec
 from raftdoc.database.updates.reservation import DocumentReservation
-from raftdoc.database.updates.results import DOCUMENT_EVICTED_FIELD, FilterUpdateResult, build_single_result
+from raftdoc.database.updates.results import (
+    DOCUMENT_EVICTED_FIELD,
+    FilterUpdateResult,
+    build_single_result,
+    encode_pin,
+    find_pinned_id,
+)
 from raftdoc.database.updates.shard_search import ShardedMatch, ShardedSearch
 from raftdoc.database.updates.updates import UpdateService
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.database.writes.primary_shard import PrimaryShard
-from raftdoc.document import DocumentId, JsonValue, check_id, encode_json, format_id, id_key, id_to_json_value
-from raftdoc.document.document import id_json
+from raftdoc.document import DocumentId, JsonValue, encode_json, format_id, id_to_json_value
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import (
     Cancelled,
@@ -48,14 +55,13 @@ from raftdoc.errors import (
     PreconditionFailed,
     Unavailable,
 )
+from raftdoc.levels import Feature
 from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
-from raftdoc.query.reads.answers import make_find_work
-from raftdoc.query.reads.prepared import PreparedRead
-from raftdoc.query.reads.requests import parse_find
+from raftdoc.query.sharded.targets import target_shards
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.outcomes import COLLECTION_NOT_FOUND, error_from_code
-from raftdoc.routing.placement import PlacementResolver
+from raftdoc.routing.placement import PlacementResolver, to_query_shards
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.documents.guards import parse_grant_filter
@@ -91,6 +97,9 @@ class _Attempts:
     duplicate_count: int = 0
     """How often a unique index has rejected the upsert. It is retried, because the filter may match that document."""
     ticket: str = ""
+    is_match_reused: bool = False
+    filter_key: FilterKey | None = None
+    """Set if the update may be pinned to a document."""
 
 
 class ShardedSingleUpdates:
@@ -103,6 +112,7 @@ class ShardedSingleUpdates:
         transactions: CrossShardTransactions,
         updates: UpdateService,
         search: ShardedSearch,
+        pins: DocumentPins,
         reads: DocumentReads,
         queries: QueryRunner,
         change_elsewhere: UpdateRunner,
@@ -116,14 +126,17 @@ class ShardedSingleUpdates:
         self._transactions = transactions
         self._updates = updates
         self._search = search
+        self._pins = pins
         self._reads = reads
         self._queries = queries
         self._change_elsewhere = change_elsewhere
         self._status_elsewhere = status_elsewhere
         self._contention = ContentionQueues(reads.now_ns)
 
-    async def change(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> FilterUpdateResult:
-        """Update, replace or delete the first matching document, in whichever shard it is.
+    async def change(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec, *, may_pin: bool = True
+    ) -> FilterUpdateResult:
+        """Update, replace or delete the first matching document, in whichever shard it is, or return a pin.
 
         Raises:
             UpdateRefused: the change cannot be applied to the document. Nothing was written.
@@ -133,45 +146,67 @@ class ShardedSingleUpdates:
             info = await self._primary.refresh_collection(request, database, collection, creates=False)
             if info is None or not info.options.get("whole"):
                 return await self._change_many_or_insert(request, database, collection, spec)
-        plan: UpdatePlan | None = None
-        is_elsewhere = spec.multi or spec.single_target_id is not None
-        attempts, has_turn = _Attempts(self._updates.create_reservation(request, database, collection)), False
-        async with AsyncExitStack() as turn:
-            while True:
-                if is_elsewhere or len(self._placements.shard_placements(database, collection)) < 2:
-                    try:
-                        return await self._change_elsewhere(request, database, collection, spec)
-                    except OnePartOnly:
-                        # The collection may have been recreated, and this node has just learned its new distribution.
-                        if is_elsewhere or len(self._placements.shard_placements(database, collection)) < 2:
-                            raise
-                plan = plan or await self._updates.build_plan(request, database, collection, spec)
-                with self._mark_unknown_on_interrupt(request, database):
-                    attempt = attempts.failed_count
-                    # A sorted write would probably want the same document as the writers in the queue.
-                    is_late = plan.has_sort and self._contention.is_busy((database, collection, b""))
-                    if not has_turn and (attempt or is_late):
-                        has_turn = True
-                        await turn.enter_async_context(
-                            self._contention.take_turn(database, collection, request.deadline_ns)
-                        )
-                    try:
-                        outcome = await self._attempt_change(request, database, collection, plan, attempts)
-                    except REJECTION_ERRORS as error:
-                        # An earlier attempt may have succeeded on another document, or before the collection was
-                        # dropped.
-                        outcome = await self._transactions.record_rejection(request, database, error)
-                    except DeadlineExceeded as error:
-                        if attempt:
-                            add_contention_cause(error)
+        if spec.multi or spec.single_target_id is not None:
+            return await self._change_elsewhere(request, database, collection, spec)
+        while True:
+            if not self._spans_shards(database, collection):
+                try:
+                    return await self._change_elsewhere(request, database, collection, spec)
+                except OnePartOnly:
+                    # The collection may have been recreated, and this node has just learned its new distribution.
+                    if not self._spans_shards(database, collection):
                         raise
-                    finally:
-                        attempts.reservation.release()
-                    if outcome.code not in SEARCH_AGAIN_CODES:
-                        redacted = redact_outcome(request, database, collection, outcome)
-                        return await _outcome_to_result(self._queries, redacted, collection, plan)
-                    await self._sleep_backoff(request, attempt)
+            plan = await self._updates.build_plan(request, database, collection, spec)
+            attempts = _Attempts(self._updates.create_reservation(request, database, collection))
+            if may_pin and _can_pin(request, spec, plan):
+                attempts.filter_key = build_filter_key(request, database, collection, spec)
+            with self._mark_unknown_on_interrupt(request, database):
+                outcome = await self._attempt_until_decided(request, database, collection, plan, attempts)
+                if outcome is not None:
+                    redacted = redact_outcome(request, database, collection, outcome)
+                    return await _outcome_to_result(self._queries, redacted, collection, plan)
+
+    def _spans_shards(self, database: str, collection: str) -> bool:
+        return len(self._placements.shard_placements(database, collection)) > 1
+
+    async def _attempt_until_decided(
+        self, request: Request, database: str, collection: str, plan: UpdatePlan, attempts: _Attempts
+    ) -> Outcome | None:
+        """Attempt a change, in turns with its competitors. Return None if the collection no longer spans shards."""
+        take_turn = partial(self._contention.take_turn, database, collection, request.deadline_ns)
+        key, has_turn = attempts.filter_key, False
+        async with AsyncExitStack() as turn:
+            if plan.spec.upsert and key is not None and key not in self._pins.found_ids:
+                # One upsert with this filter searches and inserts, and the others are pinned to its document.
+                await turn.enter_async_context(take_turn(key=key[-1]))
+                if key in self._pins.found_ids:
+                    await turn.aclose()
+            while self._spans_shards(database, collection):
+                # A sorted write would probably want the same document as the writers in the queue.
+                is_late = plan.has_sort and self._contention.is_busy((database, collection, b""))
+                if not has_turn and (attempts.failed_count or is_late):
+                    has_turn = True
+                    await turn.enter_async_context(take_turn())
+                try:
+                    outcome = await self._attempt_change(request, database, collection, plan, attempts)
+                except REJECTION_ERRORS as error:
+                    if attempts.is_match_reused:
+                        # Safety: nothing has validated the document that rejects the change.
+                        attempts.is_match_reused, attempts.failed_count = False, 1
+                        continue
+                    # An earlier attempt may have succeeded on another document, or before the collection was dropped.
+                    outcome = await self._transactions.record_rejection(request, database, error)
+                except DeadlineExceeded as error:
+                    if attempts.failed_count:
+                        add_contention_cause(error)
+                    raise
+                finally:
+                    attempts.reservation.release()
+                if outcome.code not in SEARCH_AGAIN_CODES:
+                    return outcome
+                await self._sleep_backoff(request, attempts.failed_count)
                 attempts.failed_count += 1
+        return None
 
     async def _change_many_or_insert(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
@@ -189,7 +224,7 @@ class ShardedSingleUpdates:
         step = replace(request, idempotency=key and key._replace(key=_upsert_key(key.key)), is_key_fresh=False)
         try:
             if not changed.matched:
-                return await self.change(step, database, collection, replace(spec, multi=False))
+                return await self.change(step, database, collection, replace(spec, multi=False), may_pin=False)
             # The shards' records do not show that no insert is needed, so commit an empty transaction as a record for
             # `get_status`.
             await self._transactions.commit(step, database, [], [], bytes_max=spec.bytes_max, answer=None)
@@ -198,8 +233,14 @@ class ShardedSingleUpdates:
             request.merge_metadata(step)
 
     async def get_status(self, request: Request, database: str, key: str) -> RequestStatus:
-        """Return a request's status. For a multi-document upsert that changed nothing, use the status of its insert."""
-        found = await self._status_elsewhere(request, database, key)
+        """Return a request's status: that of its last step, or of the insert of a multi-document upsert."""
+        found, number = await self._status_elsewhere(request, database, key), 0
+        while find_pinned_id(found.outcome) is not None:
+            number += 2
+            found = await self._status_elsewhere(request, database, step_key(key, number - 1))
+            if found.outcome.code == COLLECTION_NOT_FOUND or (found.outcome.is_ok and found.total == 0):
+                found = await self._status_elsewhere(request, database, step_key(key, number))
+            found = found._replace(key=key)
         lacks_one = not found.is_finished and (found.done, found.total) == (0, 1)
         if not lacks_one and found.outcome.code != COLLECTION_NOT_FOUND:
             return found
@@ -241,121 +282,121 @@ class ShardedSingleUpdates:
         self, request: Request, database: str, collection: str, plan: UpdatePlan, attempts: _Attempts
     ) -> Outcome:
         """Try to change the currently matching document. With a code in SEARCH_AGAIN_CODES, nothing was recorded."""
-        spec, reservation = plan.spec, attempts.reservation
-        spec.check_not_rejected()
+        plan.spec.check_not_rejected()
+        if attempts.filter_key is not None and (id := self._pins.found_ids.get(attempts.filter_key)) is not None:
+            return await self._record_pin(request, database, id)
         if plan.can_check_search:
             match = await self._search_shards(request, database, collection, plan, attempts)
         else:
-            match = ShardedMatch(await self._query_first_match(request, database, collection, plan, reservation), {})
+            services = self._dispatcher, self._placements, self._reads, self._queries, self._sleep_backoff
+            found = await legacy.query_first_match(*services, request, database, collection, plan, attempts.reservation)
+            match = ShardedMatch(found, {})
         if match is None:
             return Outcome(PreconditionFailed.code)
-        found, read_sets, _ = match
-        checks, undecided = list[TransactionCheck](), STALE_MATCH_CODES
-        if read_sets:
-            check = search_check(plan.build_search_condition(found), read_sets)
-            checks, undecided = [TransactionCheck(collection, None, check)], SEARCH_AGAIN_CODES
-        commit = partial(self._transactions.commit, request, database, bytes_max=spec.bytes_max)
-        if found is None and not spec.upsert:
-            if request.idempotency is None and not checks:
-                return Outcome(OK, data={"results": ()})
-            await reservation.admit_search(read_sets)
-            return await commit(checks, [], answer=None, undecided=undecided if checks else ())
+        if match.found is not None or plan.spec.upsert:
+            return await self._write_match(request, database, collection, plan, attempts, match)
+        if request.idempotency is None and not match.read_sets:
+            return Outcome(OK, data={"results": ()})
+        await attempts.reservation.admit(match.markers)
+        checks = _build_search_checks(collection, plan, match)
+        return await self._transactions.commit(
+            request,
+            database,
+            checks,
+            [],
+            bytes_max=plan.spec.bytes_max,
+            answer=None,
+            undecided=SEARCH_AGAIN_CODES if checks else (),
+        )
+
+    async def _write_match(
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        plan: UpdatePlan,
+        attempts: _Attempts,
+        match: ShardedMatch,
+    ) -> Outcome:
+        """Change the document that a search has found, or insert the document of an upsert."""
+        found = match.found
         size = plan.estimated_growth_bytes + (0 if found is None else found.size)
         step, id, after = await self._queries.run_in_thread_if_large(
             size, plan.compute_replacement, found, is_brief=plan.is_entirely_cheap
         )
+        is_relevant = (match.is_unique or attempts.filter_key is not None) and len(after) <= LARGE_DOCUMENT_BYTES
+        stays_matching = is_relevant and plan.competes_for(decode_json(after))
+        # If the update took the document out of the filter, all but one of its writers would have to search again.
+        filter_key = attempts.filter_key if stays_matching else None
+        if filter_key is not None and found is not None:
+            self._pins.remember(filter_key, id)
+            return await self._record_pin(request, database, id)
         # An id is rarely taken, and the commit would find out. So look only if an attempt has failed.
         if found is None and attempts.failed_count:
             await self._check_upsert_id_free(request, database, collection, plan, id)
         answer, remembered = await self._queries.run_in_thread_if_large(
             max(size, len(after)), _build_responses, plan, found, id, after, is_brief=plan.is_entirely_cheap
         )
-        if len(self._placements.shard_placements(database, collection)) < 2:
+        if not self._spans_shards(database, collection):
             # Safety: this node has just learned that the collection is in a single group, so start over. In a
             # transaction, the primary shard would record a rejection under the key if another write changed the
             # document or took a unique value first.
             return Outcome(PreconditionFailed.code)
-        write = TransactionWrite(collection, BulkItem(id, step, None, len(after)))
-        is_small = len(after) <= LARGE_DOCUMENT_BYTES
-        if match.is_unique and not attempts.failed_count and is_small and plan.competes_for(decode_json(after)):
-            # The index rejects this document if another match appears, so the other shards need no locks.
-            checks, undecided = [], STALE_MATCH_CODES
-        await (reservation.admit_search(read_sets) if checks else reservation.admit([step]))
+        # A unique index rejects the new document if another match appears, so the other shards need no locks.
+        is_guarded_by_index = match.is_unique and stays_matching and not attempts.failed_count
+        checks = [] if is_guarded_by_index else _build_search_checks(collection, plan, match)
+        await attempts.reservation.admit(match.markers if checks else step[1:3])
         looks_again = found is None and attempts.duplicate_count < UPSERT_RETRIES_MAX
-        outcome = await commit(
-            checks, [write], answer=remembered, undecided={*undecided, DuplicateKey.code} if looks_again else undecided
+        undecided = (SEARCH_AGAIN_CODES if checks else STALE_MATCH_CODES) | (
+            {DuplicateKey.code} if looks_again else set()
+        )
+        writes = [TransactionWrite(collection, BulkItem(id, step, None, len(after)))]
+        outcome = await self._transactions.commit(
+            request, database, checks, writes, bytes_max=plan.spec.bytes_max, answer=remembered, undecided=undecided
         )
         if looks_again and outcome.code == DuplicateKey.code and not outcome.replayed:
             attempts.duplicate_count += 1
             return Outcome(PreconditionFailed.code)
         if not outcome.is_ok or outcome.replayed:
             return outcome
+        if filter_key is not None:
+            self._pins.remember(filter_key, id)
         return outcome._replace(data={**outcome.data, "answer": answer})
+
+    async def _record_pin(self, request: Request, database: str, id: DocumentId) -> Outcome:
+        """Record under the request's key that the update continues by this id (`updates.pins`)."""
+        answer = encode_pin(id)
+        if request.idempotency is None:
+            return Outcome(OK, data={"results": (), "answer": answer})
+        return await self._transactions.record_answer(request, database, answer)
 
     async def _search_shards(
         self, request: Request, database: str, collection: str, plan: UpdatePlan, attempts: _Attempts
     ) -> ShardedMatch | None:
         """Search, and reserve what the earlier attempts have lost a race for. Return None to start over."""
-        groups = [placement.group for placement in self._placements.shard_placements(database, collection)]
+        shards = self._placements.shard_placements(database, collection)
+        groups, distribution = [shard.group for shard in shards], None
+        if not plan.spec.upsert and plan.spec.collation is None:
+            known = self._placements.distribution(database, collection)
+            named = target_shards(plan.filter, to_query_shards(shards, known))
+            if len(named) < len(groups):
+                groups, distribution = [groups[number] for number in named], known
         attempts.ticket = attempts.ticket or self._router.new_idempotency_key(groups[0]).key
-        search = partial(self._search.find_first, request, database, collection, plan, groups, attempts.ticket)
+        search = partial(
+            self._search.find_first, request, database, collection, plan, groups, attempts.ticket, distribution
+        )
         try:
-            match = await search()
+            match = await search(may_reuse=not attempts.failed_count)
+            attempts.is_match_reused = match is not None and match.is_reused
             if match is None or not attempts.failed_count:
                 return match
-            if match.read_sets and (attempts.failed_count > 1 or match.needs_unchanged_collection):
-                await attempts.reservation.reserve_collection(groups)
-                return await search()
-            if match.found is not None:
-                group = self._placements.build_locator(database, collection)(check_id(match.found.document["_id"]))
-                if await attempts.reservation.reserve_if_contended(group, match.found.key):
-                    return await search()
-            return match
+            document = None if match.found is None else (match.group, match.found.key)
+            is_reserved = await attempts.reservation.reserve_after_loss(
+                match.read_sets, document, keeps_losing=attempts.failed_count > 1
+            )
+            return await search() if is_reserved else match
         except Moved as moved:
             self._placements.update_distribution(database, collection, moved)
-            return None
-
-    async def _query_first_match(
-        self, request: Request, database: str, collection: str, plan: UpdatePlan, reservation: DocumentReservation
-    ) -> MatchedDocument | None:
-        """Return the first matching document with its revision, or None. Used below `Feature.SEARCH_CHECKS`."""
-        body = {**plan.spec.to_find_body(), "limit": 1}
-        subrequest = PreparedRead.from_request(
-            await self._queries.run_in_thread_if_large(0, parse_find, body, is_brief=plan.is_filter_cheap),
-            make_find_work,
-        )
-        reading = replace(request, idempotency=None)
-        attempt = 0
-        try:
-            while True:
-                answer = await self._dispatcher.dispatch(rpcs.QUERY, reading, database, collection, subrequest, None)
-                # Merge the indexes, because an earlier attempt may have changed a document in any of these shards.
-                request.merge_metadata(reading)
-                if not answer.documents:
-                    return None
-                queried = answer.documents[0]
-                id = await self._queries.run_in_thread_if_large(len(queried), _id_of, queried)
-                await reservation.reserve_if_contended(
-                    self._placements.build_locator(database, collection)(id), id_key(id)
-                )
-                stored = await self._dispatcher.dispatch(rpcs.GET, reading, database, collection, id)
-                # Refresh the plan's current time: the query may have matched a time-dependent filter that became true
-                # after planning.
-                plan.set_now(self._reads.wall_ms())
-                if stored is not None:
-                    found = await self._queries.run_in_thread_if_large(
-                        len(stored.body), _recheck_match, plan, id, stored, queried, is_brief=plan.is_filter_cheap
-                    )
-                    if found is not None:
-                        return found
-                reservation.release()
-                await self._sleep_backoff(request, attempt)
-                attempt += 1
-        except NotFound as error:
-            # Safety: do not upsert if the database is missing. It may get its name back, and have a matching document.
-            if not plan.spec.upsert or error.what == "database":
-                request.merge_metadata(reading)
-                raise
             return None
 
     async def _check_upsert_id_free(
@@ -381,26 +422,27 @@ class ShardedSingleUpdates:
             raise error_from_code(DuplicateKey.code, {"collection": collection, "document": format_id(id)})
 
 
+def _can_pin(request: Request, spec: UpdateSpec, plan: UpdatePlan) -> bool:
+    """Return whether an update can run by id, with its filter as a guard.
+
+    A caller-chosen key is excluded, because its result must be replayed even if the collection is distributed anew.
+    """
+    is_plain = isinstance(spec.filter, dict) and "_id" not in spec.filter and spec.collation is None
+    is_guardable = is_plain and plan.can_be_guarded and plan.is_filter_cheap and not spec.is_delete
+    return (
+        is_guardable and plan.level >= Feature.PINNED_UPDATES and (request.idempotency is None or request.is_key_fresh)
+    )
+
+
+def _build_search_checks(collection: str, plan: UpdatePlan, match: ShardedMatch) -> list[TransactionCheck]:
+    if not match.read_sets:
+        return []
+    return [TransactionCheck(collection, None, search_check(plan.build_search_condition(match.found), match.read_sets))]
+
+
 def _upsert_key(key: str) -> str:
     """Return the key of an upsert's insert. It is the same even if the rest of the request runs under a derived key."""
     return f"{key.partition(DERIVED_KEY_SEPARATOR)[0]}{DERIVED_KEY_SEPARATOR}upsert"
-
-
-def _id_of(document: bytes) -> DocumentId:
-    return check_id(orjson.loads(id_json(document)))
-
-
-def _recheck_match(plan: UpdatePlan, id: DocumentId, stored: StoredDocument, queried: bytes) -> MatchedDocument | None:
-    """Return a document if it still matches and has not moved back in the sort order, or else None.
-
-    `queried` is the version that the query returned.
-    """
-    document = decode_json(stored.body)
-    if not plan.matches(document, was_found=stored.body == queried):
-        return None
-    if stored.body != queried and plan.may_sort_later(document, queried):
-        return None
-    return MatchedDocument(id_key(id), stored.revision, document, len(stored.body))
 
 
 def _is_upsert_duplicate(plan: UpdatePlan, stored: StoredDocument, writable: JsonValue) -> bool:

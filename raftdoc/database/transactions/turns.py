@@ -208,10 +208,10 @@ class TransactionTurns:
         if only_if_queued and not any(self._queues.first(digest_document(record.group, *each)) for each in documents):
             return False
         # No client takes part in this wait, so it needs no limit other than the deadline.
-        while self._now_ns() + HOLD_NS_MAX < request.deadline_ns and await self.take(turn, request, documents):
-            if turn.is_granted:
-                return True
-        return False
+        while not turn.is_granted and self._now_ns() + HOLD_NS_MAX < request.deadline_ns:
+            if not await self.take(turn, request, documents):
+                break
+        return turn.is_granted
 
     async def admit(self, turn: Turn, request: Request) -> None:
         """Let the request's commit pass the holds of a turn."""

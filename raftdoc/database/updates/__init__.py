@@ -5,6 +5,7 @@
     search            finds the documents
     first_match       the search for one document in one snapshot, and its read set; no I/O
     shard_search      that search in all shards of a collection
+    pins              turns an update by filter in a sharded collection into an update by id
     one_document      changes the first match, and searches again after a lost race
     many_documents    changes all matches, in chunks or atomically
     task              the state and the steps that these two share
@@ -21,7 +22,8 @@ Where to find the logic for:
 
 - whether an update is computed by the state machine or before it is proposed:
   `plan.UpdatePlan.runs_in_state_machine`, `build_step`
-- which writer gets a contended document: `one_document.FirstMatchUpdate._build_step`, `task.UpdateTask._reserve`
+- which writer gets a contended document: `one_document.FirstMatchUpdate._build_step`,
+  `reservation.DocumentReservation.reserve_after_loss`
 - whether a search is still valid when its write is applied: `statemachine.documents.searches.is_search_valid`
 - whether an upsert retries after a duplicate key: `task.UpdateTask.is_blocked_by_match`
 - which chunks a retry does not send again: `many_documents.MultiUpdate._send_chunk`

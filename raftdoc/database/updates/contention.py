@@ -15,11 +15,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Any, Final, TypeAlias
-from weakref import WeakValueDictionary
+from typing import Any, Final, NamedTuple, TypeAlias
 
+from raftdoc.database.wait_queues import WaitQueues, wait_for_event
+from raftdoc.document import JsonValue
 from raftdoc.errors import DeadlineExceeded
-from raftdoc.limits import NS_PER_S
 
 TURN_TIMEOUT_S: Final = 1.0
 CONCURRENT_CHANGE_MESSAGE: Final = "other writes changed what this request had found, so it tried again: "
@@ -30,10 +30,15 @@ SHARD_CHANGE_TIMEOUT_MESSAGE: Final = (
     "the deadline passed while the shards changed their large documents one after the other"
 )
 
-DocumentPredicate: TypeAlias = Callable[[dict[str, Any]], bool]
-"""Returns whether a writer may want a document."""
 ContentionKey: TypeAlias = tuple[str, str, bytes]
 """Database, collection and id key. An empty key stands for whichever document a filter finds."""
+
+
+class TurnHolder(NamedTuple):
+    """Describes the writer that has a turn, so that newcomers can tell whether they compete with it."""
+
+    filter: JsonValue
+    wants: Callable[[dict[str, Any]], bool]
 
 
 def add_contention_cause(error: DeadlineExceeded) -> None:
@@ -59,9 +64,8 @@ class ContentionQueues:
         self._turn_s = turn_s
         self._late_detail = late_detail
         self._now_ns = now_ns
-        self._turns: WeakValueDictionary[ContentionKey, asyncio.Lock] = WeakValueDictionary()
-        self._wants: dict[ContentionKey, DocumentPredicate] = {}
-        """For each queue, the documents that the writer holding the turn wants."""
+        self._queues = WaitQueues()
+        self._holders: dict[ContentionKey, TurnHolder] = {}
         self.writing: set[ContentionKey] = set()
         """The documents that writers have found and are writing, until the first of their commands returns."""
 
@@ -70,15 +74,18 @@ class ContentionQueues:
 
         Pass None for a document that is too large to inspect.
         """
-        if subject in self._wants:
+        if subject in self._holders:
             return True
-        wants = self._wants.get((*subject[:2], b""))
-        return wants is not None and document is not None and wants(document)
+        holder = self._holders.get((*subject[:2], b""))
+        return holder is not None and document is not None and holder.wants(document)
+
+    def has_holder_with_filter(self, database: str, collection: str, filter: JsonValue) -> bool:
+        holder = self._holders.get((database, collection, b""))
+        return holder is not None and holder.filter == filter
 
     def is_busy(self, subject: ContentionKey) -> bool:
         """Return whether a writer would have to wait for its turn."""
-        turn = self._turns.get(subject)
-        return turn is not None and turn.locked()
+        return self._queues.first(subject) is not None
 
     @asynccontextmanager
     async def take_turn(
@@ -88,7 +95,7 @@ class ContentionQueues:
         deadline_ns: int,
         *,
         key: bytes = b"",
-        wants: DocumentPredicate | None = None,
+        holder: TurnHolder | None = None,
     ) -> AsyncIterator[None]:
         """Wait for this writer's turn, in the order of arrival.
 
@@ -98,26 +105,22 @@ class ContentionQueues:
             DeadlineExceeded: the deadline passed while waiting. Nothing was applied.
         """
         subject = database, collection, key
-        turn = self._turns.setdefault(subject, asyncio.Lock())
-        try:
-            async with asyncio.timeout(max(0, deadline_ns - self._now_ns()) / NS_PER_S):
-                await turn.acquire()
-        except TimeoutError:
-            raise DeadlineExceeded(self._late_detail, outcome="not_applied") from None
-        has_turn = True
-        if wants is not None:
-            self._wants[subject] = wants
+        place = self._queues.join([subject])
 
         def release_turn() -> None:
-            nonlocal has_turn
-            if has_turn:
-                has_turn = False
-                self._wants.pop(subject, None)
-                turn.release()
+            if place.keys and place.has_turn.is_set():
+                self._holders.pop(subject, None)
+            self._queues.leave(place)
 
-        timer = asyncio.get_running_loop().call_later(self._turn_s or TURN_TIMEOUT_S, release_turn)
+        timer = None
         try:
+            if not await wait_for_event(place.has_turn, deadline_ns - self._now_ns()):
+                raise DeadlineExceeded(self._late_detail, outcome="not_applied")
+            if holder is not None:
+                self._holders[subject] = holder
+            timer = asyncio.get_running_loop().call_later(self._turn_s or TURN_TIMEOUT_S, release_turn)
             yield
         finally:
-            timer.cancel()
+            if timer is not None:
+                timer.cancel()
             release_turn()

@@ -185,7 +185,8 @@ class MultiUpdate:
     async def _send_chunk(
         self, steps: list[WriteStep], resume: ResumeState, key: Idempotency | None, refused: list[RejectedUpdate]
     ) -> tuple[ResumeState, list[bytes]]:
-        await self._task.reservation.admit(steps)
+        if steps:
+            await self._task.reservation.admit(steps[0][1:3])
         mode = BulkMode.UNTIL_REJECTED if self._plan.spec.stops_at_rejection else BulkMode.UNORDERED
         outcome = await self._task.write_command(self._build_chunk_command(steps, resume, key, mode))
         reached = self._count_chunk_results(outcome, refused)

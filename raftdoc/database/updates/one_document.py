@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from raftdoc.database.reads.queries import QueryRunner
-from raftdoc.database.updates.contention import ContentionQueues
+from raftdoc.database.updates.contention import ContentionQueues, TurnHolder
 from raftdoc.database.updates.long_changes import DocumentModification, ExpensiveUpdates
 from raftdoc.database.updates.plan import MatchedDocument
 from raftdoc.database.updates.results import FilterUpdateResult, build_single_result
@@ -43,7 +43,11 @@ class FirstMatchUpdate:
 
         If this task loses a race, it calls `change_elsewhere`, which may run the change on the leader, or returns None.
         """
-        changed = await self._change_first()
+        # A search would only find the document that the head of the queue is about to take.
+        is_late = self._plan.has_sort and self._contention.has_holder_with_filter(
+            self._database, self._collection, self._plan.spec.filter
+        )
+        changed = None if is_late else await self._change_first()
         self._task.is_overtaken = changed is None
         if changed is None and self._plan.can_be_guarded:
             changed = await self._change_first()
@@ -56,7 +60,7 @@ class FirstMatchUpdate:
             self._collection,
             self._request.deadline_ns,
             key=b"" if id is None else id_key(id),
-            wants=self._competes_for,
+            holder=TurnHolder(self._plan.spec.filter, self._competes_for),
         ):
             self._task.has_turn = True
             while (changed := await self._change_first()) is None:

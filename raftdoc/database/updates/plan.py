@@ -213,7 +213,7 @@ class UpdatePlan:
         """
         self.spec = spec
         self.now_ms = now_ms
-        self._level = level
+        self.level = level
         self._is_any_size = is_any_size
         self._seed = seed
         self._rested_at = REQUEST_STEPS_MAX
@@ -254,7 +254,7 @@ class UpdatePlan:
                     "one document"
                 )
                 raise InvalidQuery(detail, pointer="/update", mongo_code=FAILED_TO_PARSE)
-        self._has_portable_filter = is_within_size_limits(spec.filter, PORTABLE_QUERY_LIMITS) and is_portable(
+        self.has_portable_filter = is_within_size_limits(spec.filter, PORTABLE_QUERY_LIMITS) and is_portable(
             self.filter.root
         )
         self._upserted: bytes | None = None
@@ -289,7 +289,7 @@ class UpdatePlan:
         """Whether the state machine executes the change itself. Otherwise the new document is computed here."""
         update = self._update
         # The state machine would take the position for `$` from the guard, which also includes the grants' conditions.
-        finds_position = self._has_portable_filter and self._own_filter is None
+        finds_position = self.has_portable_filter and self._own_filter is None
         if self._change_size > CHANGE_BYTES_MAX and not self._is_any_size:
             return False
         return update is None or (update.is_portable and (finds_position or not update.uses_position))
@@ -404,7 +404,7 @@ class UpdatePlan:
         if before is not None and self.spec.answer is ReturnDocument.AFTER:
             self._projection.check_same_element(before, decoded, self._placing, self.context)
         return store_longs_for_version(
-            self._level, encode_json(self._projection.apply(decoded, self._placing, self.context))
+            self.level, encode_json(self._projection.apply(decoded, self._placing, self.context))
         )
 
     @property
@@ -447,7 +447,7 @@ class UpdatePlan:
         # If a step's key or revision already implies the filter, omit the guard, so that no replica has to parse and
         # match it.
         uses_position = self._update is not None and self._update.uses_position
-        guard = self.spec.filter if self._has_portable_filter and (uses_position or not is_settled) else None
+        guard = self.spec.filter if self.has_portable_filter and (uses_position or not is_settled) else None
         body = {} if self._update is None else self.spec.update
         return [update_steps.encode_change(ChangeKind.UPDATE, body, array_filters=self.spec.array_filters, guard=guard)]
 
@@ -455,7 +455,7 @@ class UpdatePlan:
     def can_be_guarded(self) -> bool:
         """Whether the state machine can change a found document at any revision that still matches."""
         is_by_filter_alone = self.sort is None and self.spec.if_match is None and not self.must_project_before_write
-        return is_by_filter_alone and self.runs_in_state_machine and self._has_portable_filter
+        return is_by_filter_alone and self.runs_in_state_machine and self.has_portable_filter
 
     @property
     def has_sort(self) -> bool:
@@ -464,12 +464,12 @@ class UpdatePlan:
     @property
     def can_check_search(self) -> bool:
         """Whether apply can validate the search, and the filter does not name the only document that may match."""
-        return self._level >= Feature.SEARCH_CHECKS and self.spec.single_target_id is None
+        return self.level >= Feature.SEARCH_CHECKS and self.spec.single_target_id is None
 
     def build_search_condition(self, found: MatchedDocument | None) -> bytes | None:
         """Return the `SearchCheck.condition` of a search with this result."""
         condition: Any = drop_string_conditions(self.spec.filter) if self.spec.is_collated else self.spec.filter
-        if not self._has_portable_filter:
+        if not self.has_portable_filter:
             condition = extract_portable_conditions(condition) or {}
         is_by_fields = not (self.spec.is_collated or self.sorts_by_metadata)
         if found is not None and self.sort is not None and is_by_fields and not self.sort.is_natural:
@@ -494,7 +494,7 @@ class UpdatePlan:
 
         The filter must name the id and be portable.
         """
-        if not self.runs_in_state_machine or not self._has_portable_filter or self.spec.multi:
+        if not self.runs_in_state_machine or not self.has_portable_filter or self.spec.multi:
             return None
         if self.must_project_before_write or self.spec.refusal is not None or self.spec.collation is not None:
             return None
@@ -622,7 +622,7 @@ class UpdatePlan:
         return check_id(made["_id"]), self._to_stored_form(made)
 
     def _to_stored_form(self, document: dict[str, JsonValue]) -> bytes:
-        return store_longs_for_version(self._level, document_from_value(document, bytes_max=self.spec.bytes_max).normal)
+        return store_longs_for_version(self.level, document_from_value(document, bytes_max=self.spec.bytes_max).normal)
 
     def _apply_update(self, document: dict[str, JsonValue], *, is_insert: bool) -> dict[str, JsonValue]:
         assert self._update is not None

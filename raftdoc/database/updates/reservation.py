@@ -6,7 +6,7 @@ leader therefore holds back other writes to the document, and waits for those al
 the document read.
 
     await reservation.reserve(group, id_keys)   then read the documents
-    await reservation.admit(steps)              then send the command
+    await reservation.admit(marker)             then send the command
     reservation.release()
 
 A write whose search keeps being invalidated reserves the whole collection in the same way (`first_match`).
@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.database.updates.holds import HELD_DOCUMENTS_MAX, HOLD_NS_MAX, HoldTicket
 from raftdoc.database.updates.rpcs import ADMIT_HOLDER_COMMAND, RELEASE_DOCUMENTS, RESERVE_DOCUMENTS
@@ -30,10 +30,14 @@ from raftdoc.routing.fan_out import SpawnTask, fan_out
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.encoding import RpcKind
 from raftdoc.statemachine.documents.searches import SearchReadSet
-from raftdoc.statemachine.documents.update_steps import WriteStep
 
 WAIT_NS_MAX: Final = 4 * HOLD_NS_MAX
 """How long to wait for earlier holders, or for a leader that does not respond."""
+
+CommandMarker: TypeAlias = tuple[bytes | str, int | None]
+"""Two adjacent values by which a hold recognizes the holder's command: the id key and the revision of a step, the
+`marker` of a read set, or the collection and the epoch of a lease.
+"""
 
 
 class HoldHandle(NamedTuple):
@@ -141,25 +145,25 @@ class DocumentReservation:
             await self.reserve(group, [id_key])
         return is_contended
 
-    async def admit(self, steps: Sequence[WriteStep]) -> None:
-        """Let the command with these steps pass the holds on its documents."""
-        if self._reserved and steps and steps[0][2] is not None:
-            await fan_out(self._rpcs.admit(self._request, each, steps[0][1], steps[0][2]) for each in self._reserved)
+    async def reserve_after_loss(
+        self, read_sets: Mapping[GroupId, SearchReadSet], document: tuple[GroupId, bytes] | None, *, keeps_losing: bool
+    ) -> bool:
+        """Reserve what would probably defeat the next attempt of a search. Return whether to repeat the search.
 
-    async def admit_search(self, read_sets: Mapping[GroupId, SearchReadSet] | SearchReadSet) -> None:
-        """Let the commands with these read sets pass the holds on the collection."""
+        `read_sets` are those that the write has to validate, and `document` is the one that it has to find unchanged.
+        """
+        if read_sets and (keeps_losing or any(each.searched is None for each in read_sets.values())):
+            await self.reserve_collection([*read_sets])
+            return True
+        return document is not None and await self.reserve_if_contended(*document)
 
-        async def admit(handle: HoldHandle) -> None:
-            read_set = read_sets if isinstance(read_sets, SearchReadSet) else read_sets.get(handle.group)
-            if read_set is not None:
-                await self._rpcs.admit(self._request, handle, read_set.digest, read_set.document_count)
-
-        if self._reserved:
-            await fan_out(map(admit, self._reserved))
-
-    async def admit_lease(self, epoch: int) -> None:
-        """Let the commands that are fenced by this lease on the collection pass the holds."""
-        await fan_out(self._rpcs.admit(self._request, each, self._collection, epoch) for each in self._reserved)
+    async def admit(self, marker: CommandMarker | Mapping[GroupId, CommandMarker]) -> None:
+        """Let the command with a marker pass the holds. Each group may have its own marker."""
+        admitted = [(each, marker if isinstance(marker, tuple) else marker.get(each.group)) for each in self._reserved]
+        if admitted:
+            await fan_out(
+                self._rpcs.admit(self._request, each, *own) for each, own in admitted if own and own[1] is not None
+            )
 
     def release(self) -> None:
         """Let the other writes continue."""

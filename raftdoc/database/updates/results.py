@@ -14,7 +14,7 @@ from raftdoc.database.updates.progress import resume_state_of
 from raftdoc.document import DocumentId
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.pieces import decode_json
-from raftdoc.document.value import id_from_stored_value
+from raftdoc.document.value import id_from_stored_value, id_to_json_value
 from raftdoc.errors import (
     AnswerForgotten,
     NotFound,
@@ -31,6 +31,8 @@ from raftdoc.statemachine.outcome import Idempotency, Outcome
 ERRORS_REPORTED_MAX: Final = 16
 DOCUMENT_EVICTED_FIELD: Final = "is_forgotten"
 """The field of a recorded outcome that marks the response's document as no longer stored."""
+_PIN_PREFIX: Final = b"  "
+"""Precedes the id in the recorded answer of a pin. No other answer begins with more than one space."""
 DOCUMENT_EVICTED_MESSAGE: Final = "the write was done, but the large document in its answer is no longer kept"
 
 
@@ -63,6 +65,8 @@ class FilterUpdateResult:
     """The results of the caller's next statements that were executed together with this one. An earlier attempt may
     have executed them, even if this attempt offered none. The caller must not execute them again.
     """
+    pinned_id: DocumentId | None = None
+    """If set, nothing was written yet, and the update has to continue by this id (`pins`)."""
 
     def merge_outcome(self, outcome: Outcome) -> None:
         """Merge in an outcome's time, revision and replay flag. The result is a replay only if every outcome is one."""
@@ -96,6 +100,7 @@ def _build_single_result(outcome: Outcome, plan: UpdatePlan) -> FilterUpdateResu
         first.following = following
         return first
     if "results" in data:
+        changed.pinned_id = find_pinned_id(outcome)
         for result in decode_results(data["results"]):
             answer = decode_json(data["answer"])
             if DOCUMENT_EVICTED_FIELD in answer:
@@ -119,6 +124,16 @@ def _build_single_result(outcome: Outcome, plan: UpdatePlan) -> FilterUpdateResu
         with mark_errors_applied():
             changed.document = plan.project(data["document"])
     return changed
+
+
+def find_pinned_id(outcome: Outcome) -> DocumentId | None:
+    """Return the id that an outcome pins its update to, or None if the outcome is not a pin."""
+    answer = outcome.data.get("answer", b"") if isinstance(outcome.data, dict) else b""
+    return id_from_stored_value(orjson.loads(answer)) if answer.startswith(_PIN_PREFIX) else None
+
+
+def encode_pin(id: DocumentId) -> bytes:
+    return _PIN_PREFIX + encode_json(id_to_json_value(id))
 
 
 def _iter_statement_results(outcome: Outcome, statements: Sequence[bytes | None]) -> Iterator[FilterUpdateResult]:

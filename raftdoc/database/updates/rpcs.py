@@ -38,6 +38,8 @@ def _encode_update_result(changed: FilterUpdateResult) -> MsgpackValue:
     # Nodes below cluster version 3 do not know this field.
     if following := members.pop("following"):
         members["following"] = [_encode_update_result(each) for each in following]
+    if (pinned := members.pop("pinned_id")) is not None:
+        members["pinned_id"] = id_to_json_value(pinned)
     if changed.upserted_id is NULL_ID:
         members |= {"upserted_id": None, "upserts_null": True}
     return members | {
@@ -51,6 +53,8 @@ def _decode_update_result(value: MsgpackValue) -> FilterUpdateResult:
         for id_, fault in value.pop("errors")
     ]
     value["upserted_id"] = NULL_ID if value.pop("upserts_null", False) else tuples_to_lists(value["upserted_id"])
+    if "pinned_id" in value:
+        value["pinned_id"] = id_from_stored_value(tuples_to_lists(value["pinned_id"]))
     following = [_decode_update_result(each) for each in value.pop("following", ())]
     return FilterUpdateResult(**value, errors=refused, following=following)
 

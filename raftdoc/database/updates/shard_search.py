@@ -10,27 +10,34 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftdoc.database import rpcs
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.updates.first_match import FirstMatch, find_first_match
 from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan, UpdateSpec
+from raftdoc.database.updates.reservation import CommandMarker
 from raftdoc.database.updates.rpcs import SEARCH_SHARD, ShardMatch
 from raftdoc.database.updates.updates import UpdateService
+from raftdoc.document import encode_json
 from raftdoc.document.pieces import decode_json
-from raftdoc.errors import NotFound
-from raftdoc.ids import GroupId
-from raftdoc.limits import NS_PER_S
+from raftdoc.errors import Moved, NotFound, Resharded
+from raftdoc.ids import CATALOG_GROUP, GroupId
+from raftdoc.limits import KIB, NS_PER_S
+from raftdoc.routing.directory import ClusterDirectory, database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.collection import format_documents_digest
 from raftdoc.statemachine.documents.searches import SearchReadSet
+from raftdoc.statemachine.shards.service import Distribution, distribution_from_dict
 
 RETAINED_SEARCHES_MAX: Final = 1024
 """The number of long searches that a node retains for a repetition. Beyond that, the oldest is evicted."""
+RUNNER_UP_BYTES_MAX: Final = 16 * KIB
 
 
 class ShardedMatch(NamedTuple):
@@ -39,30 +46,55 @@ class ShardedMatch(NamedTuple):
     """The read set of each shard, or nothing if the write does not depend on other documents."""
     is_unique: bool = False
     """Whether nothing matches, and a unique index allows at most one match."""
+    group: GroupId = CATALOG_GROUP
+    """The shard that has the document, if one was found."""
+    is_reused: bool = False
 
     @property
-    def needs_unchanged_collection(self) -> bool:
-        return any(read_set.searched is None for read_set in self.read_sets.values())
+    def markers(self) -> dict[GroupId, CommandMarker]:
+        return {group: read_set.marker for group, read_set in self.read_sets.items()}
 
 
 class ShardedSearch:
     def __init__(
-        self, dispatcher: RpcDispatcher, updates: UpdateService, reads: DocumentReads, queries: QueryRunner
+        self,
+        directory: ClusterDirectory,
+        dispatcher: RpcDispatcher,
+        updates: UpdateService,
+        reads: DocumentReads,
+        queries: QueryRunner,
     ) -> None:
+        self._directory = directory
         self._dispatcher = dispatcher
         self._updates = updates
         self._reads = reads
         self._queries = queries
         self._retained: dict[tuple[GroupId | None, str], FirstMatch] = {}
+        self._runners_up: dict[tuple[GroupId, str], tuple[bytes, ShardMatch]] = {}
+        """For each shard and collection: the last sorted query, and the shard's match if the write took another."""
 
     async def find_first(
-        self, request: Request, database: str, collection: str, plan: UpdatePlan, groups: Sequence[GroupId], ticket: str
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        plan: UpdatePlan,
+        groups: Sequence[GroupId],
+        ticket: str,
+        distribution: Distribution | None,
+        *,
+        may_reuse: bool = False,
     ) -> ShardedMatch | None:
         """Search the shards. Return None if they do not all have the same collection, as during a rename.
 
-        `ticket` is unique to the request, and the same in all its attempts.
+        `ticket` is unique to the request, and the same in all its attempts. If `groups` are only the shards of the ids
+        in the filter, `distribution` is the one by which they were chosen.
+
+        With `may_reuse`, a shard that appears unchanged since an equal sorted search is not searched again. The result
+        may then be outdated, which only the checks of its write can reveal.
 
         Raises:
+            Moved: the collection has another distribution.
             NotFound: the database is missing, or the collection is missing and this is not an upsert.
         """
         spec = plan.spec
@@ -70,13 +102,19 @@ class ShardedSearch:
         own = spec.filter if spec.own_filter is None else spec.own_filter
         search = replace(spec, filter=own, own_filter=None, update=None, is_delete=True, projection=None, following=())
         reading = replace(request, idempotency=None, indexes=(), oldest=(), now_ms=plan.now_ms)
+        is_reusable = plan.has_sort and plan.has_portable_filter and not spec.upsert
+        query = encode_json([request.user, spec.filter, spec.sort, spec.collation]) if is_reusable else b""
+        known = self._take_unchanged_matches(groups, collection, query) if query and may_reuse else {}
+        searched = [group for group in groups if group not in known]
         try:
-            matches = await self._dispatcher.dispatch_to_groups(
-                groups, SEARCH_SHARD, reading, database, collection, search, ticket
+            results = await self._dispatcher.dispatch_to_groups(
+                searched, SEARCH_SHARD, reading, database, collection, search, ticket, distribution
             )
         finally:
             # Merge the indexes, because an earlier attempt may have changed a document in any of these shards.
             request.merge_metadata(reading)
+        known |= zip(searched, results, strict=True)
+        matches, is_reused = [known[group] for group in groups], len(searched) < len(groups)
         if len({match.read_set.collection_id for match in matches}) > 1:
             return None
         if not matches[0].read_set.collection_id and not spec.upsert:
@@ -87,12 +125,32 @@ class ShardedSearch:
             group: match.read_set if match is first else match.read_set._replace(found=b"")
             for group, match in zip(groups, matches, strict=True)
         }
+        if first is None and is_reused:
+            return await self.find_first(request, database, collection, plan, groups, ticket, distribution)
         if first is None:
             is_final = not spec.upsert and await self._are_unchanged(reading, database, collection, groups)
             return ShardedMatch(None, {} if is_final else read_sets, all(match.is_unique for match in matches))
         document = await self._queries.run_in_thread_if_large(len(first.body), decode_json, first.body)
         found = MatchedDocument(first.id_key, first.revision, document, len(first.body))
-        return ShardedMatch(found, read_sets if plan.has_sort else {})
+        group = groups[matches.index(first)]
+        for other, match in known.items() if query else ():
+            if other != group and len(query) + len(match.body) <= RUNNER_UP_BYTES_MAX:
+                _retain(self._runners_up, (other, collection), (query, match))
+        return ShardedMatch(found, read_sets if plan.has_sort else {}, group=group, is_reused=is_reused)
+
+    def _take_unchanged_matches(
+        self, groups: Sequence[GroupId], collection: str, query: bytes
+    ) -> dict[GroupId, ShardMatch]:
+        """Return the results of the previous search for the local shards whose collection still has its digest."""
+        unchanged = {}
+        for group in groups:
+            earlier, replica = self._runners_up.pop((group, collection), None), self._directory.group_replica(group)
+            if earlier is not None and earlier[0] == query and replica is not None:
+                with suppress(NotFound, Resharded):
+                    info, (digest, count) = database_machine(replica).collection(collection), earlier[1].read_set.marker
+                    if info.digest == format_documents_digest(int.from_bytes(digest), count, info.document_bytes):
+                        unchanged[group] = earlier[1]
+        return unchanged
 
     async def _are_unchanged(self, reading: Request, database: str, collection: str, groups: Sequence[GroupId]) -> bool:
         """Return whether the groups are still at the log indexes at which a request has read them."""
@@ -102,7 +160,13 @@ class ShardedSearch:
         return all(before[group] == after[group] for group in groups)
 
     async def search_here(
-        self, request: Request, database: str, collection: str, spec: UpdateSpec, ticket: str
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        spec: UpdateSpec,
+        ticket: str,
+        distribution: Sequence[Any] | None,
     ) -> ShardMatch:
         """Search this node's replica of one shard."""
         plan, name = await self._updates.build_plan(request, database, collection, spec), (request.shard, ticket)
@@ -117,15 +181,24 @@ class ShardedSearch:
                 body=spec.filter,
                 takes_default=spec.uses_default_collation,
             )
+            if distribution is not None:
+                machine = database_machine(await self._reads.find_replica(request, database))
+                actual = distribution_from_dict(machine.collection(collection).options)
+                if actual != tuple(distribution):
+                    raise Moved(actual.near, is_whole=actual.is_whole)
         except NotFound as error:
             if error.what != "collection":
                 raise
             return ShardMatch(SearchReadSet())
         if first.snapshot is not None:
-            if len(self._retained) >= RETAINED_SEARCHES_MAX:
-                del self._retained[next(iter(self._retained))]
-            self._retained[name] = first._replace(body=b"")
+            _retain(self._retained, name, first._replace(body=b""))
             left_s = (request.deadline_ns - self._reads.now_ns()) / NS_PER_S
             asyncio.get_running_loop().call_later(left_s, self._retained.pop, name, None)
         assert first.read_set is not None, collection
         return ShardMatch(first.read_set, first.key or b"", first.revision, first.body, first.rank, first.is_unique)
+
+
+def _retain(cache: dict[Any, Any], key: object, value: object) -> None:
+    cache[key] = value
+    if len(cache) > RETAINED_SEARCHES_MAX:
+        del cache[next(iter(cache))]

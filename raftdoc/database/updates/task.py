@@ -74,12 +74,9 @@ class UpdateTask:
     async def _reserve(self, first: FirstMatch) -> bool:
         """Have the leader hold back the writes that would probably defeat this attempt. Return whether it does."""
         group = await self.search.find_group()
-        if first.read_set is not None and (self.keeps_losing or first.read_set.searched is None):
-            await self.reservation.reserve_collection([group])
-            return True
-        if first.key is None or self.plan.can_be_guarded:
-            return False
-        return await self.reservation.reserve_if_contended(group, first.key)
+        read_sets = {} if first.read_set is None else {group: first.read_set}
+        document = None if first.key is None or self.plan.can_be_guarded else (group, first.key)
+        return await self.reservation.reserve_after_loss(read_sets, document, keeps_losing=self.keeps_losing)
 
     def should_create_collection(self, error: NotFound) -> bool:
         """Return whether an upsert continues after its search has failed with this error.
@@ -93,12 +90,12 @@ class UpdateTask:
         """Let the command with a step pass this task's reservation, and return the check that it has to carry."""
         check = self.search.check
         if check is not None:
-            await self.reservation.admit_search(check.read_set)
+            await self.reservation.admit(check.read_set.marker)
         elif step[2] is None:
             # The leader could not recognize a step without a revision, and no other write can defeat it.
             self.reservation.release()
         else:
-            await self.reservation.admit([step])
+            await self.reservation.admit(step[1:3])
         return check
 
     def write_command(self, command: bytes) -> Awaitable[Outcome]:

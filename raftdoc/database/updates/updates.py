@@ -194,7 +194,7 @@ class UpdateService:
         search = None
         if read_set is not None and self._writes.level >= Feature.SEARCH_CHECKS:
             search = SearchCheck(None, read_set)
-            await reservation.admit_search(read_set)
+            await reservation.admit(read_set.marker)
         else:
             reservation.release()
         command = commands.write_many(

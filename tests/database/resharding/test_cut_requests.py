@@ -11,6 +11,7 @@ import pytest
 
 from raftdoc.database.resharding.cut_bulks import SplitAwareBulks
 from raftdoc.database.resharding.cut_changes import SplitAwareUpdates
+from raftdoc.database.updates.pins import DocumentPins
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.progress import ProcessedRange, ResumeState, encode_progress, operation_id
 from raftdoc.database.updates.results import FilterUpdateResult, RejectedUpdate
@@ -54,7 +55,7 @@ class ScriptedShards:
         """What the next writes leave in their requests."""
         self.learned_count = 0
         self.at_switch: Callable[[], object] = lambda: None
-        self.changes = SplitAwareUpdates(*[self] * 8)
+        self.changes = SplitAwareUpdates(*[self] * 8, DocumentPins())
         self.bulks = SplitAwareBulks(*[self] * 6, SimpleNamespace(write=self._write_joined))
 
     async def fetch_record(self, database: str, *, deadline_ns: int) -> Any:

@@ -16,17 +16,21 @@ from bson import Binary, Int64
 from raftdoc.api.connection import Connection
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
+from raftdoc.cluster.diagnostics import contention
+from raftdoc.database import wait_queues
 from raftdoc.database.transactions import turns
 from raftdoc.database.updates.holds import HOLD_NS_MAX
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.limits import NS_PER_S
+from raftdoc.node.document_holds import DocumentHold
 from raftdoc.telemetry.metrics import Registry
 from tests.database import test_call_budgets as loopback
 from tests.database.virtual_time import let_pass
 from tests.database.world import InProcessCluster
 
 HOLD_S, WAIT_S = HOLD_NS_MAX / NS_PER_S, turns.WAIT_NS_MAX / NS_PER_S
+RUNS_MAX = 8
 
 
 class Conflict(Exception):
@@ -137,7 +141,7 @@ def now_s() -> float:
 
 async def increment(client: Any, ids: str = "a", meanwhile: Callable[[], Awaitable[Any]] | None = None) -> int:
     """Increment counters in a transaction, and return the number of its runs."""
-    for run in range(1, 12):
+    for run in range(1, RUNS_MAX + 1):
         client.begin()
         try:
             values = [await client.read(id) for id in ids]
@@ -201,6 +205,23 @@ async def test_plain_write_passes_an_abandoned_turn_before_its_deadline(shop: Sh
         assert now_s() - began_s == pytest.approx(waited_s, rel=0.4)
 
 
+async def test_plain_writes_get_through_a_queue_of_two_phase_commits(shop: Shop) -> None:
+    async def count_views() -> None:
+        viewer = shop.connect()
+        for _ in range(2):
+            await viewer.count_view(maxTimeMS=2000)
+
+    async def buy() -> None:
+        client = shop.connect("http")
+        for id in "abcd":
+            await client.write(id, 1)
+        while not viewing.done():
+            await client.commit()
+
+    viewing = asyncio.ensure_future(count_views())
+    await asyncio.gather(viewing, *(buy() for _ in range(6)))
+
+
 async def test_empty_commit_releases_a_turn(shop: Shop) -> None:
     await lose_to_plain_write(shop, client := shop.connect("http"))
     client.begin()
@@ -260,15 +281,24 @@ async def test_many_dead_clients_delay_a_transaction_only_briefly(shop: Shop) ->
     assert all(isinstance(error, Conflict) for error in await commits)
 
 
-async def test_transactions_finish_after_the_queues_move_to_another_node(shop: Shop) -> None:
-    clients, primary = [shop.connect("http") for _ in range(6)], shop.world.database("n1").primary_shard_of("shop")
-    leader, _ = shop.world.router("n1").leader_and_applied_index(primary)
-    successor = min({*shop.world.ids} - {leader})
-    running = asyncio.gather(*(increment(client, meanwhile=lambda: let_pass(0.05)) for client in clients))
-    await let_pass(0.12)
-    await shop.world.database(leader).transfer_leader(primary, successor)
+@pytest.mark.parametrize("kind", ["driver", "http"])
+@pytest.mark.parametrize("event", ["failover", "split"])
+async def test_queued_transactions_all_commit_during_a_failover_or_a_split(shop: Shop, kind: str, event: str) -> None:
+    async def repeat() -> None:
+        client = shop.connect(kind)
+        for _ in range(3):
+            await increment(client, "ab", lambda: let_pass(0.03))
+
+    world, running = shop.world, asyncio.gather(*(repeat() for _ in range(5)))
+    await let_pass(0.1)
+    if event == "split":
+        await world.database("n1").components.splits.set_shard_count(world.request(), "shop", 4)
+    else:
+        primary = world.database("n1").primary_shard_of("shop")
+        leader, _ = world.router("n1").leader_and_applied_index(primary)
+        await world.database(leader).transfer_leader(primary, min({*world.ids} - {leader}))
     await running
-    assert await shop.connect().read("a") == len(clients)
+    assert await shop.connect().read("a") == 15
 
 
 async def test_transaction_that_conflicts_with_its_own_plain_write_fails_for_good(shop: Shop) -> None:
@@ -290,7 +320,8 @@ async def test_slow_transaction_that_loses_to_other_clients_keeps_running(shop: 
     await asyncio.gather(*views)
 
 
-async def test_only_contended_documents_are_reported_as_hot(shop: Shop) -> None:
+async def test_only_contended_documents_are_reported_as_hot(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(contention, "PERIOD_NS", NS_PER_S)
     await increment(shop.connect(), "b")
     await increment(shop.connect("http"), "b")
     for kind in ("driver", "http"):
@@ -298,5 +329,26 @@ async def test_only_contended_documents_are_reported_as_hot(shop: Shop) -> None:
     _, report = await shop.connect("http").send("GET", "diagnostics/contention")
     hot = {"database": "shop", "collection": "stock", "document": "a", "waits": 2, "conflicts": 2}
     assert report == {"documents": [hot], "unreachable": []}
-    await let_pass(121)
+    await let_pass(2)
     assert (await shop.connect("http").send("GET", "diagnostics/contention"))[1]["documents"] == []
+
+
+PLANTED_BUGS = {
+    "the queue ignores ages": (wait_queues, "insort", lambda queue, place, **_: queue.append(place)),
+    "a turn holds back no writes": (DocumentHold, "should_block", lambda *_: False),
+    "a hold blocks its own commit": (DocumentHold, "is_admitted", lambda *_: False),
+}
+
+
+@pytest.mark.parametrize("shop", [1], indirect=True)
+@pytest.mark.parametrize("bug", PLANTED_BUGS)
+async def test_planted_bug_is_caught(shop: Shop, monkeypatch: pytest.MonkeyPatch, bug: str) -> None:
+    async def run_scenario() -> None:
+        if "ages" in bug:
+            await test_reruns_commit_in_the_order_of_their_first_runs(shop)
+        else:
+            await test_transaction_commits_among_a_stream_of_plain_writes(shop, "http")
+
+    monkeypatch.setattr(*PLANTED_BUGS[bug])
+    with pytest.raises(AssertionError):
+        await run_scenario()

@@ -193,5 +193,5 @@ async def test_a_cross_shard_update_reports_contention_at_whatever_step_it_times
     await shop.create({"_id": "a", "n": 0}, parts=2)
     shop.run_before_calls(CrossShardTransactions, "commit", partial(shop.put, {"_id": "a", "n": 1}), time_out)
     with pytest.raises(DeadlineExceeded) as late:
-        await shop.change(filter={}, update=ADD)
+        await shop.change(filter={}, update=[{"$set": {"n": -1}}])
     assert "other writes" in late.value.detail

@@ -249,7 +249,7 @@ async def test_a_hold_on_all_shards_admits_its_holder_wherever_the_match_appears
     for id in range(6):
         shop.run_before_calls(CrossShardTransactions, "commit", partial(shop.put, {"_id": id, "n": 1}))
         shop.run_before_calls(DocumentReservation, "reserve_collection", partial(shop.put, {"_id": id, "user": id}))
-        assert (await shop.change(filter={"user": id}, update=ADD, upsert=True, new_id="new")).matched
+        assert (await shop.change(filter={"user": id}, update=[{"$set": {"n": 2}}], upsert=True, new_id="new")).matched
     assert not blocked
 
 

@@ -1,0 +1,136 @@
+"""An update by filter in a sharded collection runs by the id that it has found, and is still applied exactly once."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+
+from raftdoc.database.store import find_first_page
+from raftdoc.database.updates import shard_search
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.updates.results import FilterUpdateResult
+from raftdoc.database.updates.shard_search import ShardedSearch
+from raftdoc.statemachine.documents.update_steps import ReturnDocument
+from tests.database.world import InProcessCluster
+
+ADD = {"$inc": {"n": 1}}
+DRIVER_KEY = f"m:{'0' * 32}:7"
+
+
+@pytest_asyncio.fixture
+async def world() -> AsyncIterator[InProcessCluster]:
+    async with InProcessCluster(3) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": 4})
+        yield world
+
+
+@pytest.fixture
+def searches(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The number of shards that each search has queried."""
+    counts, find_first = list[int](), ShardedSearch.find_first
+    monkeypatch.setattr(
+        ShardedSearch,
+        "find_first",
+        lambda *args, **options: counts.append(len(args[5])) or find_first(*args, **options),
+    )
+    return counts
+
+
+async def change(world: InProcessCluster, key: str | None = None, on: str = "n1", **spec: Any) -> FilterUpdateResult:
+    request = world.request(key=key)
+    request.is_key_fresh = key is not None
+    return await world.database(on).change_documents(request, "shop", "pages", UpdateSpec(**{"update": ADD} | spec))
+
+
+async def put(world: InProcessCluster, id: int, name: str) -> None:
+    await change(world, filter={"_id": id}, update={"name": name, "n": 0}, upsert=True)
+
+
+async def counts(world: InProcessCluster) -> dict[Any, int]:
+    documents, _ = await find_first_page(world.database("n1"), world.request(), "shop", "pages", {})
+    return {document["_id"]: document["n"] for document in documents}
+
+
+@pytest.mark.parametrize("has_keys", [False, True])
+async def test_concurrent_upserts_of_one_value_search_once(
+    world: InProcessCluster, searches: list[int], has_keys: bool
+) -> None:
+    await put(world, 0, "other")
+    spec = {"filter": {"name": "home"}, "upsert": True, "answer": ReturnDocument.AFTER}
+    results = await asyncio.gather(
+        *(change(world, f"k{n}" if has_keys else None, new_id=n, **spec) for n in range(1, 9))
+    )
+    assert sorted(orjson.loads(result.document or b"")["n"] for result in results) == [*range(1, 9)]
+    assert (await counts(world), searches) == ({0: 0, 1: 8}, [4])
+
+
+@pytest.mark.parametrize("key", ["key", DRIVER_KEY])
+@pytest.mark.parametrize("first_pin", ["matches", "is stale"])
+async def test_retry_changes_no_other_document_after_the_value_has_moved(
+    world: InProcessCluster, key: str, first_pin: str
+) -> None:
+    await put(world, 1, "home")
+    if first_pin == "is stale":
+        await change(world, filter={"name": "home"})
+        await put(world, 1, "old")
+        await put(world, 2, "home")
+    first = await change(world, key, filter={"name": "home"})
+    status = await world.database("n2").get_request_status(world.request(), "shop", key)
+    assert (first.modified, first.replayed, status.key, status.outcome.revision) == (1, False, key, first.revision)
+    for id in range(1, 6):
+        await put(world, id, "home")
+        for on in ("n1", "n2"):
+            retry = await change(world, key, on, filter={"name": "home"})
+            assert (retry.revision, retry.replayed) == (first.revision, True)
+        assert not any((await counts(world)).values()) or (first_pin, id) == ("is stale", 1)
+        await put(world, id, "old")
+
+
+async def test_retry_of_an_upsert_whose_pinned_collection_was_dropped_is_not_applied_again(
+    world: InProcessCluster,
+) -> None:
+    spec = {"filter": {"name": "home"}, "upsert": True, "new_id": 1}
+    await change(world, **spec)
+    await world.database("n1").drop_collection(world.request(), "shop", "pages")
+    for on in ("n1", "n1", "n2"):
+        assert (await change(world, "key", on, **spec)).upserted_id == 1
+    assert await counts(world) == {1: 1}
+
+
+async def test_retry_after_a_split_replays_the_pinned_write(world: InProcessCluster) -> None:
+    await put(world, 1, "home")
+    first = await change(world, "key", filter={"name": "home"})
+    await world.database("n1").components.splits.set_shard_count(world.request(), "shop", 6)
+    await world.wait_until("it is split", lambda: len(world.database("n1").record_of("shop").parts) == 6)
+    retry = await change(world, "key", filter={"name": "home"})
+    assert (retry.revision, retry.replayed, await counts(world)) == (first.revision, True, {1: 1})
+
+
+async def test_search_for_listed_ids_queries_only_their_shards(world: InProcessCluster, searches: list[int]) -> None:
+    await put(world, 1, "home")
+    assert (await change(world, filter={"_id": {"$in": [1, 2]}}, sort={"n": 1})).modified == 1
+    assert max(searches) <= 2
+
+
+async def test_consecutive_claims_search_only_the_shards_that_have_changed(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def claim() -> int:
+        spec = {"filter": {"name": "new"}, "update": {"$set": {"name": "run"}}, "sort": {"_id": 1}}
+        return int(orjson.loads((await change(world, answer=ReturnDocument.AFTER, **spec)).document or b"")["_id"])
+
+    for id in range(1, 13):
+        await put(world, id, "new")
+    searched, find = list[object](), shard_search.find_first_match
+    monkeypatch.setattr(
+        shard_search, "find_first_match", lambda *args, **options: searched.append(1) or find(*args, **options)
+    )
+    assert [await claim() for _ in range(8)] == [*range(1, 9)]
+    assert len(searched) == 4 + 7
+    await change(world, on="n2", filter={"_id": 0}, update={"name": "new"}, upsert=True)
+    assert [await claim() for _ in range(2)] == [0, 9]
