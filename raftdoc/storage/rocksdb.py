@@ -624,7 +624,7 @@ class RocksEngine:
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         if start >= stop:
             return iter(())
-        items: Iterator[Any]
+        items: Any  # The stubs of the binding do not describe an iterator of pairs.
         if reverse:
             options = _build_read_options(stop=stop, is_confined=_is_within_prefix(start, stop, reverse=True))
             items = self._db.items(backwards=True, from_key=stop, read_opt=options)
