@@ -27,9 +27,11 @@ from raftdoc.tls.authority import CertificateAuthority, create_authority
 DAYS_MAX: Final = 80
 """The harness's own token expires after 90 days."""
 JUMP_INTERVAL_S: Final = 5.0
+CATCH_UP_INTERVAL_S: Final = 2.0
+"""The interval while postponed jumps have left the clock more than a day behind."""
 POLL_S: Final = 1.0
-DRAIN_S: Final = 4.0
-"""An operation that takes longer than this, such as a backup, postpones the next jump."""
+DRAIN_S: Final = 10.0
+"""The clients pause for at most this long before a jump. A longer operation, such as a slow backup, postpones it."""
 SETTLE_S: Final = 0.5
 """After a jump, the nodes distrust their clocks until they have compared them."""
 STEPS_PER_VISIT: Final = 10
@@ -91,8 +93,13 @@ class Month:
     async def run(self, has_fault: Callable[[], object]) -> None:
         """Advance the clock until cancelled, or until all days have passed."""
         began_s, total_s = self._clock.unstarved_elapsed_s(), self._days * S_PER_DAY
+
+        def planned_s() -> float:
+            return total_s * min(1, (self._clock.unstarved_elapsed_s() + JUMP_INTERVAL_S - began_s) / self._seconds)
+
         while self._clock.advanced_s < total_s:
-            await self._clock.sleep(JUMP_INTERVAL_S)
+            is_behind = planned_s() - self._clock.advanced_s > S_PER_DAY
+            await self._clock.sleep(CATCH_UP_INTERVAL_S if is_behind else JUMP_INTERVAL_S)
             while has_fault() or any(time.monotonic() - at_s > DRAIN_S for at_s in self._step_starts_s.values()):
                 await self._clock.sleep(POLL_S)
             self._is_open.clear()
@@ -101,8 +108,7 @@ class Month:
                     async with asyncio.timeout(DRAIN_S):
                         await self._is_idle.wait()
                 if not self._step_starts_s:
-                    share = (self._clock.unstarved_elapsed_s() + JUMP_INTERVAL_S - began_s) / self._seconds
-                    await self._jump_towards(min(1, share) * total_s)
+                    await self._jump_towards(planned_s())
             finally:
                 self._is_open.set()
 

@@ -37,7 +37,8 @@ WINDOW_S_MIN: Final = 5 * 60.0
 MONTH_WARM_UP_SHARE: Final = 1 / 3
 MONTH_DAYS_MIN: Final = 9
 """With an advancing clock, the first third of a run is the warm-up. It must outlast the retentions of three days."""
-MONTH_S_MIN: Final = 120.0
+MONTH_S_MIN: Final = 9 * 60.0
+"""Memory rises for the first three minutes, and each window needs several backups and flushes."""
 CLUSTER: Final = "the cluster"
 BLOCK_BYTES: Final = 512
 """The unit of `st_blocks`."""

@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
+from jepsen_lite.resources import COST_TOLERANCES, TOLERANCES
 
 from tests.long import long_case
 
@@ -62,12 +63,18 @@ def test_the_application_is_ok_with_splits_kills_and_several_cores(tmp_path: Pat
 
 
 @pytest.mark.long
-def test_resources_level_off_while_nine_days_pass(tmp_path: Path) -> None:
+def test_the_application_is_ok_while_four_days_pass(tmp_path: Path) -> None:
+    """The run is too short for a verdict on resources, but it measures all of them."""
     pytest.importorskip("pymongo")
     pytest.importorskip("tantivy")
-    options = ("--soak", "--days", "9", "--seed", "1", "--seconds", "150", "--store", str(tmp_path))
+    options = ("--soak", "--days", "4", "--seed", "1", "--seconds", "60", "--store", str(tmp_path))
     ran = run_harness("run", "--workload", "application", *options)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    (path,) = tmp_path.glob("*/results.json")
+    verdicts = {report["checker"]: report["verdict"] for report in json.loads(path.read_text())["reports"]}
+    assert {name: verdict for name, verdict in verdicts.items() if verdict != "ok"} == {"resources": "unknown"}, (
+        ran.stdout
+    )
+    assert [name for name in (*TOLERANCES, *COST_TOLERANCES) if name not in ran.stdout] == []
 
 
 @pytest.mark.extended
