@@ -139,13 +139,19 @@ class HttpServer:
         """Also listen on a port, but only while the node is ready. Runs until cancelled.
 
         A proxy without health checks then skips this node, before it has sent any part of a request.
+
+        Raises:
+            OSError: the address is not available the first time. Later failures must not stop a node that serves.
         """
+        opened: list[socket.socket] = []
         while True:
             while not is_ready():  # noqa: ASYNC110  # no one event tells
                 await asyncio.sleep(READY_POLL_S)
             try:
                 opened = await self._listener.open(host, port, is_shared=is_shared)
             except OSError as error:
+                if not opened:
+                    raise
                 log.error("cannot listen on ready_port port=%d reason=%s", port, error)
                 await asyncio.sleep(BIND_RETRY_S)
                 continue

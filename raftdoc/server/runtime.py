@@ -361,15 +361,18 @@ class Runtime:
             await self._http.listen_on_shared_port(*await self._choose_listen_address(address))
 
     async def serve_ready_port(self) -> None:
-        """Serve HTTP on `ready_port`, if it is set, whenever the node is ready. Runs until cancelled."""
+        """Serve HTTP on `ready_port`, if it is set, whenever the node is ready. Runs until cancelled.
+
+        Raises:
+            AddressUnusable: the address cannot be listened on.
+        """
         settings = self._settings
-        if settings.ready_port is not None:
-            host, _ = await self._choose_listen_address(settings.http)
+        if settings.ready_port is None:
+            return
+        address = await self._choose_listen_address(Address(settings.http.host, settings.ready_port))
+        with translate_bind_errors("ready_port", address):
             await self._http.listen_while_ready(
-                host,
-                settings.ready_port,
-                lambda: not self.database.node_unready_reasons(),
-                is_shared=settings.cores != 1,
+                *address, lambda: not self.database.node_unready_reasons(), is_shared=settings.cores != 1
             )
 
     async def _choose_listen_address(self, address: Address) -> Address:

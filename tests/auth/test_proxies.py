@@ -105,6 +105,12 @@ async def test_ready_port_listens_only_while_the_node_is_ready_and_keeps_its_con
         await asyncio.wait([task])
 
 
+async def test_ready_port_that_is_in_use_is_an_error(world: InProcessCluster) -> None:
+    async with connect(world) as (server, _):
+        with pytest.raises(OSError, match="in use"):
+            await server.listen_while_ready("127.0.0.1", server.port, lambda: True, is_shared=False)
+
+
 def test_nginx_example_prefers_the_ready_ports_and_overwrites_the_forwarded_address() -> None:
     config = (DEPLOY / "nginx/nginx.conf").read_text()
     (ready_port,) = re.findall(r"--ready-port (\d+)", config)
