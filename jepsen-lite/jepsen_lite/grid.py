@@ -106,7 +106,7 @@ WORKLOAD_BATCHES: Final = (
     "large-writes",
     "application",
 )
-"""Every workload once, in batches that run concurrently under all region faults."""
+"""Every workload once, in batches that run concurrently: under all region faults, and with a link cut for good."""
 BATCH_CLIENTS_PER_WORKLOAD: Final = 4
 REGIONS: Final = ("eu", "uk", "us")
 REGION_NODE_COUNT: Final = 5
@@ -158,6 +158,7 @@ def list_cells() -> list[GridCell]:
         + [GridCell(workload, tuple(names.split(",")), SHARDS) for workload, names in SHARDED_COMBINATIONS]
         + [GridCell(workload, tuple(names.split(",")), regions=REGIONS) for workload, names in REGION_COMBINATIONS]
         + [GridCell(workloads, ("regions", "placements"), regions=REGIONS) for workloads in WORKLOAD_BATCHES]
+        + [GridCell(workloads, ("partition-lasting",)) for workloads in WORKLOAD_BATCHES]
     )
 
 
@@ -200,7 +201,7 @@ def _run_cell(
     # Put a replica on every node, because a ring of five nodes would not affect a group on only three.
     replicas = cell.node_count if cell.parts == 1 and not cell.regions else REPLICAS
     plan = Options(cell.workload, cell.nemesis, seed, seconds, cell.node_count, replicas=replicas, parts=cell.parts)
-    if cell.regions:
+    if cell.regions or len(plan.workloads) > 1:
         clients = max(plan.clients, BATCH_CLIENTS_PER_WORKLOAD * len(plan.workloads))
         plan = plan._replace(regions=cell.regions, clients=clients, rate=WORKLOAD_RATES.get(cell.workload, plan.rate))
     directory = store / f"{time.strftime('%Y%m%d-%H%M%S')}-{cell.name.replace('/', '-')}"
