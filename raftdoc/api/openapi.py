@@ -45,7 +45,7 @@ ERROR_STATUSES_BY_ACCESS: Final = {
     AccessKind.LOCAL: _COMMON_ERROR_STATUSES,
     AccessKind.READ: _COMMON_ERROR_STATUSES | {404, 504},
     AccessKind.WRITE: _COMMON_ERROR_STATUSES | {404, 422, 504, 507},
-    AccessKind.MEMBERSHIP: _COMMON_ERROR_STATUSES | {404, 409, 504, 507},
+    AccessKind.MEMBERSHIP: _COMMON_ERROR_STATUSES | {404, 504, 507},
 }
 """The error statuses that any operation can return, by kind of access."""
 ACCESS_ERRORS: Final = frozenset({401, 403, 404, 429})
@@ -303,9 +303,6 @@ def _error_statuses(operation: Operation) -> frozenset[int]:
     errors = ERROR_STATUSES_BY_ACCESS[operation.access] | frozenset(operation.errors)
     if operation.needs is not Audience.EVERYBODY:
         errors |= ACCESS_ERRORS
-    if operation.has_database:
-        # The database may be in the process of being restored.
-        errors |= {409}
     return errors if operation.body is BodyKind.NONE else errors | BODY_ERRORS
 
 

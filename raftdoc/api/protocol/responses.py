@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, Protocol
 from urllib.parse import quote
 
 import orjson
@@ -16,7 +16,6 @@ from raftdoc.document import DocumentId
 from raftdoc.http.urls import EMPTY_OR_DOT_SEGMENTS
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.routing.requests import UNKNOWN_AGE_MS, Request
-from raftdoc.statemachine.outcome import Outcome
 
 DATE_CACHE_SIZE: Final = 4096
 _NOT_PRINTABLE: Final = re.compile(r"[^\x20-\x7e]")
@@ -67,7 +66,17 @@ def format_state_headers(request: Request, renamed_at: Callable[[GroupId], Index
     return fields
 
 
-def format_replay_headers(call: Call, outcome: Outcome) -> str:
+class Replayable(Protocol):
+    """The result of a write that is stored under an idempotency key."""
+
+    @property
+    def replayed(self) -> bool: ...
+
+    @property
+    def time_ms(self) -> int: ...
+
+
+def format_replay_headers(call: Call, outcome: Replayable) -> str:
     """Return the idempotency header lines for a write whose outcome is known."""
     key = call.request.idempotency
     if key is None:

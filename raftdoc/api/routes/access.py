@@ -226,7 +226,6 @@ class AccessRoutes:
         access=AccessKind.LOCAL,
         needs=Audience.USERS,
         responses=(ResponseSpec(200, "The session. Send it as a bearer token.", "Session", headers=("Set-Cookie",)),),
-        errors=(409,),
     )
     def log_in(self, call: Call) -> Response:
         caller = call.request.caller

@@ -124,7 +124,6 @@ class BackupRoutes:
             ResponseSpec(200, "There was a schedule, and it was changed.", "Backup", headers=REPLAY_HEADERS),
         ),
         level=Feature.BACKUP_SCHEDULES,
-        errors=(409,),
     )
     async def put(self, call: Call) -> Response:
         """Set a backup schedule. Example body: `{"to": "s3://bucket/backups", "base": "7d", "keep": "30d"}`."""

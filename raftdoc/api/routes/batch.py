@@ -146,7 +146,6 @@ class BatchRoutes:
         responses=(
             ResponseSpec(200, "One line for each operation, as soon as it is done.", "BatchResultsLine", (NDJSON,)),
         ),
-        errors=(409, 413, 422),
     )
     async def post(self, call: Call) -> Reply:
         media_type(call.fields, (NDJSON,))

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import starmap
 from typing import Any, Final
-
-import orjson
 
 from raftdoc.api.operation import (
     DOCUMENTS_PATH,
@@ -31,7 +30,6 @@ from raftdoc.api.protocol.targets import read_flag
 from raftdoc.api.routes.dependencies import RouteDependencies
 from raftdoc.api.routes.documents import build_created_response
 from raftdoc.api.routes.ndjson import (
-    PIECE_BYTES,
     IdAssigner,
     IdentifiedDocument,
     LineIdAssigner,
@@ -40,6 +38,7 @@ from raftdoc.api.routes.ndjson import (
     TimeSlicer,
     make_id_assigner,
     receive_lines,
+    stream_lines,
     write_lines,
 )
 from raftdoc.api.routes.openapi_schemas import ENTITY_TAG_SCHEMA, Schema, object_of, ref
@@ -101,7 +100,6 @@ class InsertRoutes:
                 REPLAY_HEADERS,
             ),
         ),
-        errors=(409, 422),
     )
     def post(self, call: Call) -> HandlerResult:
         is_atomic = read_flag(call.query, "atomic", default=False)
@@ -163,9 +161,8 @@ class InsertRoutes:
         assert len(outcomes) == len(items), (len(outcomes), len(items))
         whole = await _combine_outcomes(outcomes)
         fields = format_replay_headers(call, whole)
-        return StreamedResponse(
-            200 if whole.is_ok else 207, NDJSON_HEADER + fields, _stream_result_lines(items, outcomes)
-        )
+        results = starmap(_result_line, zip(items, outcomes, strict=True))
+        return StreamedResponse(200 if whole.is_ok else 207, NDJSON_HEADER + fields, stream_lines(results))
 
 
 async def _combine_outcomes(outcomes: Sequence[Outcome]) -> Outcome:
@@ -182,24 +179,10 @@ async def _combine_outcomes(outcomes: Sequence[Outcome]) -> Outcome:
     return Outcome(code, replayed=replayed, time_ms=time_ms)
 
 
-async def _stream_result_lines(
-    items: Sequence[IdentifiedDocument], outcomes: Sequence[Outcome]
-) -> AsyncIterator[bytes]:
-    """Yield one line for each document, in pieces."""
-    slices = TimeSlicer()
-    piece = bytearray()
-    for (id_, _), outcome in zip(items, outcomes, strict=True):
-        result: dict[str, Any] = {"_id": id_, "status": 201}
-        if outcome.is_ok:
-            result["etag"] = format_etag(outcome.revision).decode()
-        else:
-            result |= {"status": status_of_code(outcome.code), "error": _describe_item_error(outcome)}
-        piece += orjson.dumps(result, option=orjson.OPT_APPEND_NEWLINE)
-        if len(piece) >= PIECE_BYTES or slices.is_expired():
-            yield bytes(piece)
-            piece.clear()
-            await slices.start_next_slice()
-    yield bytes(piece)
+def _result_line(item: IdentifiedDocument, outcome: Outcome) -> dict[str, Any]:
+    if outcome.is_ok:
+        return {"_id": item[0], "status": 201, "etag": format_etag(outcome.revision).decode()}
+    return {"_id": item[0], "status": status_of_code(outcome.code), "error": _describe_item_error(outcome)}
 
 
 def _describe_item_error(outcome: Outcome) -> dict[str, Any]:

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Any, Final
-
-import orjson
 
 from raftdoc.api.operation import (
     COLLECTION_PATH,
@@ -27,7 +24,13 @@ from raftdoc.api.protocol.responses import format_replay_headers
 from raftdoc.api.protocol.targets import read_flag
 from raftdoc.api.routes.bulk_lines import parse_bulk_line
 from raftdoc.api.routes.dependencies import RouteDependencies
-from raftdoc.api.routes.ndjson import PIECE_BYTES, LineIdAssigner, NdjsonParser, TimeSlicer, receive_lines, write_lines
+from raftdoc.api.routes.ndjson import (
+    LineIdAssigner,
+    NdjsonParser,
+    receive_lines,
+    stream_lines,
+    write_lines,
+)
 from raftdoc.api.routes.openapi_schemas import (
     ARRAY_FILTERS,
     ETAG,
@@ -48,7 +51,6 @@ from raftdoc.routing.cancellation import Cancellation
 from raftdoc.routing.outcomes import error_from_code
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import BulkMode, StepFlag, StepKind, StepResult
-from raftdoc.statemachine.outcome import Outcome
 
 PARAMETERS: Final[dict[str, Parameter]] = {
     "ordered": (
@@ -128,7 +130,6 @@ class BulkWriteRoutes:
                 REPLAY_HEADERS,
             ),
         ),
-        errors=(409, 413, 422),
     )
     async def post(self, call: Call) -> Reply:
         mode = _parse_bulk_mode(call)
@@ -145,12 +146,11 @@ class BulkWriteRoutes:
         bulk = await write_lines(
             call, self._database, identify, items, write, partial(_with_other_version_id, identify)
         )
-        whole = Outcome("ok", replayed=bulk.replayed, time_ms=bulk.time_ms)
-        fields = format_replay_headers(call, whole)
+        fields = format_replay_headers(call, bulk)
         is_done = bulk.is_ok and len(bulk.results) == len(items)
-        return StreamedResponse(
-            200 if is_done else 207, NDJSON_HEADER + fields, _stream_result_lines(collection, items, bulk.results)
-        )
+        # Only the items that were tried have a result.
+        lines = map(partial(result_line, collection), items, bulk.results)
+        return StreamedResponse(200 if is_done else 207, NDJSON_HEADER + fields, stream_lines(lines))
 
     async def _receive_items(self, call: Call, mode: BulkMode, identify: LineIdAssigner) -> list[BulkItem]:
         """Read and parse all lines. Nothing is written until the last line is known to be valid."""
@@ -181,21 +181,6 @@ def _parse_bulk_mode(call: Call) -> BulkMode:
     if is_atomic:
         return BulkMode.ATOMIC
     return BulkMode.ORDERED if is_ordered else BulkMode.UNORDERED
-
-
-async def _stream_result_lines(
-    collection: str, items: Sequence[BulkItem], results: Sequence[StepResult]
-) -> AsyncIterator[bytes]:
-    """Yield one line for each item that was tried, in pieces."""
-    slices = TimeSlicer()
-    piece = bytearray()
-    for item, result in zip(items, results, strict=False):
-        piece += orjson.dumps(result_line(collection, item, result), option=orjson.OPT_APPEND_NEWLINE)
-        if len(piece) >= PIECE_BYTES or slices.is_expired():
-            yield bytes(piece)
-            piece.clear()
-            await slices.start_next_slice()
-    yield bytes(piece)
 
 
 def result_line(collection: str, item: BulkItem, result: StepResult) -> dict[str, Any]:

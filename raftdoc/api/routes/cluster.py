@@ -235,7 +235,6 @@ class ClusterRoutes:
         request="Placement",
         responses=(ResponseSpec(200, "The new default.", "Placement", headers=REPLAY_HEADERS),),
         level=Feature.REGIONS,
-        errors=(409,),
     )
     async def set_default_placement(self, call: Call) -> Response:
         change = parse_policy_change(parse_object(call.body), pointer="")

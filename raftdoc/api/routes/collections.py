@@ -131,7 +131,6 @@ class CollectionRoutes:
             ResponseSpec(201, "It was created.", "Collection", headers=("Location", *REPLAY_HEADERS)),
             ResponseSpec(200, "It existed already, with the same options.", "Collection", headers=REPLAY_HEADERS),
         ),
-        errors=(409,),
     )
     async def create_collection(self, call: Call) -> Response:
         database, name = validate_namespace(call.parameters)
@@ -165,7 +164,6 @@ class CollectionRoutes:
         is_body_required=False,
         responses=(ResponseSpec(200, "Its new state.", "Collection", headers=REPLAY_HEADERS),),
         level=Feature.COLLECTION_OPTIONS,
-        errors=(409,),
     )
     async def set_collection(self, call: Call) -> Response:
         database, name = validate_namespace(call.parameters)
@@ -185,7 +183,6 @@ class CollectionRoutes:
         request="NewCollectionName",
         responses=(ResponseSpec(200, "What it is now.", "Collection", headers=REPLAY_HEADERS),),
         level=Feature.RENAMES,
-        errors=(409,),
     )
     async def rename_collection(self, call: Call) -> Response:
         """Rename a collection. Example body: `{"to": "orders", "drop_target": true}`."""
@@ -209,7 +206,6 @@ class CollectionRoutes:
         request="CappedCopy",
         responses=(ResponseSpec(200, "The capped collection.", "Collection", headers=REPLAY_HEADERS),),
         level=Feature.COLLECTION_KINDS,
-        errors=(409,),
     )
     async def cap_collection(self, call: Call) -> Response:
         """Make a capped copy of a collection. Example body: `{"cap_bytes": 1000000, "to": "newest"}`."""
@@ -233,7 +229,6 @@ class CollectionRoutes:
         request="Order",
         responses=(ResponseSpec(204, "They have these places."),),
         level=Feature.COLLECTION_KINDS,
-        errors=(409,),
     )
     async def set_order(self, call: Call) -> Response:
         """Restore the insertion order of a collection. Example body: `{"order": [["a", 7], ["b", 3]]}`."""

@@ -226,7 +226,6 @@ class DatabaseRoutes:
             ResponseSpec(201, "It was created.", "Database", headers=("Location", *REPLAY_HEADERS)),
             ResponseSpec(200, "It existed already, with the same options.", "Database", headers=REPLAY_HEADERS),
         ),
-        errors=(409,),
     )
     async def create_database(self, call: Call) -> Response:
         name, options = validate_database_name(call.parameters[0]), parse_object(call.body)
@@ -259,7 +258,6 @@ class DatabaseRoutes:
         request="DatabaseSettings",
         is_body_required=False,
         responses=(ResponseSpec(200, "Its new state.", "Database", headers=REPLAY_HEADERS),),
-        errors=(409,),
     )
     async def set_database(self, call: Call) -> Response:
         name, body = validate_database_name(call.parameters[0]), parse_object(call.body)
@@ -293,7 +291,6 @@ class DatabaseRoutes:
         needs=SCHEMA,
         responses=(ResponseSpec(200, "Its new state.", "Database", headers=REPLAY_HEADERS),),
         level=Feature.SPLITS,
-        errors=(409,),
     )
     async def cancel_split(self, call: Call) -> Response:
         outcome, info = await self._database.cancel_split(call.request, validate_database_name(call.parameters[0]))
@@ -308,7 +305,6 @@ class DatabaseRoutes:
         needs=READ,
         responses=(ResponseSpec(200, "The earlier layouts, the oldest first.", "Layouts"),),
         level=Feature.SPLITS,
-        errors=(409,),
     )
     async def list_layouts(self, call: Call) -> Response:
         name = _require_readable_database(call)
@@ -327,7 +323,6 @@ class DatabaseRoutes:
         request="NewName",
         responses=(ResponseSpec(200, "What it is now.", "Database", headers=REPLAY_HEADERS),),
         level=Feature.RENAMES,
-        errors=(409,),
     )
     async def rename_database(self, call: Call) -> Response:
         """Rename a database. Example body: `{"to": "shop"}`."""
@@ -351,7 +346,6 @@ class DatabaseRoutes:
         request="RestoreNote",
         responses=(ResponseSpec(204, "It is noted."),),
         level=Feature.RESTORES,
-        errors=(409,),
     )
     async def save_restore_checkpoint(self, call: Call) -> Response:
         """Store the checkpoint of a restore. Example body: `{"above": "4294967296", "note": {"of": "shop"}}`."""
@@ -373,7 +367,6 @@ class DatabaseRoutes:
         needs=READ,
         responses=(ResponseSpec(200, "The whole list.", "Inventory"),),
         level=Feature.INDEX_LISTINGS,
-        errors=(409,),
     )
     async def get_inventory(self, call: Call) -> Response:
         name = _require_readable_database(call)
@@ -390,7 +383,6 @@ class DatabaseRoutes:
         needs=READ,
         responses=(ResponseSpec(200, "All checksums, from one consistent snapshot.", "Checksums"),),
         level=Feature.RESTORES,
-        errors=(409,),
     )
     async def get_checksums(self, call: Call) -> Response:
         name = _require_readable_database(call)

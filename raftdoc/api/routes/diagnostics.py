@@ -322,7 +322,6 @@ class DiagnosticsRoutes:
         needs=ADMIN,
         responses=(ResponseSpec(204, "It ends now, or before its next step."),),
         level=Feature.DIAGNOSTICS,
-        errors=(409,),
     )
     async def cancel_request(self, call: Call) -> Response:
         await self._diagnostics.activity.cancel(call.request, call.parameters[0])

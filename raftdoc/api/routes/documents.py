@@ -139,7 +139,7 @@ class DocumentRoutes:
             ResponseSpec(201, "It was created.", "Written", headers=("Location", "ETag", *REPLAY_HEADERS)),
             ResponseSpec(200, "It was replaced.", "Written", headers=("ETag", *REPLAY_HEADERS)),
         ),
-        errors=(409, 412, 422),
+        errors=(412,),
     )
     def put(self, call: Call) -> HandlerResult:
         name = parse_path_document_id(call)

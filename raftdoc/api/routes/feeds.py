@@ -86,7 +86,7 @@ def _declare_feed_operation(id: str, path: str, summary: str) -> Operation:
                 line="ChangeLine",
             ),
         ),
-        errors=(409, 410),
+        errors=(410,),
     )
 
 

@@ -40,7 +40,7 @@ from raftdoc.api.routes.openapi_schemas import COUNT_SCHEMA, STRING_SCHEMA, Para
 from raftdoc.api.routes.query_parameters import read_number
 from raftdoc.database.files.layout import FILES, StoredFile, guess_media_type, is_media_type
 from raftdoc.database.files.upload import IdempotencyFactory
-from raftdoc.database.files.versions import FilePrecondition, FileWriteResult
+from raftdoc.database.files.versions import FilePrecondition
 from raftdoc.errors import (
     DeadlineExceeded,
     InvalidRequest,
@@ -53,7 +53,7 @@ from raftdoc.http.fields import HeaderFields
 from raftdoc.levels import Feature
 from raftdoc.limits import FILE_BYTES_MAX, LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX
 from raftdoc.routing.cancellation import Cancellation
-from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.outcome import Idempotency
 
 FILE_HEADERS: Final = frozenset({b"range", b"if-range", b"content-digest", b"repr-digest"})
 """The headers that apply only to files. Other routes ignore them."""
@@ -159,7 +159,7 @@ class FileRoutes:
             ResponseSpec(304, "The file still has the entity tag of If-None-Match.", headers=TAG_HEADERS),
         ),
         level=Feature.FILES,
-        errors=(409, 412, 416),
+        errors=(412, 416),
     )
     async def get(self, call: Call) -> Reply:
         database, name = validate_database_name(call.parameters[0]), call.parameters[1]
@@ -200,7 +200,7 @@ class FileRoutes:
             ResponseSpec(200, "It was replaced.", "File", headers=("ETag", *REPLAY_HEADERS)),
         ),
         level=Feature.FILES,
-        errors=(409, 412),
+        errors=(412,),
     )
     async def put(self, call: Call) -> Reply:
         database, name = validate_database_name(call.parameters[0]), call.parameters[1]
@@ -220,7 +220,7 @@ class FileRoutes:
             check_awaited=partial(self._check_not_abandoned, call, call.request.deadline_ns),
         )
         assert written.file is not None, name
-        fields = f"ETag: {_format_etag(written.file)}\r\n{self._format_replay_headers(call, written)}"
+        fields = f"ETag: {_format_etag(written.file)}\r\n{format_replay_headers(call, written)}"
         if written.is_new:
             fields += f"Location: {call.path}\r\n"
         return json_response(_describe_file(written.file), 201 if written.is_new else 200, fields)
@@ -236,14 +236,14 @@ class FileRoutes:
         preconditions=(b"if-match",),
         responses=(ResponseSpec(204, "It was deleted.", headers=REPLAY_HEADERS),),
         level=Feature.FILES,
-        errors=(409, 412),
+        errors=(412,),
     )
     async def delete(self, call: Call) -> Reply:
         database, name = validate_database_name(call.parameters[0]), call.parameters[1]
         condition = build_precondition_check(call.fields, is_write=True)
         key = call.request.idempotency
         written = await self._database.files.delete(call.request, database, name, condition=condition, key=key)
-        return Response(204, self._format_replay_headers(call, written), b"")
+        return Response(204, format_replay_headers(call, written), b"")
 
     async def _read_upload_chunks(self, call: Call, packed: Checksum | None) -> AsyncIterator[bytes]:
         """Yield the body of an upload. The timeout applies to each piece, because a large file may take any time.
@@ -286,10 +286,6 @@ class FileRoutes:
             return call.request.idempotency
 
         return build_idempotency
-
-    def _format_replay_headers(self, call: Call, written: FileWriteResult) -> str:
-        outcome = Outcome("ok", replayed=written.replayed, time_ms=written.time_ms)
-        return format_replay_headers(call, outcome)
 
 
 async def _prepend_chunk(first: bytes, rest: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

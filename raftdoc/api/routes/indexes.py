@@ -173,7 +173,6 @@ class IndexRoutes:
             ResponseSpec(201, "The index was created.", "Index", headers=("Location", *REPLAY_HEADERS)),
             ResponseSpec(200, "The same index existed already.", "Index", headers=REPLAY_HEADERS),
         ),
-        errors=(409,),
     )
     async def create(self, call: Call) -> Response:
         database, collection = validate_namespace(call.parameters)
@@ -201,7 +200,6 @@ class IndexRoutes:
             ResponseSpec(200, "All existed already.", "Indexes", headers=REPLAY_HEADERS),
         ),
         level=Feature.INDEX_COHORTS,
-        errors=(409,),
     )
     async def create_all(self, call: Call) -> Response:
         database, collection = validate_namespace(call.parameters)
@@ -231,7 +229,6 @@ class IndexRoutes:
         query=("name_type",),
         responses=(ResponseSpec(200, "Its new state.", "Index", headers=REPLAY_HEADERS),),
         level=Feature.INDEX_CHANGES,
-        errors=(409,),
     )
     async def change(self, call: Call) -> Response:
         (database, collection), name = validate_namespace(call.parameters), _parse_index_name(call)

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from time import perf_counter_ns
 from typing import Final, Generic, TypeAlias, TypeVar
+
+import orjson
 
 from raftdoc.api.protocol.bodies import is_body_buffered, read_body_chunks, take_buffered_body
 from raftdoc.api.protocol.exchange import Call
@@ -146,6 +148,19 @@ class TimeSlicer:
         """Yield to the event loop once, and start the next slice."""
         await yield_to_others(perf_counter_ns() - self._stop_ns + TIME_SLICE_NS)
         self._stop_ns = perf_counter_ns() + TIME_SLICE_NS
+
+
+async def stream_lines(lines: Iterable[object]) -> AsyncIterator[bytes]:
+    """Encode the lines of a response, in pieces and time slices."""
+    slices = TimeSlicer()
+    piece = bytearray()
+    for line in lines:
+        piece += orjson.dumps(line, option=orjson.OPT_APPEND_NEWLINE)
+        if len(piece) >= PIECE_BYTES or slices.is_expired():
+            yield bytes(piece)
+            piece.clear()
+            await slices.start_next_slice()
+    yield bytes(piece)
 
 
 class NdjsonParser(Generic[T]):

@@ -88,7 +88,7 @@ class PatchRoutes:
                 headers=("ETag", *REPLAY_HEADERS),
             ),
         ),
-        errors=(409, 412),
+        errors=(412,),
     )
     def patch(self, call: Call) -> HandlerResult:
         media = media_type(call.fields, PATCH_MEDIA)

@@ -90,7 +90,6 @@ from raftdoc.query.reads.requests import AggregateQuery, ReadRequest
 from raftdoc.query.reads.selection import Selection
 from raftdoc.routing.cancellation import Cancellation, report_cancellation
 from raftdoc.routing.fast_path import MaybeAwaitable, map_result
-from raftdoc.statemachine.outcome import Outcome
 
 JsonObject: TypeAlias = dict[str, Any]
 ParsedAggregation: TypeAlias = tuple[ReadRequest[AggregateQuery], OutputStage | None, int | None, str | None]
@@ -117,7 +116,6 @@ def _declare_query_operation(
         responses=(
             ResponseSpec(200, "The result.", answer, media=RESULT_MEDIA_TYPES if streams else (JSON,), line="PageLine"),
         ),
-        errors=(409,),
     )
 
 
@@ -325,7 +323,6 @@ class QueryRoutes:
         needs=READ,
         query=("filter", "search", "sort", "fields", "limit", "cursor", "skip"),
         responses=(ResponseSpec(200, "One page.", "Page", media=RESULT_MEDIA_TYPES, line="PageLine"),),
-        errors=(409,),
     )
     async def list(self, call: Call) -> Reply:
         body = build_find_body(call.query)
@@ -341,7 +338,6 @@ class QueryRoutes:
         query=("limit", "cursor"),
         responses=(ResponseSpec(200, "One page. An empty page with a cursor is not the last one.", "Violations"),),
         level=Feature.COLLECTION_OPTIONS,
-        errors=(409,),
     )
     async def list_violations(self, call: Call) -> Reply:
         body, scope = build_find_body(call.query), self._cursor_scope(call, {"hint": "violations"})
@@ -429,7 +425,7 @@ class QueryRoutes:
                 line="PageLine",
             ),
         ),
-        errors=(409, 413, 422, 507),
+        errors=(422, 507),
     )
     def aggregate(self, call: Call) -> HandlerResult:
         database, collection = validate_namespace(call.parameters)
@@ -571,8 +567,7 @@ class QueryRoutes:
             new_id = partial(self._new_id, call, output)
             written = await outputs.write(call.request, output, run_pipeline, new_id=new_id, bytes_max=bytes_max)
         reply = await self._build_documents_reply(call, FindResult([], None, stats))
-        outcome = Outcome("ok", replayed=written.replayed, time_ms=written.time_ms)
-        return reply._replace(fields=reply.fields + format_replay_headers(call, outcome))
+        return reply._replace(fields=reply.fields + format_replay_headers(call, written))
 
     def _new_id(self, call: Call, output: OutputStage, position: int) -> DocumentId:
         """Return the id for a pipeline's output document that has none."""

@@ -62,7 +62,6 @@ from raftdoc.routing.fast_path import map_result
 from raftdoc.statemachine.commands import expected_revision
 from raftdoc.statemachine.documents.update_steps import StepResult
 from raftdoc.statemachine.draft import DraftOrder
-from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.transactions import checks
 from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
@@ -169,7 +168,7 @@ class TransactionRoutes:
         body=BodyKind.WRITES,
         request="TransactionRequest",
         responses=(ResponseSpec(200, "All writes were done.", "Transaction", headers=REPLAY_HEADERS),),
-        errors=(409, 412, 413, 422),
+        errors=(412,),
     )
     def commit(self, call: Call) -> HandlerResult:
         parse = partial(_parse_transaction, identify=LineIdAssigner(call, self._ids), bytes_max=self._bytes_max)
@@ -184,7 +183,6 @@ class TransactionRoutes:
         needs=Audience.SIGHTED,
         responses=(ResponseSpec(200, "The snapshot. Nothing has to be done to end it.", "Snapshot"),),
         level=Feature.OPERATION_TIMES,
-        errors=(409,),
     )
     async def snapshot(self, call: Call) -> Reply:
         database = validate_database_name(call.parameters[0])
@@ -224,7 +222,7 @@ class TransactionRoutes:
     def _build_commit_response(
         self, writes: list[TransactionWrite], call: Call, done: BulkResult[StepResult]
     ) -> Response:
-        fields = format_replay_headers(call, Outcome("ok", replayed=done.replayed, time_ms=done.time_ms))
+        fields = format_replay_headers(call, done)
         lines = [result_line(*write, result) for write, result in zip(writes, done.results, strict=True)]
         return json_response({"results": lines}, fields=fields)
 

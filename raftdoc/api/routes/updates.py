@@ -46,7 +46,6 @@ from raftdoc.errors import InvalidRequest, invalid_field_error
 from raftdoc.routing.cancellation import Cancellation
 from raftdoc.routing.fast_path import map_result
 from raftdoc.statemachine.documents.update_steps import ReturnDocument
-from raftdoc.statemachine.outcome import Outcome
 
 UPDATE_FIELDS: Final = frozenset({"filter", "update", "array_filters", "sort", "upsert", "multi", "collation"})
 DELETE_FIELDS: Final = frozenset({"filter", "sort", "multi", "collation"})
@@ -152,7 +151,6 @@ class UpdateRoutes:
             ResponseSpec(200, "The result.", "Updated", headers=REPLAY_HEADERS),
             ResponseSpec(207, "The update could not be applied to some documents.", "Updated", headers=REPLAY_HEADERS),
         ),
-        errors=(409, 413),
     )
     def update(self, call: Call) -> HandlerResult:
         return self._parser.parse_then(call, partial(parse_request_fields, known=UPDATE_FIELDS), self._update)
@@ -168,7 +166,6 @@ class UpdateRoutes:
         body=BodyKind.OBJECT,
         request="DeleteRequest",
         responses=(ResponseSpec(200, "The number of deleted documents.", "Deleted", headers=REPLAY_HEADERS),),
-        errors=(409, 413),
     )
     def delete(self, call: Call) -> HandlerResult:
         return self._parser.parse_then(call, partial(parse_request_fields, known=DELETE_FIELDS), self._delete)
@@ -185,7 +182,7 @@ class UpdateRoutes:
         responses=(
             ResponseSpec(200, "The document; null if there was none.", "FoundAndModified", headers=REPLAY_HEADERS),
         ),
-        errors=(409, 410, 413),
+        errors=(410,),
     )
     def find_and_modify(self, call: Call) -> HandlerResult:
         return self._parser.parse_then(
@@ -257,9 +254,6 @@ class UpdateRoutes:
             return self._ids.next_id()
         return derive_id(idempotency.key, call.path, 0, call.body)
 
-    def _format_replay_headers(self, call: Call, changed: FilterUpdateResult) -> str:
-        return format_replay_headers(call, Outcome("ok", replayed=changed.replayed, time_ms=changed.time_ms))
-
     def _build_update_response(self, call: Call, changed: FilterUpdateResult) -> Response:
         body: dict[str, Any] = {
             "matched": changed.matched,
@@ -270,11 +264,11 @@ class UpdateRoutes:
             body["refused"] = changed.refused
             body["errors"] = [{"_id": id_, "error": describe_error(error)} for id_, error in changed.errors]
         body |= _operation_field(changed)
-        return json_response(body, 207 if changed.refused else 200, self._format_replay_headers(call, changed))
+        return json_response(body, 207 if changed.refused else 200, format_replay_headers(call, changed))
 
     def _build_delete_response(self, call: Call, changed: FilterUpdateResult) -> Response:
         return json_response(
-            {"deleted": changed.modified} | _operation_field(changed), 200, self._format_replay_headers(call, changed)
+            {"deleted": changed.modified} | _operation_field(changed), 200, format_replay_headers(call, changed)
         )
 
     def _build_find_and_modify_response(self, call: Call, changed: FilterUpdateResult) -> Response:
@@ -286,7 +280,7 @@ class UpdateRoutes:
             tag,
         )
         return Response(
-            200, JSON_HEADER + self._format_replay_headers(call, changed), head + (changed.document or b"null") + b"}"
+            200, JSON_HEADER + format_replay_headers(call, changed), head + (changed.document or b"null") + b"}"
         )
 
 
