@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from raftdoc.auth.accounts import AccessChange
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
-from raftdoc.gateway.protocol.failures import CommandRefused
+from raftdoc.gateway.options.field_types import wrong_value_error
 from raftdoc.gateway.protocol.framing import Body
-from raftdoc.gateway.request.command import MongoCommand, format_bson_for_message
+from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.routing.requests import Request
 
 
@@ -18,7 +18,7 @@ def get_account_name(command: MongoCommand) -> str:
     """
     name = command.body[command.name]
     if not isinstance(name, str):
-        raise CommandRefused(f"{command.name} must be a name, not {format_bson_for_message(name)}", TYPE_MISMATCH)
+        raise wrong_value_error(command.name, "a name", name, TYPE_MISMATCH)
     return name
 
 

@@ -14,6 +14,7 @@ from raftdoc.access.roles import ROLES_MAX, parse_roles
 from raftdoc.document import parse_name
 from raftdoc.errors import InvalidName
 from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.gateway.options.field_types import wrong_value_error
 from raftdoc.gateway.protocol.failures import ROLE_NOT_FOUND, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import ADMIN_DATABASE, MongoCommand, format_bson_for_message
@@ -104,9 +105,7 @@ def parse_role_name(value: object, database: str) -> MongoRoleName:
             return MongoRoleName(value, database)
         case {"role": str(role), "db": str(other), **rest} if not rest:
             return MongoRoleName(role, other)
-    raise CommandRefused(
-        f"a role must be a name, or an object with role and db, not {format_bson_for_message(value)}", BAD_VALUE
-    )
+    raise wrong_value_error("a role", "a name, or an object with role and db", value, BAD_VALUE)
 
 
 def parse_command_roles(command: MongoCommand, *, allows_patterns: bool = False) -> tuple[str, ...]:
@@ -124,9 +123,7 @@ def parse_command_roles(command: MongoCommand, *, allows_patterns: bool = False)
     for name in names:
         # Safety: an application that derives a database name from user input does not expect it to act as a wildcard.
         if "*" in name.database and not allows_patterns:
-            raise CommandRefused(
-                f"the db of a role must be a name, not {format_bson_for_message(name.database)}", BAD_VALUE
-            )
+            raise wrong_value_error("the db of a role", "a name", name.database, BAD_VALUE)
         if name.to_cluster_name() is None:
             _check_role_covered(name, roles)
     return parse_roles(roles)

@@ -10,7 +10,7 @@ from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.roles import grants_of_role
 from raftdoc.auth.accounts import AccessChange
 from raftdoc.database.database import Database
-from raftdoc.errors import Conflict, PreconditionFailed
+from raftdoc.errors import PreconditionFailed
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.gateway.accounts.changes import build_account_request, build_change_response, get_account_name
 from raftdoc.gateway.accounts.privileges import add_grants, grants_to_privileges, privileges_to_grants, remove_grants
@@ -26,7 +26,7 @@ from raftdoc.gateway.accounts.role_names import (
     require_roles,
     to_mongo_role_name,
 )
-from raftdoc.gateway.protocol.failures import CommandRefused
+from raftdoc.gateway.protocol.failures import CommandRefused, report_conflict_as
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import ADMIN_DATABASE, CommandSpec, MongoCommand
 from raftdoc.gateway.settings import GatewaySettings
@@ -150,12 +150,8 @@ class RoleCommands:
 
 async def _await_change(change: Awaitable[AccessChange]) -> Body:
     """Return the response to a change of a role. A cycle is reported with MongoDB's code."""
-    try:
+    with report_conflict_as(INVALID_ROLE_MODIFICATION):
         return build_change_response(await change)
-    except Conflict as error:
-        if error.code != Conflict.code:
-            raise
-        raise CommandRefused(error.detail, INVALID_ROLE_MODIFICATION) from None
 
 
 def _list_privileges(name: str, records: Mapping[str, RoleRecord]) -> list[Body]:

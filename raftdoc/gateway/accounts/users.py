@@ -20,9 +20,10 @@ from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.accounts.changes import build_account_request, build_change_response, get_account_name
 from raftdoc.gateway.accounts.privileges import grants_to_privileges
 from raftdoc.gateway.accounts.role_names import format_roles, parse_command_roles, require_roles, to_mongo_role_name
+from raftdoc.gateway.options.field_types import wrong_value_error
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.protocol.framing import Body
-from raftdoc.gateway.request.command import ADMIN_DATABASE, CommandSpec, MongoCommand, format_bson_for_message
+from raftdoc.gateway.request.command import ADMIN_DATABASE, CommandSpec, MongoCommand
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.limits import USERS_MAX
 from raftdoc.routing.requests import Request
@@ -175,9 +176,7 @@ def _parse_user_reference(value: object, database: str) -> tuple[str, str]:
             return str(value), database
         case {"user": str(name), "db": str(other)}:
             return str(name), str(other)
-    raise CommandRefused(
-        f"a user must be a name, or an object with user and db, not {format_bson_for_message(value)}", BAD_VALUE
-    )
+    raise wrong_value_error("a user", "a name, or an object with user and db", value, BAD_VALUE)
 
 
 def _format_user(user: UserRecord, database: str) -> Body:

@@ -38,15 +38,15 @@ from raftdoc.gateway.change_streams.sources import (
 )
 from raftdoc.gateway.codec.pieces import encode_in_pieces
 from raftdoc.gateway.codec.values import ESCAPED_NUL, json_to_bson
+from raftdoc.gateway.options.field_types import check_allowed_value, check_known_fields, wrong_value_error
 from raftdoc.gateway.protocol.failures import (
     CHANGE_STREAM_FATAL_ERROR,
     CHANGE_STREAM_HISTORY_LOST,
     INVALID_RESUME_TOKEN,
-    UNKNOWN_FIELD,
     CommandRefused,
 )
 from raftdoc.gateway.reads.cursors import BATCH_BYTES, CursorBatch
-from raftdoc.gateway.request.command import MongoCommand, format_bson_for_message
+from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.gateway.request.operation_times import time_to_timestamp, timestamp_to_time
 from raftdoc.gateway.request.retries import format_session
 from raftdoc.limits import NS_PER_MS, PARSED_AT_ONCE_BYTES_MAX
@@ -479,16 +479,10 @@ class ChangeStream:
         first, *stages = pipeline
         asked = first[CHANGE_STREAM_STAGE]
         if not isinstance(asked, dict):
-            raise CommandRefused(
-                f"the options of {CHANGE_STREAM_STAGE} must be an object, not {format_bson_for_message(asked)}",
-                BAD_VALUE,
-            )
-        for name in asked.keys() - STREAM_OPTIONS:
-            raise CommandRefused(f"BSON field '{CHANGE_STREAM_STAGE}.{name}' is an unknown field", UNKNOWN_FIELD)
+            raise wrong_value_error(f"the options of {CHANGE_STREAM_STAGE}", "an object", asked, BAD_VALUE)
+        check_known_fields(CHANGE_STREAM_STAGE, asked, STREAM_OPTIONS)
         for name, words in IMAGE_OPTION_VALUES.items():
-            if asked.get(name) is not None and asked[name] not in words:
-                detail = f"{name} must be one of {', '.join(sorted(words))}, not {format_bson_for_message(asked[name])}"
-                raise CommandRefused(detail, BAD_VALUE)
+            check_allowed_value(asked, name, sorted(words))
         if not isinstance(asked.get(CLUSTER_OPTION, False), bool):
             raise CommandRefused(f"{CLUSTER_OPTION} must be true or false", TYPE_MISMATCH)
         stages, splits = remove_split_stage(stages)
@@ -549,9 +543,7 @@ def _parse_start_time(command: MongoCommand) -> int | None:
     if (start := asked.get(START_TIME_OPTION)) is None:
         return None
     if not isinstance(start, Timestamp):
-        raise CommandRefused(
-            f"{START_TIME_OPTION} must be a Timestamp, not {format_bson_for_message(start)}", TYPE_MISMATCH
-        )
+        raise wrong_value_error(START_TIME_OPTION, "a Timestamp", start, TYPE_MISMATCH)
     if asked.get("resumeAfter") is not None or asked.get("startAfter") is not None:
         raise CommandRefused(
             f"a change stream starts either after a token or at {START_TIME_OPTION}", MULTIPLE_STARTS_ERROR_CODE

@@ -22,6 +22,7 @@ from raftdoc.gateway.options.field_types import (
     coerce_to_int64,
     parse_count_field,
     to_number,
+    wrong_value_error,
 )
 from raftdoc.gateway.protocol.failures import MISSING_FIELD, UNAUTHORIZED, UNKNOWN_FIELD, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
@@ -29,7 +30,6 @@ from raftdoc.gateway.reads.cursors import CursorBatch, CursorRegistry
 from raftdoc.gateway.request.command import (
     CommandSpec,
     MongoCommand,
-    format_bson_for_message,
     parse_flag,
     parse_namespace,
 )
@@ -236,7 +236,7 @@ def _parse_operation(given: Any, position: int, namespaces: list[tuple[str, str]
     number = None if to_number(given[kind]) is None else coerce_to_int64(given[kind])
     if number is None or not 0 <= number < len(namespaces):
         code = MISSING_FIELD if given[kind] is None else TYPE_MISMATCH if number is None else BAD_VALUE
-        raise CommandRefused(f"{kind} must be a position in nsInfo, not {format_bson_for_message(given[kind])}", code)
+        raise wrong_value_error(kind, "a position in nsInfo", given[kind], code)
     members = {name: value for name, value in given.items() if name != kind}
     check_known_fields("bulkWrite.ops", members, OPERATION_FIELDS[kind])
     check_types(members, BULK_OPERATION_OPTION_TYPES)

@@ -23,7 +23,7 @@ from raftdoc.gateway.options.collection_options import (
     parse_create_options,
     parse_modify_options,
 )
-from raftdoc.gateway.options.field_types import NUMBER, coerce_to_int64, format_bson_for_message
+from raftdoc.gateway.options.field_types import NUMBER, coerce_to_int64, wrong_value_error
 from raftdoc.gateway.protocol.failures import ILLEGAL_OPERATION, MISSING_FIELD, NAMESPACE_NOT_FOUND, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import CommandSpec, MongoCommand, parse_namespace, validate_namespace
@@ -172,9 +172,7 @@ class CollectionCommands:
         if uuid is None:
             return
         if not isinstance(uuid, Binary) or uuid.subtype != UUID_SUBTYPE:
-            raise CommandRefused(
-                f"a collection must be named by a UUID here, not {format_bson_for_message(uuid)}", TYPE_MISMATCH
-            )
+            raise wrong_value_error("a collection", "named by a UUID here", uuid, TYPE_MISMATCH)
         found = await self._find_collection(command, database, collection)
         if found is None or uuid_of(found) != uuid:
             raise CommandRefused(f"{database}.{collection} does not have this UUID", UUID_MISMATCH)
@@ -186,7 +184,7 @@ class CollectionCommands:
     async def clone_as_capped(self, command: MongoCommand) -> Body:
         for name in (command.name, "toCollection"):
             if not isinstance(value := command.body.get(name), str):
-                raise CommandRefused(f"{name} must be a string, not {format_bson_for_message(value)}", TYPE_MISMATCH)
+                raise wrong_value_error(name, "a string", value, TYPE_MISMATCH)
         collection, to = command.collection_name(), validate_namespace(command.database, command.body["toCollection"])
         command.to = command.namespace(to)
         if to == collection and await self._find_collection(command, command.database, to) is not None:
@@ -196,9 +194,7 @@ class CollectionCommands:
     async def _copy_capped(self, command: MongoCommand, collection: str, to: str) -> Body:
         size = command.body.get("size")
         if not NUMBER.accepts(size) or coerce_to_int64(size) < 1:
-            raise CommandRefused(
-                f"size must be a number of 1 or more, not {format_bson_for_message(size)}", INVALID_OPTIONS
-            )
+            raise wrong_value_error("size", "a number of 1 or more", size, INVALID_OPTIONS)
         bytes_max = parse_cap_bytes(size, "size")
         with _translate_rename_errors(f"Source collection {command.namespace(collection)} does not exist"):
             await self._database.copy_capped(command.request, command.database, collection, to, bytes_max)

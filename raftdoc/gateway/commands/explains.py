@@ -16,6 +16,7 @@ from raftdoc.cluster.diagnostics.sources import ReadSources
 from raftdoc.database.database import Database
 from raftdoc.errors import NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, TYPE_MISMATCH
+from raftdoc.gateway.options.field_types import wrong_value_error
 from raftdoc.gateway.options.text_indexes import format_key_pattern
 from raftdoc.gateway.protocol.failures import NOT_SUPPORTED, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
@@ -64,8 +65,8 @@ class ExplainCommands:
     async def explain(self, command: MongoCommand) -> Body:
         verbosity = command.body.get("verbosity", VERBOSITY_ALL_PLANS)
         if verbosity not in VERBOSITIES:
-            detail = f"verbosity must be one of {', '.join(VERBOSITIES)}, not {format_bson_for_message(verbosity)}"
-            raise CommandRefused(detail, BAD_VALUE if isinstance(verbosity, str) else TYPE_MISMATCH)
+            code = BAD_VALUE if isinstance(verbosity, str) else TYPE_MISMATCH
+            raise wrong_value_error("verbosity", f"one of {', '.join(VERBOSITIES)}", verbosity, code)
         asked = command.body[command.name]
         if not isinstance(asked, dict):
             raise CommandRefused(f"explain must have a command, not {format_bson_for_message(asked)}", TYPE_MISMATCH)

@@ -11,7 +11,7 @@ from bson.decimal128 import Decimal128
 from bson.int64 import Int64
 
 from raftdoc.database.database import Database
-from raftdoc.errors import Conflict, DuplicateKey, InvalidQuery, NotFound, UnknownOption
+from raftdoc.errors import DuplicateKey, InvalidQuery, NotFound, UnknownOption
 from raftdoc.errors.mongo_codes import BAD_VALUE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.commands.index_builds import IndexBuildWaiter
 from raftdoc.gateway.options.field_types import (
@@ -20,11 +20,16 @@ from raftdoc.gateway.options.field_types import (
     STRING,
     check_known_fields,
     check_types,
-    format_bson_for_message,
     to_number,
+    wrong_value_error,
 )
 from raftdoc.gateway.options.index_specifications import INDEX_OPTION_NAMES
-from raftdoc.gateway.protocol.failures import INDEX_OPTIONS_CONFLICT, NAMESPACE_NOT_FOUND, CommandRefused
+from raftdoc.gateway.protocol.failures import (
+    INDEX_OPTIONS_CONFLICT,
+    NAMESPACE_NOT_FOUND,
+    CommandRefused,
+    report_conflict_as,
+)
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import MongoCommand, parse_flag
 from raftdoc.gateway.request.listed_indexes import find_single_index, is_id_index, visible_indexes
@@ -69,14 +74,10 @@ async def change_index(database: Database, command: MongoCommand, collection: st
         await _build_unique_replacement(database, command, collection, index, is_dry=is_dry)
     if is_dry or not changes:
         return {}
-    try:
+    with report_conflict_as(INDEX_OPTIONS_CONFLICT):
         done = await database.change_index(
             command.build_step_request(), command.database, collection, index.name, changes
         )
-    except Conflict as error:
-        if error.code != Conflict.code:
-            raise
-        raise CommandRefused(error.detail, INDEX_OPTIONS_CONFLICT) from None
     return _describe_changes(done.before, changes)
 
 
@@ -102,15 +103,11 @@ def _parse_expire_seconds(given: object) -> int:
     """Parse `expireAfterSeconds`. As in MongoDB, a decimal is rounded, a double truncated, and NaN is 0."""
     number = to_number(given)
     if number is None:
-        raise CommandRefused(
-            f"expireAfterSeconds must be a number, not {format_bson_for_message(given)}", TYPE_MISMATCH
-        )
+        raise wrong_value_error("expireAfterSeconds", "a number", given, TYPE_MISMATCH)
     number = 0 if isnan(number) else max(-1, min(number, TTL_S_MAX))
     seconds = round(number) if isinstance(given, Decimal128) else int(number)
     if seconds < 0:
-        raise CommandRefused(
-            f"expireAfterSeconds must be 0 or more, not {format_bson_for_message(given)}", INVALID_OPTIONS
-        )
+        raise wrong_value_error("expireAfterSeconds", "0 or more", given, INVALID_OPTIONS)
     return seconds
 
 

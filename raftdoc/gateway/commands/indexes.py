@@ -24,7 +24,7 @@ from raftdoc.gateway.commands.catalog import ID_INDEX
 from raftdoc.gateway.commands.collections import create_collection
 from raftdoc.gateway.commands.index_builds import IndexBuildWaiter
 from raftdoc.gateway.options.collection_options import format_clustered_index
-from raftdoc.gateway.options.field_types import to_number
+from raftdoc.gateway.options.field_types import to_number, wrong_value_error
 from raftdoc.gateway.options.index_specifications import (
     format_index,
     parse_specification,
@@ -36,10 +36,11 @@ from raftdoc.gateway.protocol.failures import (
     NAMESPACE_NOT_FOUND,
     NOT_SUPPORTED_IN_TRANSACTION,
     CommandRefused,
+    report_conflict_as,
 )
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import CursorBatch, CursorRegistry
-from raftdoc.gateway.request.command import CommandSpec, MongoCommand, format_bson_for_message
+from raftdoc.gateway.request.command import CommandSpec, MongoCommand
 from raftdoc.gateway.request.listed_indexes import (
     find_single_index,
     index_not_found_error,
@@ -194,14 +195,10 @@ class IndexCommands:
                 # Wait for the other command's build first. It may still fail, and the new indexes must not remain
                 # without that one.
                 await builds.wait_until_finished()
-            try:
+            with report_conflict_as(INDEX_OPTIONS_CONFLICT):
                 made = await self._database.create_indexes(
                     command.build_step_request(), command.database, collection, specifications
                 )
-            except Conflict as error:
-                if error.code != Conflict.code:
-                    raise
-                raise CommandRefused(error.detail, INDEX_OPTIONS_CONFLICT) from None
         with _multi_step_error_scope(has_changed=True):
             await builds.wait_until_ready(made.last_request)
         return len(made.names)
@@ -395,8 +392,7 @@ def _resolve_names_to_drop(wanted: object, found: Sequence[IndexDefinition]) -> 
     """
     named: list[Any] = wanted if isinstance(wanted, list) else [wanted]
     if not isinstance(wanted, dict) and not all(type(name) is str for name in named):
-        detail = f"index must be a name, an array of names, or an object, not {format_bson_for_message(wanted)}"
-        raise CommandRefused(detail, TYPE_MISMATCH)
+        raise wrong_value_error("index", "a name, an array of names, or an object", wanted, TYPE_MISMATCH)
     if named == [ALL_INDEXES]:
         return [each.name for each in found]
     if any(map(is_id_index, named)):

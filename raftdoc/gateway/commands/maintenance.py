@@ -12,10 +12,11 @@ from raftdoc.auth.permissions import can_read_all
 from raftdoc.database.database import Database
 from raftdoc.errors import IsView, NotFound
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
+from raftdoc.gateway.options.field_types import wrong_value_error
 from raftdoc.gateway.options.index_names import driver_visible_name
 from raftdoc.gateway.protocol.failures import NAMESPACE_NOT_FOUND, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
-from raftdoc.gateway.request.command import CommandSpec, MongoCommand, format_bson_for_message, parse_namespace
+from raftdoc.gateway.request.command import CommandSpec, MongoCommand, parse_namespace
 from raftdoc.gateway.request.listed_indexes import visible_indexes
 from raftdoc.limits import NS_PER_MS
 from raftdoc.query.indexes.definition import ID_INDEX_NAME
@@ -84,7 +85,7 @@ class MaintenanceCommands:
         """Return the size of a collection, which is named with its database. A missing collection is empty."""
         named = command.body[command.name]
         if not isinstance(named, str):
-            raise CommandRefused(f"dataSize must be a namespace, not {format_bson_for_message(named)}", TYPE_MISMATCH)
+            raise wrong_value_error("dataSize", "a namespace", named, TYPE_MISMATCH)
         database, collection = parse_namespace(named)
         _require_all_documents(command, database, collection)
         try:

@@ -16,7 +16,7 @@ from raftdoc.database.database import Database
 from raftdoc.errors import Conflict, NoLeader, NotFound
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.codec.values import bson_to_json, decode_to_bson_values
-from raftdoc.gateway.options.field_types import NUMBER, to_number
+from raftdoc.gateway.options.field_types import NUMBER, to_number, wrong_value_error
 from raftdoc.gateway.options.ignored import ALWAYS_IGNORED_OPTIONS
 from raftdoc.gateway.protocol.failures import ILLEGAL_OPERATION, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
@@ -25,7 +25,6 @@ from raftdoc.gateway.request.command import (
     COMMON_FIELDS,
     CommandSpec,
     MongoCommand,
-    format_bson_for_message,
     parse_flag,
 )
 from raftdoc.query.values.type_names import INT32_MAX
@@ -66,7 +65,7 @@ class CurrentOpCommands:
     async def kill_op(self, command: MongoCommand) -> Body:
         opid = command.body.get("op")
         if not isinstance(opid, str) and not NUMBER.accepts(opid):
-            raise CommandRefused(f"op must be an opid of currentOp, not {format_bson_for_message(opid)}", TYPE_MISMATCH)
+            raise wrong_value_error("op", "an opid of currentOp", opid, TYPE_MISMATCH)
         try:
             request_id = opid if isinstance(opid, str) else await self._find_request_id(command, opid)
             await self._database.diagnostics.activity.cancel(command.build_step_request(), request_id)
@@ -129,10 +128,7 @@ def lists_only_own_operations(stage: dict[str, Any]) -> bool:
     """
     options = stage[CURRENT_OP_STAGE]
     if not isinstance(options, dict):
-        raise CommandRefused(
-            f"the options of {CURRENT_OP_STAGE} must be an object, not {format_bson_for_message(options)}",
-            TYPE_MISMATCH,
-        )
+        raise wrong_value_error(f"the options of {CURRENT_OP_STAGE}", "an object", options, TYPE_MISMATCH)
     return not parse_flag(options, "allUsers")
 
 

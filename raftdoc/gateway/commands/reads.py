@@ -32,7 +32,14 @@ from raftdoc.gateway.commands.search_indexes import LIST_STAGE, list_search_inde
 from raftdoc.gateway.commands.tails import TailableBatchSource
 from raftdoc.gateway.monitoring.collection_stats import build_collection_stats
 from raftdoc.gateway.monitoring.usage import CommandUsageStats
-from raftdoc.gateway.options.field_types import BOOLEAN, check_types, parse_count_field, to_number
+from raftdoc.gateway.options.field_types import (
+    BOOLEAN,
+    check_required_fields,
+    check_types,
+    parse_count_field,
+    to_number,
+    wrong_value_error,
+)
 from raftdoc.gateway.protocol.failures import (
     CHANGE_STREAM_HISTORY_LOST,
     MISSING_FIELD,
@@ -672,8 +679,7 @@ class ReadCommands:
         collection = command.collection_name()
         if command.body.get("writeConcern") is not None:
             raise CommandRefused("distinct does not support a write concern", INVALID_OPTIONS)
-        if command.body.get("key") is None:
-            raise CommandRefused("BSON field 'distinct.key' is missing but a required field", MISSING_FIELD)
+        check_required_fields("distinct", command.body, "key")
         body = {
             "field": command.get_json("key"),
             "filter": await self._hints.restrict_filter(command, collection, command.get_json("query")) or None,
@@ -740,9 +746,7 @@ def _parse_aggregate_collection(command: MongoCommand) -> str | None:
     if to_number(named) is None:
         return command.collection_name()
     if (named.to_decimal() if isinstance(named, Decimal128) and to_number(named) == 1 else to_number(named)) != 1:
-        raise CommandRefused(
-            f"aggregate must be a collection's name or 1, not {format_bson_for_message(named)}", BAD_VALUE
-        )
+        raise wrong_value_error("aggregate", "a collection's name or 1", named, BAD_VALUE)
     return None
 
 

@@ -17,10 +17,11 @@ from raftdoc.gateway.codec.values import bson_to_json
 from raftdoc.gateway.commands.catalog import ID_INDEX
 from raftdoc.gateway.commands.maintenance import get_stored_collection
 from raftdoc.gateway.monitoring.usage import CommandUsageStats
+from raftdoc.gateway.options.field_types import check_known_fields, wrong_value_error
 from raftdoc.gateway.options.index_specifications import format_index
-from raftdoc.gateway.protocol.failures import UNKNOWN_FIELD, CommandRefused
+from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.protocol.framing import Body
-from raftdoc.gateway.request.command import ADMIN_DATABASE, MongoCommand, format_bson_for_message, parse_flag
+from raftdoc.gateway.request.command import ADMIN_DATABASE, MongoCommand, parse_flag
 from raftdoc.gateway.request.listed_indexes import visible_indexes
 from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS
@@ -99,11 +100,9 @@ def _check_options(name: str, options: object) -> None:
     if name == INDEX_STATS_STAGE and options != {}:
         raise CommandRefused(f"the options of {name} must be an empty object", INDEX_STATS_OPTIONS_ERROR_CODE)
     if not isinstance(options, dict):
-        detail = f"the options of {name} must be an object, not {format_bson_for_message(options)}"
-        raise CommandRefused(detail, FAILED_TO_PARSE if name == PLAN_CACHE_STAGE else TYPE_MISMATCH)
-    for option in options:
-        if option not in OPTIONS_BY_REPORT_STAGE[name]:
-            raise CommandRefused(f"BSON field '{name}.{option}' is an unknown field", UNKNOWN_FIELD)
+        code = FAILED_TO_PARSE if name == PLAN_CACHE_STAGE else TYPE_MISMATCH
+        raise wrong_value_error(f"the options of {name}", "an object", options, code)
+    check_known_fields(name, options, OPTIONS_BY_REPORT_STAGE[name])
 
 
 def _require_monitor(command: MongoCommand) -> None:

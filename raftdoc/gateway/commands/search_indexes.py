@@ -12,7 +12,7 @@ from typing import Any, Final
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.database.descriptions import IndexStatus
-from raftdoc.errors import Conflict, NotFound, format_for_message
+from raftdoc.errors import NotFound, format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.gateway.options.search_indexes import (
     SEARCH_INDEX_TYPES,
@@ -25,6 +25,7 @@ from raftdoc.gateway.protocol.failures import (
     NAMESPACE_NOT_FOUND,
     NOT_SUPPORTED_IN_TRANSACTION,
     CommandRefused,
+    report_conflict_as,
 )
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import CommandSpec, MongoCommand
@@ -53,14 +54,10 @@ class SearchIndexCommands:
         models: Any = command.get_json("indexes")
         specifications = [*map(parse_search_index_model, models)]
         await self._list_existing(command)
-        try:
+        with report_conflict_as(INDEX_ALREADY_EXISTS):
             made = await self._database.create_indexes(
                 command.build_step_request(), command.database, command.collection_name(), specifications
             )
-        except Conflict as error:
-            if error.code != Conflict.code:
-                raise
-            raise CommandRefused(error.detail, INDEX_ALREADY_EXISTS) from None
         return {"indexesCreated": [*map(_id_and_name_of, made.indexes)], "ok": 1.0}
 
     async def update(self, command: MongoCommand) -> Body:

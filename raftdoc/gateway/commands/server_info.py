@@ -16,6 +16,7 @@ from raftdoc.auth.permissions import can_read_all
 from raftdoc.database.database import Database
 from raftdoc.errors.mongo_codes import INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.commands.logins import MECHANISMS
+from raftdoc.gateway.options.field_types import wrong_value_error
 from raftdoc.gateway.options.ignored import ALWAYS_IGNORED_OPTIONS
 from raftdoc.gateway.protocol.failures import OPERATION_FAILED, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
@@ -102,7 +103,7 @@ class ServerInfoCommands:
         """Return the retained lines of one of this process's logs, or for `*` the names of the logs."""
         name, buffers = command.body[command.name], get_log_buffers()
         if not isinstance(name, str):
-            raise CommandRefused(f"getLog must be a name, not {format_bson_for_message(name)}", TYPE_MISMATCH)
+            raise wrong_value_error("getLog", "a name", name, TYPE_MISMATCH)
         if name == "*":
             return {"names": [*buffers], "ok": 1.0}
         if name not in buffers:

@@ -20,11 +20,11 @@ from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, TYPE_MISMATCH
 from raftdoc.gateway.codec.documents import INLINE_CONVERSION_BYTES_MAX, encode_changed_document
 from raftdoc.gateway.codec.values import json_to_bson
 from raftdoc.gateway.options.collations import parse_driver_collation
-from raftdoc.gateway.options.field_types import check_known_fields, to_number
+from raftdoc.gateway.options.field_types import check_known_fields, check_required_fields, to_number, wrong_value_error
 from raftdoc.gateway.options.variables import LetVariables, has_expr_operator
-from raftdoc.gateway.protocol.failures import MISSING_FIELD, CommandRefused
+from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.protocol.framing import Body
-from raftdoc.gateway.request.command import NO_VARIABLES, CommandSpec, MongoCommand, format_bson_for_message, parse_flag
+from raftdoc.gateway.request.command import NO_VARIABLES, CommandSpec, MongoCommand, parse_flag
 from raftdoc.gateway.request.hints import effective_sort
 from raftdoc.gateway.request.new_ids import derive_object_id, generate_time_based_id
 from raftdoc.gateway.request.retries import build_keyed_request_async
@@ -229,9 +229,7 @@ def parse_delete_statement(variables: LetVariables, asked: Body, _: int, *, now_
     check_statement_fields("delete.deletes", asked, DELETE_FIELDS, REQUIRED_DELETE_FIELDS)
     limit = to_number(asked["limit"])
     if limit is None:
-        raise CommandRefused(
-            f"limit must be a whole number, not {format_bson_for_message(asked['limit'])}", TYPE_MISMATCH
-        )
+        raise wrong_value_error("limit", "a whole number", asked["limit"], TYPE_MISMATCH)
     if limit not in (0, 1):
         raise CommandRefused(f"The limit field in delete objects must be 0 or 1. Got {limit}", FAILED_TO_PARSE)
     sort = effective_sort(None, asked.get("hint")) if limit else None
@@ -249,9 +247,7 @@ def check_statement_fields(parent: str, asked: Body, known: Collection[str], nee
         CommandRefused: the message names the field.
     """
     check_known_fields(parent, asked, known)
-    for name in needed:
-        if asked.get(name) is None:
-            raise CommandRefused(f"BSON field '{parent}.{name}' is missing but a required field", MISSING_FIELD)
+    check_required_fields(parent, asked, *needed)
 
 
 async def _build_write_response(command: MongoCommand, totals: Body, results: Sequence[StatementResult | None]) -> Body:

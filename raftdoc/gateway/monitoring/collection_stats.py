@@ -10,8 +10,9 @@ from raftdoc.database.database import Database
 from raftdoc.errors import IsView, NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.monitoring.usage import CommandUsageStats, format_latencies
+from raftdoc.gateway.options.field_types import wrong_value_error
 from raftdoc.gateway.protocol.failures import NAMESPACE_NOT_FOUND, UNKNOWN_FIELD, CommandRefused
-from raftdoc.gateway.request.command import MongoCommand, format_bson_for_message, parse_integer
+from raftdoc.gateway.request.command import MongoCommand, parse_integer
 from raftdoc.gateway.request.listed_indexes import visible_indexes
 from raftdoc.levels import Feature
 from raftdoc.query.expressions.calendar import tagged_date
@@ -99,15 +100,12 @@ def _build_capped_fields(options: dict[str, Any], scale: int) -> dict[str, Any]:
 
 def _check_sections(asked: Any) -> None:
     if not isinstance(asked, dict):
-        raise CommandRefused(
-            f"the options of $collStats must be an object, not {format_bson_for_message(asked)}",
-            NOT_AN_OBJECT_ERROR_CODE,
-        )
+        raise wrong_value_error("the options of $collStats", "an object", asked, NOT_AN_OBJECT_ERROR_CODE)
     for name, options in asked.items():
         if name not in STATS_SECTIONS:
             raise CommandRefused(f"BSON field '$collStats.{name}' is an unknown field", UNKNOWN_FIELD)
         if not isinstance(options, dict):
-            raise CommandRefused(f"{name} must be an object, not {format_bson_for_message(options)}", TYPE_MISMATCH)
+            raise wrong_value_error(name, "an object", options, TYPE_MISMATCH)
 
 
 def _can_see_statistics(command: MongoCommand, collection: str) -> bool:

@@ -18,9 +18,10 @@ from raftdoc.cluster.diagnostics.slow import FinishedRequest
 from raftdoc.database.database import Database
 from raftdoc.errors.mongo_codes import BAD_VALUE, INVALID_OPTIONS
 from raftdoc.gateway.monitoring.usage import OPCOUNTER_NAMES
+from raftdoc.gateway.options.field_types import wrong_value_error
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.protocol.framing import Body
-from raftdoc.gateway.request.command import CommandSpec, MongoCommand, format_bson_for_message, validate_namespace
+from raftdoc.gateway.request.command import CommandSpec, MongoCommand, validate_namespace
 from raftdoc.limits import DATABASES_MAX, NS_PER_MS, REQUEST_TIMEOUT_MS_MAX
 from raftdoc.query.expressions.calendar import tagged_date
 
@@ -58,7 +59,7 @@ class Profiler:
         validate_namespace(command.database)
         level, before = command.body[command.name], self.get_level(command)
         if level not in (LEVEL_READ_CURRENT, LEVEL_OFF, LEVEL_SLOW, LEVEL_ALL):
-            raise CommandRefused(f"profile must be -1, 0, 1 or 2, not {format_bson_for_message(level)}", BAD_VALUE)
+            raise wrong_value_error("profile", "-1, 0, 1 or 2", level, BAD_VALUE)
         if command.body.get("sampleRate", 1) != 1:
             raise CommandRefused("sampleRate must be 1: the profiler takes no samples", INVALID_OPTIONS)
         slow_ms = command.get_integer("slowms", before["slowms"])

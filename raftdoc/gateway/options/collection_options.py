@@ -20,11 +20,13 @@ from raftdoc.gateway.options.field_types import (
     OBJECT,
     STRING,
     OptionType,
+    check_allowed_value,
     check_known_fields,
+    check_required_fields,
     check_types,
     coerce_to_int64,
-    format_bson_for_message,
     is_true,
+    wrong_value_error,
 )
 from raftdoc.gateway.options.time_series import describe_time_series, modify_time_series, parse_time_series
 from raftdoc.gateway.protocol.failures import MISSING_FIELD, CommandRefused
@@ -154,15 +156,9 @@ def _parse_validation_options(body: Body, known: Mapping[str, Any]) -> dict[str,
 
     A validator that consists only of `$jsonSchema` is stored as the option `schema`.
     """
+    check_allowed_value(body, "validationLevel", (VALIDATION_STRICT, VALIDATION_MODERATE, VALIDATION_OFF))
+    check_allowed_value(body, "validationAction", VALIDATION_ACTIONS)
     level, action = body.get("validationLevel"), body.get("validationAction")
-    for name, word, words in (
-        ("validationLevel", level, (VALIDATION_STRICT, VALIDATION_MODERATE, VALIDATION_OFF)),
-        ("validationAction", action, VALIDATION_ACTIONS),
-    ):
-        if word is not None and word not in words:
-            raise CommandRefused(
-                f"{name} must be one of {', '.join(words)}, not {format_bson_for_message(word)}", BAD_VALUE
-            )
     rules = {name: known[name] for name in VALIDATION_OPTIONS if name in known}
     if "validator" in body:
         rules = {name: value for name, value in rules.items() if name not in ("schema", "validator")}
@@ -188,7 +184,7 @@ def _parse_validator(validator: Any) -> dict[str, Any]:
         return {"validator": validator} if validator else {}
     # The HTTP API can set the schema to `true`, so a dump can contain that value.
     if not isinstance(schema := validator["$jsonSchema"], dict) and schema is not True:
-        raise CommandRefused(f"$jsonSchema must be an object, not {format_bson_for_message(schema)}", TYPE_MISMATCH)
+        raise wrong_value_error("$jsonSchema", "an object", schema, TYPE_MISMATCH)
     return {"schema": schema}
 
 
@@ -204,17 +200,13 @@ def _parse_cap_options(body: Body) -> dict[str, Any]:
 def parse_cap_bytes(value: object, name: str) -> int:
     """Parse the size of a capped collection, which may be given as any numeric type."""
     if not 1 <= (size := coerce_to_int64(value)) <= CAP_BYTES_MAX:
-        raise CommandRefused(
-            f"{name} must be from 1 to {CAP_BYTES_MAX}, not {format_bson_for_message(value)}", BAD_VALUE
-        )
+        raise wrong_value_error(name, f"from 1 to {CAP_BYTES_MAX}", value, BAD_VALUE)
     return size
 
 
 def _parse_cap_documents(value: object, name: str) -> int | None:
     if (count := coerce_to_int64(value)) > CAP_DOCUMENTS_MAX:
-        raise CommandRefused(
-            f"{name} must be at most {CAP_DOCUMENTS_MAX}, not {format_bson_for_message(value)}", BAD_VALUE
-        )
+        raise wrong_value_error(name, f"at most {CAP_DOCUMENTS_MAX}", value, BAD_VALUE)
     return count if count > 0 else None
 
 
@@ -234,8 +226,7 @@ def _parse_view_options(body: Body) -> dict[str, Any]:
 
 def _parse_expire_seconds(value: object, now_ms: int) -> int:
     if isinstance(value, str) or not 0 <= (seconds := coerce_to_int64(value)) <= now_ms // 1000:
-        detail = f"expireAfterSeconds must be from 0 to the seconds since 1970, not {format_bson_for_message(value)}"
-        raise CommandRefused(detail, INVALID_OPTIONS)
+        raise wrong_value_error("expireAfterSeconds", "from 0 to the seconds since 1970", value, INVALID_OPTIONS)
     return seconds
 
 
@@ -247,7 +238,7 @@ def _parse_clustered_index(body: Body) -> dict[str, Any]:
     if isinstance(index, dict):
         check_known_fields("clusteredIndex", index, ("key", "unique", "name", "v"))
         check_types(index, {"key": OBJECT, "unique": BOOLEAN_OR_NUMBER, "name": STRING, "v": NUMBER})
-        _check_required_fields("clusteredIndex", index, "key", "unique")
+        check_required_fields("clusteredIndex", index, "key", "unique")
     for name, code in (("capped", 6049200), ("max", 6049204), ("size", 6049205)):
         if name in body:
             raise CommandRefused(f"clusteredIndex and {name} cannot be used together", code)
@@ -268,21 +259,13 @@ def _is_id_key_pattern(key: Body) -> bool:
     return key.keys() == {"_id"} and NUMBER.accepts(key["_id"]) and coerce_to_int64(key["_id"]) == 1
 
 
-def _check_required_fields(owner: str, body: Body, *names: str) -> None:
-    for name in names:
-        if body.get(name) is None:
-            raise CommandRefused(f"BSON field '{owner}.{name}' is missing but a required field", MISSING_FIELD)
-
-
 def _check_id_index(index: Body, collation: object) -> None:
     """Reject an `idIndex` that differs from the implicit `_id` order, which every collection has."""
     for name in index.keys() - {"key", "name", "v", "ns", "collation"}:
         raise CommandRefused(f"idIndex cannot have {name}", INVALID_INDEX_OPTION)
     for name, kind in (("key", OBJECT), ("name", STRING), ("v", NUMBER)):
         if name in index and not kind.accepts(index[name]):
-            raise CommandRefused(
-                f"idIndex.{name} must be {kind.words}, not {format_bson_for_message(index[name])}", TYPE_MISMATCH
-            )
+            raise wrong_value_error(f"idIndex.{name}", kind.words, index[name], TYPE_MISMATCH)
     if "key" not in index or "name" not in index:
         raise CommandRefused("idIndex needs a key and a name", FAILED_TO_PARSE)
     version = index.get("v", 2)
@@ -299,15 +282,13 @@ def _extract_annotations(body: Body) -> dict[str, Any]:
     if IMAGES_OPTION in body:
         check_known_fields(IMAGES_OPTION, body[IMAGES_OPTION], ("enabled",))
         check_types(body[IMAGES_OPTION], {"enabled": BOOLEAN})
-        _check_required_fields(IMAGES_OPTION, body[IMAGES_OPTION], "enabled")
+        check_required_fields(IMAGES_OPTION, body[IMAGES_OPTION], "enabled")
     defaults = body.get("indexOptionDefaults", {})
     check_known_fields("indexOptionDefaults", defaults, ("storageEngine",))
     check_types(defaults, {"storageEngine": OBJECT})
     for settings in (*body.get("storageEngine", {}).values(), *(defaults.get("storageEngine") or {}).values()):
         if not isinstance(settings, dict):
-            raise CommandRefused(
-                f"the options of a storage engine must be an object, not {format_bson_for_message(settings)}"
-            )
+            raise wrong_value_error("the options of a storage engine", "an object", settings)
     return {
         name: bson_to_json(body[name])
         for name in ANNOTATION_OPTIONS

@@ -6,16 +6,18 @@ from typing import Final
 
 from bson.timestamp import Timestamp
 
-from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, INVALID_OPTIONS
+from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, INVALID_OPTIONS
 from raftdoc.gateway.options.field_types import (
     BOOLEAN_OR_NUMBER,
     OBJECT,
     STRING,
     OptionType,
+    check_allowed_value,
     check_known_fields,
     check_types,
     format_bson_for_message,
     to_number,
+    wrong_value_error,
 )
 from raftdoc.gateway.protocol.failures import UNKNOWN_WRITE_CONCERN, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
@@ -74,8 +76,8 @@ def check_read_concern(concern: Body) -> None:
     """
     check_known_fields("readConcern", concern, READ_CONCERN_FIELDS)
     check_types(concern, READ_CONCERN_TYPES)
-    _check_allowed_value(concern, "level", READ_CONCERN_LEVELS)
-    _check_allowed_value(concern, "provenance", PROVENANCES)
+    check_allowed_value(concern, "level", READ_CONCERN_LEVELS)
+    check_allowed_value(concern, "provenance", PROVENANCES)
 
 
 def parse_write_concern_nodes(concern: Body) -> int:
@@ -88,7 +90,7 @@ def parse_write_concern_nodes(concern: Body) -> int:
     """
     check_known_fields("writeConcern", concern, WRITE_CONCERN_FIELDS)
     check_types(concern, WRITE_CONCERN_TYPES)
-    _check_allowed_value(concern, "provenance", PROVENANCES)
+    check_allowed_value(concern, "provenance", PROVENANCES)
     if (to_number(concern.get("wtimeout")) or 0) > INT32_MAX:
         raise CommandRefused(f"wtimeout must be at most {INT32_MAX} milliseconds", FAILED_TO_PARSE)
     mode = concern.get("w")
@@ -101,15 +103,7 @@ def parse_write_concern_nodes(concern: Body) -> int:
         )
     count = to_number(mode)
     if count is None or not -1 < count < WRITE_CONCERN_NODES_MAX + 1:
-        detail = (
-            f"w must be majority, or a number from 0 to {WRITE_CONCERN_NODES_MAX}, not {format_bson_for_message(mode)}"
+        raise wrong_value_error(
+            "w", f"majority, or a number from 0 to {WRITE_CONCERN_NODES_MAX}", mode, FAILED_TO_PARSE
         )
-        raise CommandRefused(detail, FAILED_TO_PARSE)
     return int(count)
-
-
-def _check_allowed_value(concern: Body, name: str, words: tuple[str, ...]) -> None:
-    if concern.get(name) is not None and concern[name] not in words:
-        raise CommandRefused(
-            f"{name} must be one of {', '.join(words)}, not {format_bson_for_message(concern[name])}", BAD_VALUE
-        )

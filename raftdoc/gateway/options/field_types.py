@@ -17,7 +17,7 @@ from bson.decimal128 import Decimal128
 
 from raftdoc.errors import format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, TYPE_MISMATCH
-from raftdoc.gateway.protocol.failures import UNKNOWN_FIELD, CommandRefused
+from raftdoc.gateway.protocol.failures import MISSING_FIELD, UNKNOWN_FIELD, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.query.values.literals import is_number, to_python_number
 
@@ -109,9 +109,7 @@ def check_types(body: Body, kinds: Mapping[str, OptionType]) -> None:
     """
     for name, value in body.items():
         if name in kinds and not (kinds[name].takes_null if value is None else kinds[name].accepts(value)):
-            raise CommandRefused(
-                f"{name} must be {kinds[name].words}, not {format_bson_for_message(value)}", kinds[name].code
-            )
+            raise wrong_value_error(name, kinds[name].words, value, kinds[name].code)
 
 
 def check_known_fields(owner: str, body: Body, known: Collection[str]) -> None:
@@ -119,6 +117,19 @@ def check_known_fields(owner: str, body: Body, known: Collection[str]) -> None:
     for name in body:
         if name not in known:
             raise CommandRefused(f"BSON field '{owner}.{name}' is an unknown field", UNKNOWN_FIELD)
+
+
+def check_required_fields(owner: str, body: Body, *names: str) -> None:
+    """Reject the first of the fields that is missing or null."""
+    for name in names:
+        if body.get(name) is None:
+            raise CommandRefused(f"BSON field '{owner}.{name}' is missing but a required field", MISSING_FIELD)
+
+
+def check_allowed_value(body: Body, name: str, words: Collection[str]) -> None:
+    """Reject a field that is given and is not one of `words`."""
+    if body.get(name) is not None and body[name] not in words:
+        raise wrong_value_error(name, f"one of {', '.join(words)}", body[name], BAD_VALUE)
 
 
 def check_cursor_options(options: Body) -> None:
@@ -139,7 +150,7 @@ def parse_count_field(body: Body, name: str) -> int | None:
     is_a_number = to_number(value) is not None
     if not is_a_number or (count := coerce_to_int64(value)) < 0:
         code = BAD_VALUE if is_a_number else TYPE_MISMATCH
-        raise CommandRefused(f"{name} must be a number of 0 or more, not {format_bson_for_message(value)}", code)
+        raise wrong_value_error(name, "a number of 0 or more", value, code)
     return count
 
 
@@ -148,7 +159,7 @@ def check_hint(hint: object) -> None:
     if hint == "":
         raise CommandRefused("hint must not be an empty string", BAD_VALUE)
     if isinstance(hint, dict) and "$natural" in hint and to_number(hint["$natural"]) not in (1, -1):
-        raise CommandRefused(f"$natural must be 1 or -1, not {format_bson_for_message(hint['$natural'])}", BAD_VALUE)
+        raise wrong_value_error("$natural", "1 or -1", hint["$natural"], BAD_VALUE)
 
 
 def to_number(value: object) -> int | float | None:
@@ -174,6 +185,11 @@ def coerce_to_int64(value: object) -> int:
 def is_true(value: object) -> bool:
     """Return the truth value of a boolean, or of a number used as a boolean."""
     return value is True or bool(to_number(value))
+
+
+def wrong_value_error(subject: str, wanted: str, value: object, code: int = BAD_VALUE) -> CommandRefused:
+    """Return an error such as "limit must be a number, not true"."""
+    return CommandRefused(f"{subject} must be {wanted}, not {format_bson_for_message(value)}", code)
 
 
 def format_bson_for_message(value: object) -> str:

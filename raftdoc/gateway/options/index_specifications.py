@@ -21,6 +21,7 @@ from raftdoc.gateway.options.field_types import (
     check_types,
     format_bson_for_message,
     to_number,
+    wrong_value_error,
 )
 from raftdoc.gateway.options.geo_indexes import GEO_OPTIONS, format_geo_options, parse_geo_options
 from raftdoc.gateway.options.index_names import driver_visible_name, with_stored_name
@@ -138,9 +139,7 @@ def parse_specification(specification: dict[str, Any]) -> IndexDefinition:
 
 def _check_types(given: Any) -> None:
     if not isinstance(given, dict):
-        raise CommandRefused(
-            f"an index must be an object with a key, not {format_bson_for_message(given)}", TYPE_MISMATCH
-        )
+        raise wrong_value_error("an index", "an object with a key", given, TYPE_MISMATCH)
     if "key" not in given:
         raise CommandRefused("an index must have a key", FAILED_TO_PARSE)
     check_types(given, OPTION_TYPES)
@@ -211,9 +210,7 @@ def _parse_expire_seconds(given: Any) -> int:
     """
     number = to_number(given)
     if number is None or not isfinite(number):
-        raise CommandRefused(
-            f"expireAfterSeconds must be a number, not {format_bson_for_message(given)}", CANNOT_CREATE_INDEX
-        )
+        raise wrong_value_error("expireAfterSeconds", "a number", given, CANNOT_CREATE_INDEX)
     return int(number)
 
 
@@ -255,8 +252,7 @@ def _parse_key_pattern(key: Body) -> dict[str, int | str]:
             raise CommandRefused(f"there are no {direction} indexes, as on {path}", code)
         number = to_number(direction)
         if type(direction) is not str and (not number or isnan(number)):
-            detail = f"the direction of {path} in an index must be 1 or -1, not {format_bson_for_message(direction)}"
-            raise CommandRefused(detail, CANNOT_CREATE_INDEX)
+            raise wrong_value_error(f"the direction of {path} in an index", "1 or -1", direction, CANNOT_CREATE_INDEX)
         try:
             if path != WILDCARD_NAME:
                 parse_path(path.removesuffix(f".{WILDCARD_NAME}"), "")

@@ -10,12 +10,13 @@ from raftdoc.gateway.codec.buckets import BucketLayout
 from raftdoc.gateway.options.field_types import (
     NUMBER,
     STRING,
+    check_allowed_value,
     check_known_fields,
+    check_required_fields,
     check_types,
     coerce_to_int64,
-    format_bson_for_message,
 )
-from raftdoc.gateway.protocol.failures import MISSING_FIELD, CommandRefused
+from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.query.collections.options import BUCKET_S_MAX, GRANULARITIES
 
@@ -36,8 +37,7 @@ def parse_time_series(given: Body) -> dict[str, Any]:
     """
     check_known_fields("timeseries", given, (*_FIELD_OPTION_NAMES, *_BUCKET_OPTIONS))
     check_types(given, _BUCKET_OPTIONS | dict.fromkeys(_FIELD_OPTION_NAMES, STRING))
-    if given.get("timeField") is None:
-        raise CommandRefused("BSON field 'timeseries.timeField' is missing but a required field", MISSING_FIELD)
+    check_required_fields("timeseries", given, "timeField")
     fields = {own: given[name] for name, own in _FIELD_OPTION_NAMES.items() if given.get(name)}
     if any("\0" in field for field in fields.values()):
         raise CommandRefused("the name of a field cannot have a null character", BAD_VALUE)
@@ -83,10 +83,8 @@ def bucket_layout(options: Mapping[str, Any]) -> BucketLayout:
 
 
 def _parse_bucket_options(given: Body) -> dict[str, Any]:
+    check_allowed_value(given, "granularity", GRANULARITIES)
     granularity = given.get("granularity")
-    if granularity is not None and granularity not in GRANULARITIES:
-        detail = f"granularity must be one of {', '.join(GRANULARITIES)}, not {format_bson_for_message(granularity)}"
-        raise CommandRefused(detail, BAD_VALUE)
     span, rounding = (
         None if given.get(name) is None else coerce_to_int64(given[name]) for name in (SPAN_OPTION, ROUNDING_OPTION)
     )

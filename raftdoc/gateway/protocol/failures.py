@@ -9,7 +9,8 @@ applied.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from types import MappingProxyType
 from typing import Any, ClassVar, Final
 
@@ -20,6 +21,7 @@ from raftdoc.errors import (
     AccessDenied,
     Cancelled,
     Compacted,
+    Conflict,
     DeadlineExceeded,
     DiskFull,
     Draining,
@@ -245,6 +247,17 @@ class CommandRefused(RaftdocError):
         super().__init__(detail)
         self.mongo_code = mongo_code
         self.labels = labels
+
+
+@contextmanager
+def report_conflict_as(mongo_code: int) -> Iterator[None]:
+    """Give a plain `Conflict` the code that MongoDB has for the case. Its subclasses keep their own codes."""
+    try:
+        yield
+    except Conflict as error:
+        if error.code != Conflict.code:
+            raise
+        raise CommandRefused(error.detail, mongo_code) from None
 
 
 def mongo_code_of(error: RaftdocError) -> int:

@@ -35,15 +35,16 @@ from raftdoc.gateway.options.field_types import (
     OPTION_TYPES_BY_COMMAND,
     check_cursor_options,
     check_hint,
+    check_required_fields,
     check_types,
     parse_count_field,
     to_number,
+    wrong_value_error,
 )
 from raftdoc.gateway.options.field_types import format_bson_for_message as format_bson_for_message  # noqa: PLC0414 - handlers get it here
 from raftdoc.gateway.options.unsupported import COMMAND_ALTERNATIVES, unsupported_reason
 from raftdoc.gateway.options.variables import LetVariables
 from raftdoc.gateway.protocol.failures import (
-    MISSING_FIELD,
     NOT_SUPPORTED,
     UNKNOWN_FIELD,
     CommandRefused,
@@ -265,8 +266,7 @@ class MongoCommand:
             check_cursor_options(body["cursor"])
         # Safety: the command would be applied immediately, while its caller assumes that it can still be aborted.
         if (body.get("autocommit") is not None or body.get("startTransaction")) and not self.is_in_transaction:
-            detail = f"autocommit must be false in a transaction, not {format_bson_for_message(body.get('autocommit'))}"
-            raise CommandRefused(detail, INVALID_OPTIONS)
+            raise wrong_value_error("autocommit", "false in a transaction", body.get("autocommit"), INVALID_OPTIONS)
         if body.get("readConcern"):
             check_read_concern(body["readConcern"])
             self.reads_snapshot = is_snapshot_read(self.name, body)
@@ -339,9 +339,7 @@ class MongoCommand:
         """
         value = self.body.get(name or self.name)
         if type(value) is not str:
-            raise CommandRefused(
-                f"a collection must be named by a string, not {format_bson_for_message(value)}", INVALID_NAMESPACE
-            )
+            raise wrong_value_error("a collection", "named by a string", value, INVALID_NAMESPACE)
         return validate_namespace(self.database, value)
 
     def namespace(self, collection: str) -> str:
@@ -409,13 +407,10 @@ class MongoCommand:
         return writes
 
     def get_list(self, name: str) -> list[Any]:
-        value = self.body.get(name)
-        if value is None:
-            raise CommandRefused(f"BSON field '{self.name}.{name}' is missing but a required field", MISSING_FIELD)
+        check_required_fields(self.name, self.body, name)
+        value = self.body[name]
         if not isinstance(value, list):
-            raise CommandRefused(
-                f"{self.name}.{name} must be an array, not {format_bson_for_message(value)}", TYPE_MISMATCH
-            )
+            raise wrong_value_error(f"{self.name}.{name}", "an array", value, TYPE_MISMATCH)
         return value
 
 
@@ -453,7 +448,7 @@ def parse_flag(body: Body, name: str, default: bool = False) -> bool:
         return default
     truth = value if isinstance(value, bool) else to_number(value)
     if truth is None:
-        raise CommandRefused(f"{name} must be true or false, not {format_bson_for_message(value)}", TYPE_MISMATCH)
+        raise wrong_value_error(name, "true or false", value, TYPE_MISMATCH)
     return bool(truth)
 
 
@@ -466,9 +461,9 @@ def parse_integer(body: Body, name: str, default: int) -> int:
     number = to_number(value)
     if number is None or not float(number).is_integer():
         code = TYPE_MISMATCH if number is None else FAILED_TO_PARSE
-        raise CommandRefused(f"{name} must be a whole number, not {format_bson_for_message(value)}", code)
+        raise wrong_value_error(name, "a whole number", value, code)
     if number < 0:
-        raise CommandRefused(f"{name} must be 0 or more, not {format_bson_for_message(value)}", BAD_VALUE)
+        raise wrong_value_error(name, "0 or more", value, BAD_VALUE)
     return int(number)
 
 

@@ -10,12 +10,12 @@ from raftdoc.document import JsonValue
 from raftdoc.document.names import is_plain_name
 from raftdoc.errors import NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE
-from raftdoc.gateway.options.field_types import to_number
+from raftdoc.gateway.options.field_types import to_number, wrong_value_error
 from raftdoc.gateway.options.index_bounds import add_condition, build_membership_condition, build_range_condition
 from raftdoc.gateway.options.index_names import driver_visible_name
 from raftdoc.gateway.options.index_specifications import matches_key_pattern
 from raftdoc.gateway.protocol.failures import CommandRefused
-from raftdoc.gateway.request.command import MongoCommand, format_bson_for_message
+from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.gateway.request.listed_indexes import visible_indexes
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
 from raftdoc.query.indexes.hashed import HASHED_KEYWORD
@@ -73,7 +73,7 @@ class HintResolver:
         if isinstance(hint, str) and is_plain_name(hint):
             return hint
         if not isinstance(hint, str | dict):
-            raise CommandRefused(f"hint must be a string or an object, not {format_bson_for_message(hint)}", BAD_VALUE)
+            raise wrong_value_error("hint", "a string or an object", hint, BAD_VALUE)
         index = await self._find_index(command, collection, hint)
         return None if index is None else index.name
 
