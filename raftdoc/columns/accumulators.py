@@ -35,7 +35,7 @@ from raftdoc.columns.percentiles import SortedGroupValues
 from raftdoc.columns.steps import ColumnarUnsupported, Mask, NumberArray, Pausable
 from raftdoc.columns.sums import sum_by_group
 from raftdoc.query.accumulators.accumulator import Accumulator
-from raftdoc.query.stages.accumulators import SORTING_ACCUMULATORS, AccumulatedField
+from raftdoc.query.stages.accumulators import AccumulatedField, finish_pending_sort
 from raftdoc.query.stages.stage import StageMemoryMeter, build_evaluator
 
 DocumentFetcher: TypeAlias = Callable[[Column], Pausable[Column]]
@@ -277,15 +277,11 @@ class _AccumulatorFeeder:
             taken, self._waiting = self._waiting[:count], self._waiting[count:]
             for value in taken if self._value_of is None else map(self._evaluate, taken):
                 if state.add(value):
-                    yield from _settle_if_sorting(state)
+                    yield from finish_pending_sort(state)
             count -= len(taken)
-        yield from _settle_if_sorting(state)
+        yield from finish_pending_sort(state)
 
     def _evaluate(self, document: Any) -> Any:
         assert self._value_of is not None
         self._budget.start_next_document()
         return self._value_of(document)
-
-
-def _settle_if_sorting(state: Accumulator) -> Iterator[None]:
-    return state.sort_incrementally() if isinstance(state, SORTING_ACCUMULATORS) else iter(())

@@ -57,8 +57,7 @@ from raftdoc.query.stages.vector_search import annotate_needed_fields, build_vec
 from raftdoc.query.stages.windows.fill import build_fill
 from raftdoc.query.stages.windows.stage import build_set_window_fields
 from raftdoc.query.values.collation import Collation
-from raftdoc.query.values.literals import invalid_query_error
-from raftdoc.query.values.type_names import type_name
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
 
 UNKNOWN_STAGE: Final = 40324
 
@@ -192,9 +191,7 @@ def parse_pipeline(
 
 def _build_pipeline(spec: Value, pointer: str, setting: StageParseContext) -> Pipeline:
     if not isinstance(spec, list):
-        raise invalid_query_error(
-            f"a pipeline must be an array of stages, not {type_name(spec)}", pointer, TYPE_MISMATCH
-        )
+        raise wrong_type_error("a pipeline", "an array of stages", spec, pointer, TYPE_MISMATCH)
     if len(spec) > PIPELINE_STAGES_MAX:
         raise invalid_query_error(
             f"a pipeline can have at most {PIPELINE_STAGES_MAX} stages, not {len(spec)}", pointer, 7749501
@@ -238,7 +235,7 @@ def _parse_stages(specs: list[Value], pointer: str, setting: StageParseContext) 
 
 def _parse_stage(spec: Value, pointer: str, setting: StageParseContext) -> Stage:
     if not is_object(spec):
-        raise invalid_query_error(f"a stage must be an object, not {type_name(spec)}", pointer, TYPE_MISMATCH)
+        raise wrong_type_error("a stage", "an object", spec, pointer, TYPE_MISMATCH)
     if len(spec) != 1:
         raise invalid_query_error(
             f"a stage must be an object with exactly one member, not {len(spec)}", pointer, MALFORMED_STAGE_CODE

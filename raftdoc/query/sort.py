@@ -16,7 +16,7 @@ from raftdoc.document.key import BYTE_INVERSION_TABLE, ascending_key, ascending_
 from raftdoc.document.path import MISSING, Path, ValueOrMissing, is_array_index, parse_path
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
-from raftdoc.errors import InvalidQuery, format_for_message
+from raftdoc.errors import format_for_message
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
 from raftdoc.query.expressions.scope import SpecParseState
 from raftdoc.query.filters.allowance import PATH_VALUE_COST, MatchBudget
@@ -24,9 +24,15 @@ from raftdoc.query.filters.named import extract_filter_id
 from raftdoc.query.indexes.keys import EMPTY_ARRAY_KEY, EMPTY_ARRAY_KEY_DESCENDING
 from raftdoc.query.metadata import GEO_DISTANCE, METADATA_FIELD, SORTABLE_METADATA
 from raftdoc.query.values.collation import Collation, PathTree, build_path_tree, contains_string, map_strings
-from raftdoc.query.values.literals import child_pointer, is_number, to_python_number
+from raftdoc.query.values.literals import (
+    child_pointer,
+    invalid_query_error,
+    is_number,
+    to_python_number,
+    wrong_type_error,
+    wrong_value_error,
+)
 from raftdoc.query.values.numbers import as_long
-from raftdoc.query.values.type_names import type_name
 
 NATURAL: Final = "$natural"
 SORT_FIELDS_MAX: Final = 32
@@ -139,15 +145,9 @@ def parse_sort(
         InvalidQuery: the specification is not an object, has too many paths, or has a wrong path or direction.
     """
     if not isinstance(spec, dict):
-        raise InvalidQuery(
-            f'a sort must be an object such as {{"created": -1}}, not {type_name(spec)}',
-            pointer=pointer,
-            mongo_code=15973,
-        )
+        raise wrong_type_error("a sort", 'an object such as {"created": -1}', spec, pointer, 15973)
     if len(spec) > SORT_FIELDS_MAX:
-        raise InvalidQuery(
-            f"a sort can have at most {SORT_FIELDS_MAX} fields, not {len(spec)}", pointer=pointer, mongo_code=13103
-        )
+        raise invalid_query_error(f"a sort can have at most {SORT_FIELDS_MAX} fields, not {len(spec)}", pointer, 13103)
     if spec.keys() == {NATURAL}:
         return Sort((_parse_field("_id", spec[NATURAL], child_pointer(pointer, NATURAL)),), is_natural=True)
     fields = tuple([_parse_field(name, value, child_pointer(pointer, name), reading) for name, value in spec.items()])
@@ -175,27 +175,21 @@ def _parse_field(name: str, value: JsonValue, pointer: str, reading: SpecParseSt
     if isinstance(value, dict) and "$meta" in value:
         return _parse_meta_field(value, pointer, reading or SpecParseState())
     if not is_number(value):
-        raise InvalidQuery(
-            f"the direction of a sort must be 1 or -1, not {format_for_message(value)}",
-            pointer=pointer,
-            mongo_code=15974,
-        )
+        raise wrong_value_error("the direction of a sort", "1 or -1", value, pointer, 15974)
     # MongoDB ignores the fraction of a double: 1.5 is ascending.
     direction = as_long(value)
     if direction not in (1, -1):
         number = to_python_number(value)
-        raise InvalidQuery(f"the direction of a sort must be 1 or -1, not {number}", pointer=pointer, mongo_code=15975)
+        raise invalid_query_error(f"the direction of a sort must be 1 or -1, not {number}", pointer, 15975)
     return SortField(parse_path(name, pointer), is_descending=direction == -1)
 
 
 def _parse_meta_field(value: dict[str, JsonValue], pointer: str, reading: SpecParseState) -> SortField:
     name = value["$meta"]
     if len(value) > 1:
-        raise InvalidQuery("$meta cannot be combined with other members", pointer=pointer, mongo_code=FAILED_TO_PARSE)
+        raise invalid_query_error("$meta cannot be combined with other members", pointer, FAILED_TO_PARSE)
     if not isinstance(name, str) or name not in SORTABLE_METADATA:
-        raise InvalidQuery(
-            f"there is no metadata {format_for_message(name)} to sort by", pointer=pointer, mongo_code=31138
-        )
+        raise invalid_query_error(f"there is no metadata {format_for_message(name)} to sort by", pointer, 31138)
     reading.record_metadata_use(name, pointer)
     return SortField((METADATA_FIELD, name), is_descending=True)
 

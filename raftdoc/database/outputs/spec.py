@@ -9,7 +9,7 @@ from raftdoc.access.staging import parse_staging_name
 from raftdoc.document import JsonValue
 from raftdoc.document.names import parse_collection_name, parse_database_name
 from raftdoc.document.path import Path, is_object, parse_path
-from raftdoc.errors import InvalidName, InvalidQuery, escape_pointer_token, format_for_message, unknown_field_error
+from raftdoc.errors import InvalidName, escape_pointer_token, format_for_message, unknown_field_error
 from raftdoc.errors.mongo_codes import BAD_VALUE, INVALID_NAMESPACE, TYPE_MISMATCH
 from raftdoc.query.aggregate import Pipeline
 from raftdoc.query.expressions.compile import check_outer_variable_name
@@ -17,6 +17,7 @@ from raftdoc.query.expressions.expression import Expression, parse_expression
 from raftdoc.query.pipeline_specs import split_write_stage
 from raftdoc.query.updates.pipeline import parse_update_pipeline
 from raftdoc.query.values.collation import Collation
+from raftdoc.query.values.literals import invalid_query_error, wrong_value_error
 from raftdoc.query.values.type_names import type_name
 from raftdoc.read_sets.dependencies import joined_collections
 
@@ -124,7 +125,7 @@ def _parse_merge(spec: Any, pointer: str, database: str) -> OutputStage:
     if isinstance(spec, str):
         return OutputStage("$merge", pointer, *_parse_target("$merge", spec, pointer, database))
     if not is_object(spec):
-        raise _invalid_query_error(
+        raise invalid_query_error(
             f"$merge needs the name of a collection or an object, not {type_name(spec)}", pointer, TYPE_MISMATCH
         )
     for member in spec:
@@ -133,22 +134,18 @@ def _parse_merge(spec: Any, pointer: str, database: str) -> OutputStage:
             error.pointer = f"{pointer}{error.pointer}"
             raise error
     if "into" not in spec:
-        raise _invalid_query_error("$merge needs the member into", pointer, _MISSING_FIELD_ERROR_CODE)
+        raise invalid_query_error("$merge needs the member into", pointer, _MISSING_FIELD_ERROR_CODE)
     on = _parse_on_fields(spec.get("on", "_id"), f"{pointer}/on")
     matched = spec.get("whenMatched", "merge")
     if not isinstance(matched, list) and matched not in get_args(WhenMatched):
-        detail = (
-            f"whenMatched must be {', '.join(get_args(WhenMatched))} or a pipeline, not {format_for_message(matched)}"
-        )
-        raise _invalid_query_error(detail, f"{pointer}/whenMatched", BAD_VALUE if isinstance(matched, str) else 51191)
+        wanted = f"{', '.join(get_args(WhenMatched))} or a pipeline"
+        code = BAD_VALUE if isinstance(matched, str) else 51191
+        raise wrong_value_error("whenMatched", wanted, matched, f"{pointer}/whenMatched", code)
     missing = "insert" if spec.get("whenNotMatched") is None else spec["whenNotMatched"]
     if missing not in get_args(WhenNotMatched):
-        detail = (
-            f"whenNotMatched must be one of {', '.join(get_args(WhenNotMatched))}, not {format_for_message(missing)}"
-        )
-        raise _invalid_query_error(
-            detail, f"{pointer}/whenNotMatched", BAD_VALUE if isinstance(missing, str) else TYPE_MISMATCH
-        )
+        wanted = f"one of {', '.join(get_args(WhenNotMatched))}"
+        code = BAD_VALUE if isinstance(missing, str) else TYPE_MISMATCH
+        raise wrong_value_error("whenNotMatched", wanted, missing, f"{pointer}/whenNotMatched", code)
     return OutputStage(
         "$merge",
         pointer,
@@ -165,22 +162,18 @@ def _parse_on_fields(fields: JsonValue, pointer: str) -> tuple[Path, ...]:
     names = [fields] if isinstance(fields, str) else fields
     if not isinstance(names, list) or not names or not all(isinstance(name, str) for name in names):
         mongo_code = 51186 if not isinstance(names, list) else 51134 if names else 51187
-        raise _invalid_query_error(
-            f"on must be a field or an array of fields, not {format_for_message(fields)}", pointer, mongo_code
-        )
+        raise wrong_value_error("on", "a field or an array of fields", fields, pointer, mongo_code)
     if len(set(names)) < len(names):
-        raise _invalid_query_error("on cannot name a field twice", pointer, 31465)
+        raise invalid_query_error("on cannot name a field twice", pointer, 31465)
     return tuple([parse_path(cast("str", name), pointer) for name in names])
 
 
 def _parse_update_pipeline(spec: dict[str, Any], stages: list[JsonValue], pointer: str) -> WhenMatchedPipeline:
     variables = {} if spec.get("let") is None else spec["let"]
     if not is_object(variables):
-        raise _invalid_query_error(
-            f"let must be an object, not {format_for_message(variables)}", f"{pointer}/let", TYPE_MISMATCH
-        )
+        raise wrong_value_error("let", "an object", variables, f"{pointer}/let", TYPE_MISMATCH)
     if variables.get(NEW_DOCUMENT_VARIABLE, "$$ROOT") != "$$ROOT":
-        raise _invalid_query_error(
+        raise invalid_query_error(
             f"let cannot define {NEW_DOCUMENT_VARIABLE}: that is the document of the pipeline",
             f"{pointer}/let/{NEW_DOCUMENT_VARIABLE}",
             51273,
@@ -198,24 +191,20 @@ def _parse_target(stage: str, into: Any, pointer: str, database: str) -> tuple[s
     named = {"coll": into} if isinstance(into, str) else into
     form = f"{stage} must name a collection, or {{db, coll}}, not {format_for_message(into)}"
     if not is_object(named):
-        raise _invalid_query_error(form, pointer, 16990 if is_out else 51178)
+        raise invalid_query_error(form, pointer, 16990 if is_out else 51178)
     if named.keys() - OUT_FIELDS:
-        raise _invalid_query_error(form, pointer, 40415)
+        raise invalid_query_error(form, pointer, 40415)
     # Only `$merge` treats a null database as omitted.
     is_own = "db" not in named or (named["db"] is None and not is_out)
     target: Any = database if is_own else named["db"], named.get("coll")
     if not is_out and target[1] in (None, ""):
-        raise _invalid_query_error(form, pointer, 5786800 if into == "" else 5786801)
+        raise invalid_query_error(form, pointer, 5786800 if into == "" else 5786801)
     for name, parse in zip(target, (parse_database_name, parse_collection_name), strict=True):
         if not isinstance(name, str):
             detail = f"{stage} must name a collection by a string, not {format_for_message(name)}"
-            raise _invalid_query_error(detail, pointer, _MISSING_FIELD_ERROR_CODE if name is None else TYPE_MISMATCH)
+            raise invalid_query_error(detail, pointer, _MISSING_FIELD_ERROR_CODE if name is None else TYPE_MISMATCH)
         try:
             parse(name)
         except InvalidName as error:
-            raise _invalid_query_error(error.detail, pointer, INVALID_NAMESPACE) from None
+            raise invalid_query_error(error.detail, pointer, INVALID_NAMESPACE) from None
     return target[0], target[1]
-
-
-def _invalid_query_error(detail: str, pointer: str, mongo_code: int = BAD_VALUE) -> InvalidQuery:
-    return InvalidQuery(detail, pointer=pointer, mongo_code=mongo_code)

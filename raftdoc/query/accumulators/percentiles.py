@@ -12,7 +12,7 @@ from raftdoc.document.tagged import double_value
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.query.accumulators.accumulator import Value
 from raftdoc.query.accumulators.in_steps import SORT_RUN_LENGTH, sort_in_steps
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
 from raftdoc.query.values.numbers import as_float, is_nan, is_number
 from raftdoc.query.values.type_names import type_name
 
@@ -37,9 +37,7 @@ def check_percentile_fractions(shares: Value, pointer: str) -> list[float]:
         InvalidQuery: it is not an array of numbers from 0 to 1.
     """
     if not isinstance(shares, list) or not shares:
-        raise invalid_query_error(
-            f"p must be an array of at least one number, not {type_name(shares)}", pointer, 7750301
-        )
+        raise wrong_type_error("p", "an array of at least one number", shares, pointer, 7750301)
     for share in shares:
         if not is_number(share):
             raise invalid_query_error(f"p must hold only numbers, not {type_name(share)}", pointer, 7750302)

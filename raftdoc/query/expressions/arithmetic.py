@@ -28,7 +28,7 @@ from raftdoc.query.expressions.scope import (
     fold_constants,
 )
 from raftdoc.query.values import numbers
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
 from raftdoc.query.values.numbers import (
     DECIMAL128,
     integer_value,
@@ -224,7 +224,7 @@ def _check_round_place(place: Value, pointer: str) -> int:
     if type(place) is int and ROUND_PLACE_MIN <= place <= ROUND_PLACE_MAX:
         return place
     if not is_number(place):
-        raise invalid_query_error(f"the place must be a number, not {type_name(place)}", pointer, 16004)
+        raise wrong_type_error("the place", "a number", place, pointer, 16004)
     if numbers.as_long(place) is None:
         raise invalid_query_error("the place is outside the range of 64 bits", pointer, 31109)
     whole = numbers.as_exact_integer(place)

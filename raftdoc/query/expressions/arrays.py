@@ -31,7 +31,7 @@ from raftdoc.query.expressions.scope import (
     Value,
     fold_constants,
 )
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
 from raftdoc.query.values.numbers import as_exact_integer, is_number
 from raftdoc.query.values.order import identity_key
 from raftdoc.query.values.type_names import INT32_MAX, INT32_MIN, type_name
@@ -102,7 +102,7 @@ def _parse_array_pairs(array: list[Value], pointer: str) -> list[tuple[str, Valu
         if len(pair) != 2:
             raise invalid_query_error(f"a pair must be an array of two elements, not {len(pair)}", pointer, 40397)
         if not isinstance(pair[0], str):
-            raise invalid_query_error(f"the name in a pair must be a string, not {type_name(pair[0])}", pointer, 40395)
+            raise wrong_type_error("the name in a pair", "a string", pair[0], pointer, 40395)
     return [(name, value) for name, value in array]
 
 
@@ -117,7 +117,7 @@ def _parse_object_pairs(array: list[Value], pointer: str) -> list[tuple[str, Val
         if "k" not in pair or "v" not in pair:
             raise invalid_query_error("a pair must be an object with exactly the members k and v", pointer, 40393)
         if not isinstance(pair["k"], str):
-            raise invalid_query_error(f"k must be a string, not {type_name(pair['k'])}", pointer, 40394)
+            raise wrong_type_error("k", "a string", pair["k"], pointer, 40394)
     return [(pair["k"], pair["v"]) for pair in array]
 
 
@@ -155,9 +155,7 @@ def _build_in(spec: Value, scope: ExpressionScope, pointer: str) -> CompiledExpr
     def run(frame: Frame) -> Value:
         value, array = run_one(frame), run_array(frame)
         if not isinstance(array, list):
-            raise invalid_query_error(
-                f"the second operand of $in must be an array, not {type_name(array)}", pointer, 40081
-            )
+            raise wrong_type_error("the second operand of $in", "an array", array, pointer, 40081)
         return _find_element_index(value, array, range(len(array)), frame[CONTEXT_SLOT], pointer) >= 0
 
     return fold_constants(run, [sought, among], scope)
@@ -195,9 +193,7 @@ def _index_of_array(values: list[Value], context: EvaluationContext, pointer: st
     if is_nullish(array):
         return None
     if not isinstance(array, list):
-        raise invalid_query_error(
-            f"the first operand of $indexOfArray must be an array, not {type_name(array)}", pointer, 40090
-        )
+        raise wrong_type_error("the first operand of $indexOfArray", "an array", array, pointer, 40090)
     start = _require_array_index(values[2], pointer) if len(values) > 2 else 0
     stop = _require_array_index(values[3], pointer) if len(values) > 3 else len(array)
     return _find_element_index(values[1], array, range(start, min(stop, len(array))), context, pointer)

@@ -13,9 +13,8 @@ from raftdoc.document.path import MISSING
 from raftdoc.document.tagged import binary_of, binary_value, decode_base64
 from raftdoc.errors import InvalidQuery, format_for_message
 from raftdoc.errors.mongo_codes import CONVERSION_FAILURE
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error, wrong_value_error
 from raftdoc.query.values.numbers import as_exact_integer, is_long, is_number
-from raftdoc.query.values.type_names import type_name
 
 _LEGACY_BINARY_SUBTYPE: Final = 2
 UUID_SUBTYPE: Final = 4
@@ -46,22 +45,16 @@ class ConvertOptions(NamedTuple):
         base = _parse_base(members.get("base"), f"{pointer}/base")
         if text is not None and text is not MISSING:
             if not isinstance(text, str):
-                raise invalid_query_error(
-                    f"format must be a string, not {type_name(text)}", f"{pointer}/format", 4341114
-                )
+                raise wrong_type_error("format", "a string", text, f"{pointer}/format", 4341114)
             if text not in _STRING_FORMATS:
                 raise invalid_query_error(
                     f"there is no format {format_for_message(text)}", f"{pointer}/format", 4341125
                 )
         if order is not None and order is not MISSING:
             if not isinstance(order, str):
-                raise invalid_query_error(
-                    f"byteOrder must be a string, not {type_name(order)}", f"{pointer}/byteOrder", 9130001
-                )
+                raise wrong_type_error("byteOrder", "a string", order, f"{pointer}/byteOrder", 9130001)
             if order not in ("little", "big"):
-                raise invalid_query_error(
-                    f"byteOrder must be little or big, not {format_for_message(order)}", f"{pointer}/byteOrder", 9130002
-                )
+                raise wrong_value_error("byteOrder", "little or big", order, f"{pointer}/byteOrder", 9130002)
         number = 0 if subtype is MISSING else _parse_subtype(subtype, f"{pointer}/to/subtype")
         return ConvertOptions(text if isinstance(text, str) else None, order == "big", number, base)
 

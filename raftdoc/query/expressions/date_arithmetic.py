@@ -34,9 +34,8 @@ from raftdoc.query.expressions.scope import (
     compile_constant,
 )
 from raftdoc.query.expressions.zones import Zone
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error, wrong_value_error
 from raftdoc.query.values.numbers import as_exact_integer, is_number
-from raftdoc.query.values.type_names import type_name
 
 _MONTHS_PER_UNIT: Final = {"month": 1, "quarter": 3, "year": 12}
 MS_PER_FIXED_UNIT: Final = {
@@ -67,7 +66,7 @@ def parse_time_unit(value: Value, pointer: str, not_text: int) -> str:
         InvalidQuery: it is not a unit of time.
     """
     if not isinstance(value, str):
-        raise invalid_query_error(f"unit must be a string, not {type_name(value)}", f"{pointer}/unit", not_text)
+        raise wrong_type_error("unit", "a string", value, f"{pointer}/unit", not_text)
     if value not in _MONTHS_PER_UNIT and value not in MS_PER_FIXED_UNIT:
         raise invalid_query_error(f"there is no unit {format_for_message(value)}", f"{pointer}/unit", FAILED_TO_PARSE)
     return value
@@ -137,12 +136,10 @@ def _parse_start_of_week(members: Mapping[str, Value], pointer: str) -> int:
     value = members.get("startOfWeek", "sunday")
     below = f"{pointer}/startOfWeek"
     if not isinstance(value, str):
-        raise invalid_query_error(f"startOfWeek must be a string, not {type_name(value)}", below, 5439015)
+        raise wrong_type_error("startOfWeek", "a string", value, below, 5439015)
     names = [name for name in WEEKDAY_NAMES if value.lower() in (name, name[:3])]
     if not names:
-        raise invalid_query_error(
-            f"startOfWeek must be a day of the week, not {format_for_message(value)}", below, 5439016
-        )
+        raise wrong_value_error("startOfWeek", "a day of the week", value, below, 5439016)
     return WEEKDAY_NAMES.index(names[0])
 
 

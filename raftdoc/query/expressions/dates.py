@@ -39,7 +39,7 @@ from raftdoc.query.expressions.scope import (
     fold_constants,
 )
 from raftdoc.query.expressions.zones import UTC, Zone, parse_zone
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
 from raftdoc.query.values.numbers import as_exact_integer, is_number
 from raftdoc.query.values.type_names import type_name
 
@@ -87,7 +87,7 @@ def parse_timezone_argument(members: Mapping[str, Value], pointer: str) -> Zone 
     if is_nullish(zone):
         return None
     if not isinstance(zone, str):
-        raise invalid_query_error(f"timezone must be a string, not {type_name(zone)}", f"{pointer}/timezone", 40517)
+        raise wrong_type_error("timezone", "a string", zone, f"{pointer}/timezone", 40517)
     return parse_zone(zone, f"{pointer}/timezone")
 
 
@@ -124,9 +124,7 @@ def _date_to_parts(members: dict[str, Value], pointer: str) -> Value:
     if zone is None or is_nullish(is_iso):
         return None
     if not isinstance(is_iso, bool):
-        raise invalid_query_error(
-            f"iso8601 must be true or false, not {type_name(is_iso)}", f"{pointer}/iso8601", 40521
-        )
+        raise wrong_type_error("iso8601", "true or false", is_iso, f"{pointer}/iso8601", 40521)
     if is_nullish(members["date"]):
         return None
     ms = zone.local_ms(require_date_ms(members["date"], pointer))
@@ -205,7 +203,7 @@ def _build_date_from_string(spec: Value, scope: ExpressionScope, pointer: str) -
         members = {name: run_member(frame) for name, run_member in runs}
         pattern, text = members.get("format"), members["dateString"]
         if not is_nullish(pattern) and not isinstance(pattern, str):
-            raise invalid_query_error(f"format must be a string, not {type_name(pattern)}", f"{pointer}/format", 40684)
+            raise wrong_type_error("format", "a string", pattern, f"{pointer}/format", 40684)
         zone = parse_timezone_argument(members, pointer) if "timezone" in members else None
         if is_nullish(text):
             return lazy["onNull"](frame) if "onNull" in lazy else None
@@ -247,7 +245,7 @@ def _build_date_to_string(spec: Value, scope: ExpressionScope, pointer: str) -> 
         members = {name: run_member(frame) for name, run_member in runs}
         pattern = members.get("format", _ISO_FORMAT)
         if not is_nullish(pattern) and not isinstance(pattern, str):
-            raise invalid_query_error(f"format must be a string, not {type_name(pattern)}", f"{pointer}/format", 18533)
+            raise wrong_type_error("format", "a string", pattern, f"{pointer}/format", 18533)
         zone = parse_timezone_argument(members, pointer)
         if "format" not in members and zone == UTC:
             pattern += "Z"

@@ -19,7 +19,6 @@ from raftdoc.document.tagged import (
     regex_of,
     timestamp_of,
 )
-from raftdoc.errors import format_for_message
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.expressions.binaries import binary_subtype_and_bytes
@@ -35,7 +34,7 @@ from raftdoc.query.expressions.scope import (
     Value,
     fold_constants,
 )
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import wrong_type_error, wrong_value_error
 from raftdoc.query.values.numbers import Number, clamp_to_long, is_number
 from raftdoc.query.values.type_names import type_name
 
@@ -61,18 +60,12 @@ def _hash_operator(written: Callable[[bytes], Value]) -> OperatorBuilder:
         if is_nullish(value):
             return None
         if type_name(value) not in ("string", "binData"):
-            raise invalid_query_error(
-                f"input must be a string or a binary value, not {type_name(value)}", f"{pointer}/input", 10754000
-            )
+            raise wrong_type_error("input", "a string or a binary value", value, f"{pointer}/input", 10754000)
         below = f"{pointer}/algorithm"
         if not isinstance(algorithm, str):
-            raise invalid_query_error(f"algorithm must be a string, not {type_name(algorithm)}", below, 10754001)
+            raise wrong_type_error("algorithm", "a string", algorithm, below, 10754001)
         if algorithm not in _ALGORITHMS:
-            raise invalid_query_error(
-                f"algorithm must be one of {', '.join(_ALGORITHMS)}, not {format_for_message(algorithm)}",
-                below,
-                10754002,
-            )
+            raise wrong_value_error("algorithm", f"one of {', '.join(_ALGORITHMS)}", algorithm, below, 10754002)
         return written(
             _ALGORITHMS[algorithm](value.encode() if isinstance(value, str) else binary_subtype_and_bytes(value)[1])
         )

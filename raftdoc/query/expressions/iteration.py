@@ -21,7 +21,7 @@ from raftdoc.query.expressions.scope import (
 )
 from raftdoc.query.values.collation import with_collation
 from raftdoc.query.values.extent import TOO_LARGE_CODE, VALUES_MAX
-from raftdoc.query.values.literals import check_members, child_pointer, invalid_query_error
+from raftdoc.query.values.literals import check_members, child_pointer, invalid_query_error, wrong_type_error
 from raftdoc.query.values.numbers import as_exact_integer, is_number
 from raftdoc.query.values.order import bulk_sort_key, checked_bulk_sort_key, is_truthy
 from raftdoc.query.values.type_names import type_name
@@ -35,7 +35,7 @@ def _require_array_or_null(value: Value, pointer: str, mongo_code: int) -> list[
         return value
     if is_nullish(value):
         return None
-    raise invalid_query_error(f"input must be an array, not {type_name(value)}", f"{pointer}/input", mongo_code)
+    raise wrong_type_error("input", "an array", value, f"{pointer}/input", mongo_code)
 
 
 def _bind_loop_variables(
@@ -138,9 +138,7 @@ def _build_zip(spec: Value, scope: ExpressionScope, pointer: str) -> CompiledExp
     inputs, defaults = _parse_zip_arguments(spec, pointer)
     is_longest = spec.get("useLongestLength", False)
     if not isinstance(is_longest, bool):
-        raise invalid_query_error(
-            f"useLongestLength must be true or false, not {type_name(is_longest)}", f"{pointer}/useLongestLength", 34463
-        )
+        raise wrong_type_error("useLongestLength", "true or false", is_longest, f"{pointer}/useLongestLength", 34463)
     if not inputs:
         raise invalid_query_error("$zip needs inputs", pointer, 34465)
     if defaults and not is_longest:
@@ -154,9 +152,7 @@ def _build_zip(spec: Value, scope: ExpressionScope, pointer: str) -> CompiledExp
         arrays = run_inputs(frame)
         for array in arrays:
             if not isinstance(array, list) and array is not None:
-                raise invalid_query_error(
-                    f"the inputs of $zip must be arrays, not {type_name(array)}", f"{pointer}/inputs", 34468
-                )
+                raise wrong_type_error("the inputs of $zip", "arrays", array, f"{pointer}/inputs", 34468)
         if None in arrays:
             return None
         frame[CONTEXT_SLOT].charge(sum(map(len, arrays)), pointer)
@@ -174,9 +170,9 @@ def _build_zip(spec: Value, scope: ExpressionScope, pointer: str) -> CompiledExp
 def _parse_zip_arguments(spec: dict[str, Value], pointer: str) -> tuple[list[Value], list[Value]]:
     inputs, defaults = spec.get("inputs", []), spec.get("defaults", [])
     if not isinstance(inputs, list):
-        raise invalid_query_error(f"inputs must be an array, not {type_name(inputs)}", f"{pointer}/inputs", 34461)
+        raise wrong_type_error("inputs", "an array", inputs, f"{pointer}/inputs", 34461)
     if not isinstance(defaults, list):
-        raise invalid_query_error(f"defaults must be an array, not {type_name(defaults)}", f"{pointer}/defaults", 34462)
+        raise wrong_type_error("defaults", "an array", defaults, f"{pointer}/defaults", 34462)
     return inputs, defaults
 
 
@@ -254,9 +250,7 @@ def parse_element_sorts(spec: Value, pointer: str) -> list[ElementSort]:
     if is_number(spec):
         return [(lambda element: element, _is_descending(spec, pointer, 2942506))]
     if not is_object(spec):
-        raise invalid_query_error(
-            f"sortBy must be 1, -1, or an object of field paths, not {type_name(spec)}", pointer, 2942507
-        )
+        raise wrong_type_error("sortBy", "1, -1, or an object of field paths", spec, pointer, 2942507)
     if not spec:
         raise invalid_query_error("sortBy must name at least one field path", pointer, 2942505)
     sorts = []

@@ -29,7 +29,7 @@ from raftdoc.query.expressions.scope import (
     compile_constant,
     fold_constants,
 )
-from raftdoc.query.values.literals import check_members, invalid_query_error, unknown_member_error
+from raftdoc.query.values.literals import check_members, invalid_query_error, unknown_member_error, wrong_type_error
 from raftdoc.query.values.order import is_truthy
 from raftdoc.query.values.type_names import type_name
 
@@ -167,12 +167,12 @@ def _compile_branches(
     spec: Value, scope: ExpressionScope, pointer: str
 ) -> list[tuple[CompiledExpression, CompiledExpression]]:
     if not isinstance(spec, list):
-        raise invalid_query_error(f"the branches of $switch must be an array, not {type_name(spec)}", pointer, 40061)
+        raise wrong_type_error("the branches of $switch", "an array", spec, pointer, 40061)
     branches, scope = [], scope.enter_branch()
     for offset, branch in enumerate(spec):
         below = f"{pointer}/{offset}"
         if not is_object(branch):
-            raise invalid_query_error(f"a branch of $switch must be an object, not {type_name(branch)}", below, 40062)
+            raise wrong_type_error("a branch of $switch", "an object", branch, below, 40062)
         check_members("a branch of $switch", branch, ("case", "then"), below, 40063)
         if "case" not in branch:
             raise invalid_query_error("a branch of $switch needs the member case", below, 40064)
@@ -221,9 +221,7 @@ def _build_let(spec: Value, scope: ExpressionScope, pointer: str) -> CompiledExp
     if isinstance(variables, list):
         variables = {str(offset): element for offset, element in enumerate(variables)}
     if not is_object(variables):
-        raise invalid_query_error(
-            f"the vars of $let must be an object, not {type_name(variables)}", f"{pointer}/vars", 10065
-        )
+        raise wrong_type_error("the vars of $let", "an object", variables, f"{pointer}/vars", 10065)
     names = [check_local_variable_name(name, f"{pointer}/vars/{escape_pointer_token(name)}") for name in variables]
     codes = [
         compile_operand(value, scope, f"{pointer}/vars/{escape_pointer_token(name)}")

@@ -28,7 +28,7 @@ from raftdoc.query.expressions.scope import (
 )
 from raftdoc.query.metadata import METADATA_FIELD, METADATA_NAMES
 from raftdoc.query.values.extent import check_value_size
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
 from raftdoc.query.values.type_names import type_name
 
 _VALUES_MEASURED_PER_STEP: Final = 2
@@ -51,12 +51,12 @@ def _build_get_field(spec: Value, scope: ExpressionScope, pointer: str) -> Compi
         run_input = compile_operand("$$CURRENT", scope, pointer).run
     name_code = compile_operand(field, scope, below)
     if name_code.is_constant and not isinstance(name_code.constant, str):
-        raise invalid_query_error(f"a field name must be a string, not {type_name(name_code.constant)}", below, 3041704)
+        raise wrong_type_error("a field name", "a string", name_code.constant, below, 3041704)
 
     def run(frame: Frame) -> Value:
         name, value = name_code.run(frame), run_input(frame)
         if not isinstance(name, str):
-            raise invalid_query_error(f"a field name must be a string, not {type_name(name)}", below, 3041704)
+            raise wrong_type_error("a field name", "a string", name, below, 3041704)
         if is_object(value):
             return value.get(name, MISSING)
         return None if is_nullish(value) and value is not MISSING else MISSING
@@ -79,7 +79,7 @@ def _parse_constant_field_name(spec: Value, scope: ExpressionScope, pointer: str
             raise invalid_query_error("a field name cannot be an expression here", pointer, 4161106)
         name = code.constant
     if not isinstance(name, str):
-        raise invalid_query_error(f"a field name must be a string, not {type_name(name)}", pointer, 4161107)
+        raise wrong_type_error("a field name", "a string", name, pointer, 4161107)
     if "\0" in name:
         raise invalid_query_error("a field name cannot contain a NUL character", pointer, 9534700)
     return name
@@ -127,7 +127,7 @@ def _check_object_or_nullish(value: Value, pointer: str) -> bool:
     if is_nullish(value):
         return True
     if not is_object(value):
-        raise invalid_query_error(f"input must be an object, not {type_name(value)}", f"{pointer}/input", 4161105)
+        raise wrong_type_error("input", "an object", value, f"{pointer}/input", 4161105)
     return False
 
 

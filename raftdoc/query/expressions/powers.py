@@ -14,7 +14,7 @@ from raftdoc.query.expressions.arithmetic import numeric_operator, require_numer
 from raftdoc.query.expressions.compile import compile_operand
 from raftdoc.query.expressions.operands import binary_operator, is_nullish
 from raftdoc.query.expressions.scope import CompiledExpression, ExpressionScope, OperatorBuilder, Value, fold_constants
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
 from raftdoc.query.values.numbers import (
     DECIMAL128,
     Number,
@@ -51,9 +51,9 @@ def _power(base: Value, exponent: Value, pointer: str) -> Value:
     if is_nullish(base) or is_nullish(exponent):
         return None
     if not is_number(base):
-        raise invalid_query_error(f"the base must be a number, not {type_name(base)}", pointer, 28762)
+        raise wrong_type_error("the base", "a number", base, pointer, 28762)
     if not is_number(exponent):
-        raise invalid_query_error(f"the exponent must be a number, not {type_name(exponent)}", pointer, 28763)
+        raise wrong_type_error("the exponent", "a number", exponent, pointer, 28763)
     is_of_decimals = is_decimal(base) or is_decimal(exponent)
     if is_zero(base) and (as_decimal(exponent).is_signed() if is_of_decimals else as_float(exponent) < 0):
         raise invalid_query_error("zero cannot be raised to a negative power", pointer, 28764)
@@ -138,7 +138,7 @@ def _log(value: Value, base: Value, pointer: str) -> Value:
     if not is_number(value):
         raise invalid_query_error(f"$log needs numbers, not {type_name(value)}", pointer, 28756)
     if not is_number(base):
-        raise invalid_query_error(f"the base must be a number, not {type_name(base)}", pointer, 28757)
+        raise wrong_type_error("the base", "a number", base, pointer, 28757)
     _check_positive(value, pointer, 28758)
     if not is_nan(base) and (as_comparable(base) <= 0 or as_comparable(base) == 1):
         raise invalid_query_error(f"the base must be above 0 and not 1; it is {untag_number(base)}", pointer, 28759)

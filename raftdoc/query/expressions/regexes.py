@@ -20,10 +20,9 @@ from raftdoc.query.expressions.scope import (
     fold_constants,
 )
 from raftdoc.query.spec_size import REGEX_INSTRUCTIONS_MAX
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
 from raftdoc.query.values.pattern_size import pattern_size
 from raftdoc.query.values.regex import PATTERN_BYTES_MAX, Pattern, compile_query_pattern, is_pattern, split_regex_value
-from raftdoc.query.values.type_names import type_name
 
 _REGEX_ARGUMENTS: Final = {"input": 31022, "regex": 31023, "options": None}
 
@@ -70,7 +69,7 @@ def _regex_operator(
                 pattern = _compile_regex_operand(source, options and options.run(frame), pointer)
             text = run_input(frame)
             if not isinstance(text, str) and not is_nullish(text):
-                raise invalid_query_error(f"input must be a string, not {type_name(text)}", f"{pointer}/input", 51104)
+                raise wrong_type_error("input", "a string", text, f"{pointer}/input", 51104)
             if pattern is None or not isinstance(text, str):
                 return nothing()
             _charge_search(
@@ -139,10 +138,9 @@ def _estimate_compile_steps(source: str) -> int:
 
 def _compile_regex_operand(source: Value, options: Value, pointer: str) -> Pattern | None:
     if not (isinstance(source, str) or is_nullish(source) or is_pattern(source)):
-        detail = f"regex must be a string or a regular expression, not {type_name(source)}"
-        raise invalid_query_error(detail, f"{pointer}/regex", 51105)
+        raise wrong_type_error("regex", "a string or a regular expression", source, f"{pointer}/regex", 51105)
     if not isinstance(options, str) and not is_nullish(options):
-        raise invalid_query_error(f"options must be a string, not {type_name(options)}", f"{pointer}/options", 51106)
+        raise wrong_type_error("options", "a string", options, f"{pointer}/options", 51106)
     if is_pattern(source):
         source, own_options = split_regex_value(source, f"{pointer}/regex")
         if own_options and not is_nullish(options):

@@ -26,9 +26,8 @@ from raftdoc.query.expressions.scope import (
     fold_constants,
 )
 from raftdoc.query.values.collation import Collation, with_collation
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
 from raftdoc.query.values.order import checked_bulk_sort_key, identity_key, is_truthy
-from raftdoc.query.values.type_names import type_name
 
 
 def _as_set(
@@ -49,7 +48,7 @@ def _as_set(
 def _require_array(array: Value, pointer: str, mongo_code: int) -> list[Value]:
     if isinstance(array, list):
         return array
-    raise invalid_query_error(f"a set must be an array, not {type_name(array)}", pointer, mongo_code)
+    raise wrong_type_error("a set", "an array", array, pointer, mongo_code)
 
 
 def _sort_set_elements(collation: Collation | None, members: Mapping[Hashable, Value]) -> list[Value]:

@@ -27,9 +27,8 @@ from raftdoc.query.expressions.scope import (
     Value,
     fold_constants,
 )
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
 from raftdoc.query.values.numbers import as_exact_integer, as_float, as_long, is_number, untag_number
-from raftdoc.query.values.type_names import type_name
 
 
 def _accumulator_operator(make: Callable[[], Accumulator], *, compares: bool = False) -> OperatorBuilder:
@@ -70,9 +69,7 @@ def _n_accumulator_operator(make: Callable[[int], Accumulator], *, not_object: i
         def run(frame: Frame) -> Value:
             count, array = parse_n_argument(run_n(frame), f"{pointer}/n"), run_input(frame)
             if not isinstance(array, list):
-                raise invalid_query_error(
-                    f"input must be an array, not {type_name(array)}", f"{pointer}/input", 5788200
-                )
+                raise wrong_type_error("input", "an array", array, f"{pointer}/input", 5788200)
             state, context = make(count), frame[CONTEXT_SLOT]
             charge_array_scan(array, context, pointer)
             for element in array:
@@ -108,7 +105,7 @@ def parse_n_argument(value: Value, pointer: str) -> int:
         InvalidQuery: it is not a whole number above 0.
     """
     if not is_number(value):
-        raise invalid_query_error(f"n must be a number, not {type_name(value)}", pointer, 5787902)
+        raise wrong_type_error("n", "a number", value, pointer, 5787902)
     if as_long(value) is None:
         raise invalid_query_error("n is outside the range of 64 bits", pointer, 31109)
     whole = as_exact_integer(value)

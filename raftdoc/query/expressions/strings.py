@@ -33,7 +33,7 @@ from raftdoc.query.expressions.scope import (
     fold_constants,
 )
 from raftdoc.query.expressions.texts import date_to_string, number_to_string
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
 from raftdoc.query.values.numbers import as_float, as_long, is_number
 from raftdoc.query.values.regex import is_pattern
 from raftdoc.query.values.type_names import type_name
@@ -105,8 +105,7 @@ def _build_split(spec: Value, scope: ExpressionScope, pointer: str) -> CompiledE
                 raise invalid_query_error("the separator cannot be empty", pointer, 40087)
             return text.split(separator)
         if not is_pattern(separator):
-            detail = f"the separator must be a string or a regular expression, not {type_name(separator)}"
-            raise invalid_query_error(detail, pointer, 10503900)
+            raise wrong_type_error("the separator", "a string or a regular expression", separator, pointer, 10503900)
         return _split_at_matches(text, find_matches(text, separator, frame[CONTEXT_SLOT], -1), has_captures=True)
 
     return (
@@ -133,11 +132,9 @@ def _index_of_operator(not_text: int, not_part: int, *, is_bytes: bool) -> Opera
         if is_nullish(text):
             return None
         if not isinstance(text, str):
-            raise invalid_query_error(f"the first operand must be a string, not {type_name(text)}", pointer, not_text)
+            raise wrong_type_error("the first operand", "a string", text, pointer, not_text)
         if not isinstance(part, str):
-            raise invalid_query_error(
-                f"the text to look for must be a string, not {type_name(part)}", pointer, not_part
-            )
+            raise wrong_type_error("the text to look for", "a string", part, pointer, not_part)
         start = _require_string_index(values[2], pointer) if len(values) > 2 else 0
         stop = _require_string_index(values[3], pointer) if len(values) > 3 else None
         return (
@@ -173,9 +170,9 @@ def _require_string_index(value: Value, pointer: str) -> int:
 def _substr_bytes(value: Value, start: Value, length: Value, pointer: str) -> Value:
     text = coerce_to_string(value, pointer)
     if not is_number(start):
-        raise invalid_query_error(f"the start must be a number, not {type_name(start)}", pointer, 16034)
+        raise wrong_type_error("the start", "a number", start, pointer, 16034)
     if not is_number(length):
-        raise invalid_query_error(f"the length must be a number, not {type_name(length)}", pointer, 16035)
+        raise wrong_type_error("the length", "a number", length, pointer, 16035)
     first, count = _require_int64(start, pointer), _require_int64(length, pointer)
     if first < 0:
         raise invalid_query_error(f"the start cannot be negative; it is {first}", pointer, 50752)
@@ -204,10 +201,10 @@ def _is_continuation_byte(encoded: bytes, position: int) -> bool:
 def _substr_cp(value: Value, start: Value, length: Value, pointer: str) -> Value:
     text = coerce_to_string(value, pointer)
     if not is_number(start):
-        raise invalid_query_error(f"the start must be a number, not {type_name(start)}", pointer, 34450)
+        raise wrong_type_error("the start", "a number", start, pointer, 34450)
     first = require_int32(start, pointer, not_number=34450, not_whole=34451)
     if not is_number(length):
-        raise invalid_query_error(f"the length must be a number, not {type_name(length)}", pointer, 34452)
+        raise wrong_type_error("the length", "a number", length, pointer, 34452)
     count = require_int32(length, pointer, not_number=34452, not_whole=34453)
     if count < 0:
         raise invalid_query_error(f"the length cannot be negative; it is {count}", pointer, 34454)
@@ -251,11 +248,11 @@ def _trim_operator(strip: Callable[[str, str], str]) -> OperatorBuilder:
         if is_nullish(text):
             return None
         if not isinstance(text, str):
-            raise invalid_query_error(f"input must be a string, not {type_name(text)}", pointer, 50699)
+            raise wrong_type_error("input", "a string", text, pointer, 50699)
         if is_nullish(chars):
             return None
         if not isinstance(chars, str):
-            raise invalid_query_error(f"chars must be a string, not {type_name(chars)}", pointer, 50700)
+            raise wrong_type_error("chars", "a string", chars, pointer, 50700)
         # For an empty set of characters, Python strips white space, but MongoDB strips nothing.
         if len(chars) > UNCHARGED_CHARS_MAX:
             chars = _deduplicate_chars(chars, pointer)
@@ -292,9 +289,7 @@ def _replace_operator(count: int) -> OperatorBuilder:
                 ("replacement", new, 10503902),
             ):
                 if not (isinstance(value, str) or is_nullish(value) or (name == "find" and is_pattern(value))):
-                    raise invalid_query_error(
-                        f"{name} must be a string, not {type_name(value)}", f"{pointer}/{name}", mongo_code
-                    )
+                    raise wrong_type_error(name, "a string", value, f"{pointer}/{name}", mongo_code)
             if is_nullish(text) or is_nullish(old) or is_nullish(new):
                 return None
             if isinstance(old, str):

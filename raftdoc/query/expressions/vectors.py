@@ -29,7 +29,7 @@ from raftdoc.query.expressions.scope import (
     fold_constants,
 )
 from raftdoc.query.values.extent import TOO_LARGE_CODE, VALUES_MAX
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
 from raftdoc.query.values.numbers import as_float, is_number, untag_number
 from raftdoc.query.values.type_names import type_name
 
@@ -142,9 +142,7 @@ def _require_vector(value: Value, frame: Frame, pointer: str, not_number: int) -
     if type_name(value) == "binData" and binary_of(value)[0] == VECTOR_SUBTYPE:
         value = vector_as_array(value, pointer)
     if not isinstance(value, list):
-        raise invalid_query_error(
-            f"a vector must be an array or a binary value of subtype 9, not {type_name(value)}", pointer, 10413200
-        )
+        raise wrong_type_error("a vector", "an array or a binary value of subtype 9", value, pointer, 10413200)
     charge_array_scan(value, frame[CONTEXT_SLOT], pointer)
     if not all(is_number(element) or type(element) is bool for element in value):
         raise invalid_query_error("the elements of a vector must be numbers or booleans", pointer, not_number)
@@ -162,13 +160,9 @@ def _similarity_operator(
             )
             vectors, is_score = spec["vectors"], spec.get("score", False)
         if not isinstance(vectors, list):
-            raise invalid_query_error(
-                f"vectors must be an array, not {type_name(vectors)}", f"{pointer}/vectors", 10413205
-            )
+            raise wrong_type_error("vectors", "an array", vectors, f"{pointer}/vectors", 10413205)
         if not isinstance(is_score, bool):
-            raise invalid_query_error(
-                f"score must be true or false, not {type_name(is_score)}", f"{pointer}/score", 10413206
-            )
+            raise wrong_type_error("score", "true or false", is_score, f"{pointer}/score", 10413206)
         if len(vectors) != 2:
             raise invalid_query_error(f"this operator needs exactly two vectors, not {len(vectors)}", pointer, 10413209)
         codes = compile_operands(vectors, scope, pointer if vectors is spec else f"{pointer}/vectors")

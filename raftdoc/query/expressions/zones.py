@@ -11,10 +11,9 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta, tzinfo
 from typing import Final
 
-from raftdoc.errors import format_for_message
 from raftdoc.locales.time_zones import find_time_zone
 from raftdoc.query.expressions.calendar import MS_PER_DAY, MS_PER_HOUR, MS_PER_MINUTE, MS_PER_SECOND, days_from_civil
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import wrong_value_error
 
 UNKNOWN_ZONE: Final = 40485
 
@@ -75,10 +74,9 @@ def parse_zone(text: str, pointer: str) -> Zone:
         return Zone(-offset_ms if match[1] == "-" else offset_ms)
     table = find_time_zone(text)
     if table is None:
-        detail = (
-            f"timezone must be a name such as Europe/Berlin or an offset such as +05:30, not {format_for_message(text)}"
+        raise wrong_value_error(
+            "timezone", "a name such as Europe/Berlin or an offset such as +05:30", text, pointer, UNKNOWN_ZONE
         )
-        raise invalid_query_error(detail, pointer, UNKNOWN_ZONE)
     return Zone(table=table)
 
 

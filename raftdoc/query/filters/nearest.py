@@ -6,12 +6,16 @@ import sys
 from array import array
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
-from raftdoc.errors import format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.query.expressions.vectors import to_float32_array
 from raftdoc.query.metadata import SCORE
-from raftdoc.query.values.literals import as_whole_number, invalid_query_error, is_number
-from raftdoc.query.values.type_names import type_name
+from raftdoc.query.values.literals import (
+    as_whole_number,
+    invalid_query_error,
+    is_number,
+    wrong_type_error,
+    wrong_value_error,
+)
 
 VECTOR_SCORE: Final = "vectorSearchScore"
 VECTOR_METADATA: Final = frozenset({VECTOR_SCORE, SCORE})
@@ -48,9 +52,7 @@ def parse_vector_search(spec: dict[str, Any], pointer: str) -> VectorSearch:
     """Parse a `$vectorSearch` that is known to have the required fields. Raises InvalidQuery if a field is invalid."""
     for name, kind, words in (("index", str, "a string"), ("path", str, "a string"), ("exact", bool, "true or false")):
         if name in spec and type(spec[name]) is not kind:
-            raise invalid_query_error(
-                f"{name} must be {words}, not {type_name(spec[name])}", f"{pointer}/{name}", TYPE_MISMATCH
-            )
+            raise wrong_type_error(name, words, spec[name], f"{pointer}/{name}", TYPE_MISMATCH)
     limit = _parse_count(spec, "limit", 1, pointer)
     candidate_count = None if spec.get("exact") else min(DEFAULT_CANDIDATES_FACTOR * limit, CANDIDATES_MAX)
     if "numCandidates" in spec:
@@ -66,8 +68,9 @@ def parse_vector_search(spec: dict[str, Any], pointer: str) -> VectorSearch:
 def _parse_count(spec: dict[str, Any], name: str, least: int, pointer: str) -> int:
     count = as_whole_number(spec[name]) if is_number(spec[name]) else None
     if count is None or not least <= count <= CANDIDATES_MAX:
-        detail = f"{name} must be an integer from {least} to {CANDIDATES_MAX}, not {format_for_message(spec[name])}"
-        raise invalid_query_error(detail, f"{pointer}/{name}", BAD_VALUE)
+        raise wrong_value_error(
+            name, f"an integer from {least} to {CANDIDATES_MAX}", spec[name], f"{pointer}/{name}", BAD_VALUE
+        )
     return count
 
 
@@ -76,8 +79,7 @@ def parse_query_vector(spec: dict[str, Any], pointer: str) -> array[float]:
     value, pointer = spec["queryVector"], f"{pointer}/queryVector"
     vector = to_float32_array(value)
     if vector is None:
-        detail = f"queryVector must be an array of numbers or a binary vector, not {format_for_message(value)}"
-        raise invalid_query_error(detail, pointer, TYPE_MISMATCH)
+        raise wrong_value_error("queryVector", "an array of numbers or a binary vector", value, pointer, TYPE_MISMATCH)
     may_be_large = vector.tobytes()[_HIGH_BYTES].translate(None, _SMALL_HIGH_BYTES)
     # This also rejects NaN, because every comparison with NaN is false.
     if may_be_large and not all(map(VECTOR_ELEMENT_MAX.__gt__, map(abs, vector))):

@@ -35,7 +35,7 @@ from raftdoc.query.geometry.relations import GeoRegion, SpatialRelation
 from raftdoc.query.geometry.sphere import Geometry, SphericalCap
 from raftdoc.query.geometry.validity import PolygonCheckBudget
 from raftdoc.query.geometry.vectors import CoordinatePair, lon_lat_to_vector
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_value_error
 
 REGION_OPERATORS: Final = frozenset({"$geoWithin", "$within", "$geoIntersects"})
 NEAR_OPERATORS: Final = frozenset({"$near", "$nearSphere", "$geoNear"})
@@ -186,9 +186,7 @@ def _parse_distance_bound(name: str, value: JsonValue, pointer: str, code_of_typ
     bound = try_as_float(value)
     if bound is None or not bound >= 0:
         code = code_of_type if bound is None else code_of_sign
-        raise invalid_query_error(
-            f"{name} must be a number of at least 0, not {format_for_message(value)}", pointer, code
-        )
+        raise wrong_value_error(name, "a number of at least 0", value, pointer, code)
     return bound
 
 

@@ -14,11 +14,10 @@ from typing import Final, NamedTuple
 
 from raftdoc.document.path import is_object
 from raftdoc.document.value import JsonValue
-from raftdoc.errors import format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.query.metadata import SCORE, TEXT_SCORE
 from raftdoc.query.values.languages import SEGMENTED_LANGUAGES, find_language
-from raftdoc.query.values.literals import invalid_query_error, unknown_member_error
+from raftdoc.query.values.literals import invalid_query_error, unknown_member_error, wrong_type_error, wrong_value_error
 from raftdoc.query.values.type_names import type_name
 
 SEARCH_LENGTH_MAX: Final = 16_384
@@ -67,13 +66,12 @@ def parse_text_search(spec: JsonValue, pointer: str) -> TextSearch:
             raise unknown_member_error("$text", name, pointer, BAD_VALUE)
         if type(value) is not _TEXT_FIELD_TYPES[name]:
             wanted = "a string" if _TEXT_FIELD_TYPES[name] is str else "true or false"
-            raise invalid_query_error(
-                f"{name} must be {wanted}, not {type_name(value)}", f"{pointer}/{name}", TYPE_MISMATCH
-            )
+            raise wrong_type_error(name, wanted, value, f"{pointer}/{name}", TYPE_MISMATCH)
     named = str(spec.get("$language", ""))
     if named and find_language(named, is_segmented=True) is None:
-        detail = f"$language must be one of {', '.join(SEGMENTED_LANGUAGES)}, not {format_for_message(named)}"
-        raise invalid_query_error(detail, f"{pointer}/$language", BAD_VALUE)
+        raise wrong_value_error(
+            "$language", f"one of {', '.join(SEGMENTED_LANGUAGES)}", named, f"{pointer}/$language", BAD_VALUE
+        )
     return TextSearch(
         *_split_search_string(str(spec["$search"]), f"{pointer}/$search"),
         find_language(named, is_segmented=True),

@@ -39,6 +39,7 @@ from raftdoc.query.projections.tree import (
     SliceLeaf,
 )
 from raftdoc.query.spec_size import check_spec_size
+from raftdoc.query.values.literals import invalid_query_error
 
 Document = dict[str, JsonValue]
 
@@ -136,10 +137,8 @@ class Projection:
             InvalidQuery: the filter has `$expr`.
         """
         if self._positional is not None and filter.uses_expressions:
-            raise InvalidQuery(
-                "a positional projection cannot be used with a filter that has $expr",
-                pointer=self._pointer,
-                mongo_code=224,
+            raise invalid_query_error(
+                "a positional projection cannot be used with a filter that has $expr", self._pointer, 224
             )
 
     def check_same_element(self, before: Document, after: Document, filter: Filter, context: EvaluationContext) -> None:
@@ -289,7 +288,7 @@ class Projection:
         return None
 
     def _build_positional_error(self, detail: str, mongo_code: int) -> InvalidQuery:
-        return InvalidQuery(f"positional projection: {detail}", pointer=self._pointer, mongo_code=mongo_code)
+        return invalid_query_error(f"positional projection: {detail}", self._pointer, mongo_code)
 
 
 METADATA_REMOVING_PROJECTION: Final = Projection("exclude", ProjectionBranch({METADATA_FIELD: ExcludeLeaf()}), "")

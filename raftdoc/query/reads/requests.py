@@ -8,8 +8,8 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 from raftdoc.document import DocumentId, check_id, id_key
 from raftdoc.document.path import Path, split_path
 from raftdoc.document.value import JsonValue
-from raftdoc.errors import InvalidId, InvalidQuery, check_known_fields, format_for_message
-from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
+from raftdoc.errors import InvalidId, check_known_fields
+from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import (
     GET_MANY_IDS_MAX,
@@ -33,6 +33,7 @@ from raftdoc.query.reads.parse_cache import OutputOptions, try_parse_output_opti
 from raftdoc.query.reads.selection import Selection
 from raftdoc.query.sort import SORT_BY_DISTANCE, Sort, exact_id_first_sort, parse_sort
 from raftdoc.query.values.collation import Collation, parse_collation
+from raftdoc.query.values.literals import invalid_query_error, wrong_value_error
 
 Body = dict[str, Any]
 Query = TypeVar("Query")
@@ -136,9 +137,9 @@ def _parse_find_query(
         filter, output = _parse_output_options(body, filter, collation)
     (sort, projection), is_tailing = output, _parse_flag(body, "tail")
     if is_tailing and filter.text is not None:
-        raise _build_query_error("the tail of a collection cannot be searched with $text", "/tail")
+        raise invalid_query_error("the tail of a collection cannot be searched with $text", "/tail")
     if is_tailing and sort is not None and (not sort.is_natural or sort.fields[0].is_descending):
-        raise _build_query_error(
+        raise invalid_query_error(
             "the tail of a collection is read in the order of the inserts, so it cannot be sorted", "/sort"
         )
     if collation is not None and sort is None and not is_tailing:
@@ -212,7 +213,7 @@ def parse_distinct(body: Body) -> ReadRequest[DistinctQuery]:
     check_known_fields(body, DISTINCT_FIELDS)
     field = body.get("field")
     if not isinstance(field, str) or not field:
-        raise _build_query_error(f"field must be a path, not {format_for_message(field)}", "/field", TYPE_MISMATCH)
+        raise wrong_value_error("field", "a path", field, "/field", TYPE_MISMATCH)
     path = split_path(field, "/field")
     collation = parse_body_collation(body)
     query = DistinctQuery(_parse_selection(body, _parse_filter_field(body, collation)), path, collation)
@@ -223,7 +224,7 @@ def parse_aggregate(body: Body) -> ReadRequest[AggregateQuery]:
     """Return the request of `C/aggregate`. Raises the same errors as `parse_find`."""
     check_known_fields(body, AGGREGATE_FIELDS)
     if "pipeline" not in body:
-        raise _build_query_error("the member pipeline is missing", "/pipeline", TYPE_MISMATCH)
+        raise invalid_query_error("the member pipeline is missing", "/pipeline", TYPE_MISMATCH)
     has_options = len(body) > 1
     specs, collation = body["pipeline"], parse_body_collation(body) if has_options else None
     shaped = try_parse_pipeline(specs) if collation is None else None
@@ -266,7 +267,7 @@ def parse_get_many(body: Body) -> ReadRequest[GetManyQuery]:
     check_known_fields(body, GET_MANY_FIELDS)
     ids = body.get("ids")
     if not isinstance(ids, list) or len(ids) > GET_MANY_IDS_MAX:
-        raise _build_query_error(f"ids must be an array of at most {GET_MANY_IDS_MAX} ids", "/ids", TYPE_MISMATCH)
+        raise invalid_query_error(f"ids must be an array of at most {GET_MANY_IDS_MAX} ids", "/ids", TYPE_MISMATCH)
     projection = parse_projection(body["projection"], "/projection") if body.get("projection") is not None else None
     if projection is not None:
         projection.check_filter(parse_filter({}))
@@ -319,22 +320,20 @@ def _parse_sort_field(body: Body, reading: SpecParseState) -> Sort | None:
 def _parse_cursor(body: Body) -> str | None:
     cursor = body.get("cursor")
     if cursor is not None and not isinstance(cursor, str):
-        raise _build_query_error(f"cursor must be a string, not {format_for_message(cursor)}", "/cursor")
+        raise wrong_value_error("cursor", "a string", cursor, "/cursor")
     return cursor
 
 
 def _parse_hint(value: object) -> str | None:
     if value is not None and not isinstance(value, str):
-        raise _build_query_error(f"hint must be the name of an index, not {format_for_message(value)}", "/hint")
+        raise wrong_value_error("hint", "the name of an index", value, "/hint")
     return value
 
 
 def _parse_flag(body: Body, name: str) -> bool:
     value = body.get(name, False)
     if not isinstance(value, bool):
-        raise _build_query_error(
-            f"{name} must be true or false, not {format_for_message(value)}", f"/{name}", TYPE_MISMATCH
-        )
+        raise wrong_value_error(name, "true or false", value, f"/{name}", TYPE_MISMATCH)
     return value
 
 
@@ -347,11 +346,5 @@ def _parse_integer(body: Body, name: str, least: int, most: int) -> int | None:
     if value is None:
         return None
     if isinstance(value, bool) or not isinstance(value, int) or not least <= value <= most:
-        raise _build_query_error(
-            f"{name} must be an integer from {least} to {most}, not {format_for_message(value)}", f"/{name}"
-        )
+        raise wrong_value_error(name, f"an integer from {least} to {most}", value, f"/{name}")
     return value
-
-
-def _build_query_error(detail: str, pointer: str, mongo_code: int = BAD_VALUE) -> InvalidQuery:
-    return InvalidQuery(detail, pointer=pointer, mongo_code=mongo_code)

@@ -33,7 +33,7 @@ from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.search_index_reads import SearchHit, delta_documents, fetch_hits
 from raftdoc.query.search_indexes.vectors import Neighbour, VectorLibrary, VectorQuery
 from raftdoc.query.search_indexes.view import SnapshotPartition
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_value_error
 
 INDEX_NOT_FOUND: Final = 27
 """MongoDB's error code."""
@@ -246,7 +246,8 @@ def _find_vector_index(search: VectorSearch, reader: DocumentReader) -> tuple[In
         )
     if not found:
         paths = ", ".join([each.path for index in indexes for each in vector_fields(index)])
-        detail = f"path must be a field that is indexed as a vector ({paths}), not {format_for_message(search.path)}"
-        raise invalid_query_error(detail, f"{search.pointer}/path", BAD_VALUE)
+        raise wrong_value_error(
+            "path", f"a field that is indexed as a vector ({paths})", search.path, f"{search.pointer}/path", BAD_VALUE
+        )
     detail = f"the indexes {', '.join([index.name for index, _ in found])} have this path: name one of them"
     raise invalid_query_error(detail, f"{search.pointer}/index", BAD_VALUE)

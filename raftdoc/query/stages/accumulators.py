@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from raftdoc.document.path import is_object
@@ -32,7 +32,7 @@ from raftdoc.query.expressions.operands import check_named_arguments
 from raftdoc.query.expressions.scope import NOT_CONSTANT, ExpressionScope, Frame, SpecParseState
 from raftdoc.query.sort import Sort, parse_sort
 from raftdoc.query.values.collation import Collation
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
 from raftdoc.query.values.numbers import as_exact_integer, is_number
 from raftdoc.query.values.type_names import type_name
 
@@ -236,10 +236,8 @@ def _parse_top_bottom(
     names = {"sortBy": 5788005, "output": 5788004, **({} if is_single else {"n": 5788003})}
     check_named_arguments(operand, pointer, names=names, not_object=5788001, unknown=5788002)
     if not is_object(operand["sortBy"]):
-        raise invalid_query_error(
-            f'sortBy must be an object such as {{"score": -1}}, not {type_name(operand["sortBy"])}',
-            f"{pointer}/sortBy",
-            5788604,
+        raise wrong_type_error(
+            "sortBy", 'an object such as {"score": -1}', operand["sortBy"], f"{pointer}/sortBy", 5788604
         )
     sort = parse_sort(operand["sortBy"], f"{pointer}/sortBy", scope.reading.collation)
     output = compile_in_scope(scope, operand["output"], f"{pointer}/output")
@@ -295,3 +293,7 @@ def _evaluate_constant(spec: Value, scope: ExpressionScope, pointer: str) -> Val
     if not expression.is_constant:
         raise invalid_query_error("p must be a constant: it cannot depend on the document", pointer, 7750300)
     return expression.constant
+
+
+def finish_pending_sort(state: Accumulator) -> Iterator[None]:
+    return state.sort_incrementally() if isinstance(state, SORTING_ACCUMULATORS) else iter(())

@@ -30,7 +30,7 @@ from raftdoc.query.stages.stage import (
     with_periodic_pauses,
 )
 from raftdoc.query.values.collation import Collation, with_collation
-from raftdoc.query.values.literals import check_members, invalid_query_error
+from raftdoc.query.values.literals import check_members, invalid_query_error, wrong_type_error
 from raftdoc.query.values.numbers import as_exact_integer, as_float, is_nan, is_number, is_zero
 from raftdoc.query.values.type_names import INT32_MAX, INT32_MIN, type_name
 
@@ -162,11 +162,7 @@ def build_bucket_auto(spec: Value, pointer: str, setting: StageParseContext) -> 
         raise invalid_query_error(f"$bucketAuto needs an object, not {type_name(spec)}", pointer, 40240)
     check_members("$bucketAuto", spec, _ALLOWED_FIELDS, pointer, 40245)
     if "groupBy" in spec and not is_path_or_expression(spec["groupBy"]):
-        raise invalid_query_error(
-            f"groupBy must be a field path or an expression, not {type_name(spec['groupBy'])}",
-            f"{pointer}/groupBy",
-            40239,
-        )
+        raise wrong_type_error("groupBy", "a field path or an expression", spec["groupBy"], f"{pointer}/groupBy", 40239)
     count = _parse_bucket_count(spec["buckets"], f"{pointer}/buckets") if "buckets" in spec else 0
     fields = parse_output_fields(spec, pointer, setting, not_object=40244)
     if not fields:
@@ -182,7 +178,7 @@ def build_bucket_auto(spec: Value, pointer: str, setting: StageParseContext) -> 
 
 def _parse_bucket_count(value: Value, pointer: str) -> int:
     if not is_number(value):
-        raise invalid_query_error(f"buckets must be a number, not {type_name(value)}", pointer, 40241)
+        raise wrong_type_error("buckets", "a number", value, pointer, 40241)
     whole = as_exact_integer(value)
     if whole is None or not INT32_MIN <= whole <= INT32_MAX:
         raise invalid_query_error(f"buckets must be a whole number of 32 bits, not {value}", pointer, 40242)
@@ -193,7 +189,7 @@ def _parse_bucket_count(value: Value, pointer: str) -> int:
 
 def _parse_granularity(value: Value, pointer: str) -> Granularity:
     if not isinstance(value, str):
-        raise invalid_query_error(f"granularity must be a string, not {type_name(value)}", pointer, 40261)
+        raise wrong_type_error("granularity", "a string", value, pointer, 40261)
     granularity = find_granularity(value)
     if granularity is None:
         raise invalid_query_error(f"there is no granularity {format_for_message(value)}", pointer, 40257)

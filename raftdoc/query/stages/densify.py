@@ -9,7 +9,7 @@ from raftdoc.document import encode_key
 from raftdoc.document.path import MISSING, Path, get_path, is_object, parse_path
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import date_ms_of
-from raftdoc.errors import QueryOverBudget, format_for_message
+from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
 from raftdoc.limits import DENSIFY_DOCUMENTS_MAX, SCAN_SLICE_BYTES
 from raftdoc.query.context import EvaluationContext
@@ -32,7 +32,7 @@ from raftdoc.query.stages.stage import (
 from raftdoc.query.stages.unwind import with_value
 from raftdoc.query.values.collation import Collation, with_collation
 from raftdoc.query.values.extent import estimate_json_bytes
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error, wrong_value_error
 from raftdoc.query.values.numbers import Number, add, as_comparable, as_exact_integer, is_number
 from raftdoc.query.values.order import order_key
 from raftdoc.query.values.type_names import type_name
@@ -214,11 +214,7 @@ def build_densify(spec: Value, pointer: str, setting: StageParseContext) -> Dens
             setting.collation,
         )
     if bounds not in ("full", "partition"):
-        raise invalid_query_error(
-            f'bounds must be "full", "partition" or an array, not {format_for_message(bounds)}',
-            f"{below}/bounds",
-            5946802,
-        )
+        raise wrong_value_error("bounds", '"full", "partition" or an array', bounds, f"{below}/bounds", 5946802)
     if bounds == "partition" and not partitions:
         raise invalid_query_error('the bounds "partition" need partitionByFields', f"{below}/bounds", 5733408)
     return Densify(path, partitions, step, unit, None, bounds == "full", pointer, setting.collation)
@@ -238,9 +234,7 @@ def _parse_step(members: dict[str, Value], pointer: str) -> tuple[Number, str | 
 
 def _parse_bounds(bounds: Value, step: Number, unit: str | None, pointer: str) -> tuple[Number, Number]:
     if not isinstance(bounds, list):
-        raise invalid_query_error(
-            f'bounds must be "full", "partition" or an array, not {type_name(bounds)}', pointer, 5733404
-        )
+        raise wrong_type_error("bounds", '"full", "partition" or an array', bounds, pointer, 5733404)
     if len(bounds) != 2:
         raise invalid_query_error(f"bounds must have two elements, not {len(bounds)}", pointer, 5733403)
     low, high = bounds
@@ -253,7 +247,7 @@ def _parse_bounds(bounds: Value, step: Number, unit: str | None, pointer: str) -
             raise invalid_query_error("bounds that are dates need a unit", pointer, 5733410)
         return date_ms_of(low), date_ms_of(high)
     if not is_number(low):
-        raise invalid_query_error(f"bounds must be numbers or dates, not {type_name(low)}", pointer, 5946800)
+        raise wrong_type_error("bounds", "numbers or dates", low, pointer, 5946800)
     if unit is not None:
         raise invalid_query_error("bounds that are numbers cannot have a unit", pointer, 5733409)
     if not is_number(high):

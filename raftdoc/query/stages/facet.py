@@ -23,8 +23,7 @@ from raftdoc.query.stages.stage import (
     StageMemoryMeter,
     StageParseContext,
 )
-from raftdoc.query.values.literals import invalid_query_error
-from raftdoc.query.values.type_names import type_name
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
 
 NOT_ALLOWED_IN_FACET_CODE: Final = 40600
 
@@ -110,11 +109,9 @@ def build_facet(spec: Value, pointer: str, setting: StageParseContext) -> Facet:
         below = f"{pointer}/{escape_pointer_token(name)}"
         check_field_name(name, below)
         if not isinstance(stages, list):
-            raise invalid_query_error(f"a pipeline must be an array, not {type_name(stages)}", below, 40170)
+            raise wrong_type_error("a pipeline", "an array", stages, below, 40170)
         for position, stage in enumerate(stages):
             if not isinstance(stage, dict):
-                raise invalid_query_error(
-                    f"a stage must be an object, not {type_name(stage)}", f"{below}/{position}", 40171
-                )
+                raise wrong_type_error("a stage", "an object", stage, f"{below}/{position}", 40171)
         pipelines.append((name, setting.parse(stages, below, setting.for_subpipeline("$facet", below))))
     return Facet(tuple(pipelines), pointer)

@@ -16,7 +16,7 @@ from raftdoc.query.expressions.scope import Value
 from raftdoc.query.metadata import METADATA_FIELD, with_metadata
 from raftdoc.query.stages.plain import Project, parse_stage_projection
 from raftdoc.query.stages.stage import Document, DocumentStream, StageBuilder, StageParseContext, create_frame
-from raftdoc.query.values.literals import check_members, child_pointer, invalid_query_error
+from raftdoc.query.values.literals import check_members, child_pointer, invalid_query_error, wrong_type_error
 from raftdoc.query.values.type_names import type_name
 
 
@@ -143,7 +143,7 @@ def build_unset(spec: Value, pointer: str, setting: StageParseContext) -> Projec
         raise invalid_query_error("$unset needs at least one path", pointer, 31119)
     for position, name in enumerate(spec):
         if not isinstance(name, str):
-            raise invalid_query_error(f"a path must be a string, not {type_name(name)}", f"{pointer}/{position}", 31120)
+            raise wrong_type_error("a path", "a string", name, f"{pointer}/{position}", 31120)
     for position, name in enumerate(spec):
         if "\0" in name:
             raise invalid_query_error("a path cannot contain a NUL character", f"{pointer}/{position}", 9527900)
@@ -168,7 +168,7 @@ class ReplaceRootStage:
             made: Document = run(frame)
             frame[0] = None
             if not is_object(made):
-                raise invalid_query_error(f"a document must be an object, not {type_name(made)}", self.pointer, 40228)
+                raise wrong_type_error("a document", "an object", made, self.pointer, 40228)
             return (
                 with_metadata(made, document[METADATA_FIELD])
                 if self.keeps_metadata and METADATA_FIELD in document
@@ -182,7 +182,7 @@ def build_replace_with(spec: Value, pointer: str, setting: StageParseContext) ->
     """Parse `$replaceWith`: an expression that can yield an object. Raises InvalidQuery if it is invalid."""
     expression = setting.compile_expression(spec, pointer)
     if expression.is_constant and not is_object(expression.constant):
-        raise invalid_query_error(f"a document must be an object, not {type_name(expression.constant)}", pointer, 40228)
+        raise wrong_type_error("a document", "an object", expression.constant, pointer, 40228)
     return ReplaceRootStage(expression, pointer, bool(setting.reading.metadata))
 
 

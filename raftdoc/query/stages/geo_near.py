@@ -13,7 +13,6 @@ from typing import Final
 
 from raftdoc.document.path import MISSING, Path, is_object, parse_path
 from raftdoc.document.tagged import double_value
-from raftdoc.errors import format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.expression import Expression, evaluate
@@ -30,7 +29,7 @@ from raftdoc.query.stages.fields import SetStage
 from raftdoc.query.stages.plain import Match
 from raftdoc.query.stages.sort import SortStage
 from raftdoc.query.stages.stage import CompositeStage, Stage, StageParseContext
-from raftdoc.query.values.literals import check_members, invalid_query_error
+from raftdoc.query.values.literals import check_members, invalid_query_error, wrong_type_error, wrong_value_error
 from raftdoc.query.values.order import is_truthy
 from raftdoc.query.values.type_names import type_name
 
@@ -83,7 +82,7 @@ def to_geo_near_spec(near: GeoNear, query: Value, context: EvaluationContext) ->
 def _build_near_match(spec: Value, pointer: str, setting: StageParseContext) -> Match:
     query, at = spec.get("query", {}), f"{pointer}/query"
     if not is_object(query):
-        raise invalid_query_error(f"the query of $geoNear must be a filter, not {type_name(query)}", at, TYPE_MISMATCH)
+        raise wrong_type_error("the query of $geoNear", "a filter", query, at, TYPE_MISMATCH)
     own = parse_filter(query, at, variables=setting.variables, reading=setting.reading).validate_for_request()
     expressions = {
         name: _compile_option(name, spec[name], pointer, setting) for name in _EXPRESSION_FIELD_CODES if name in spec
@@ -116,9 +115,7 @@ def _evaluate_near_condition(
     values = {name: evaluate(expression, {}, context) for name, expression in expressions.items()}
     point = None if values["near"] is MISSING else values["near"]
     if not is_object(point) and not isinstance(point, list):
-        raise invalid_query_error(
-            f"the near of $geoNear must be a point, not {type_name(point)}", f"{pointer}/near", 5860401
-        )
+        raise wrong_type_error("the near of $geoNear", "a point", point, f"{pointer}/near", 5860401)
     with translate_geometry_errors(f"{pointer}/near"):
         center, unit = parse_near_center(point, is_spherical=is_spherical)
     least, most = (
@@ -135,9 +132,7 @@ def _parse_non_negative(members: dict[str, Value], name: str, default: float, po
     amount = try_as_float(value)
     if amount is None or not amount >= 0:
         code = TYPE_MISMATCH if amount is None else BAD_VALUE
-        raise invalid_query_error(
-            f"{name} must be a number of at least 0, not {format_for_message(value)}", f"{pointer}/{name}", code
-        )
+        raise wrong_value_error(name, "a number of at least 0", value, f"{pointer}/{name}", code)
     return amount
 
 
@@ -146,7 +141,7 @@ def _parse_key_path(spec: Value, pointer: str) -> Path:
         return ()
     if not isinstance(key := spec["key"], str) or not key:
         code = BAD_VALUE if key == "" else TYPE_MISMATCH
-        raise invalid_query_error(f"the key of $geoNear must be a path, not {format_for_message(key)}", pointer, code)
+        raise wrong_value_error("the key of $geoNear", "a path", key, pointer, code)
     return parse_path(key, pointer)
 
 
@@ -164,7 +159,7 @@ def _build_output_stages(spec: Value, pointer: str) -> list[SetStage]:
         if name in spec:
             at = f"{pointer}/{name}"
             if not isinstance(spec[name], str):
-                raise invalid_query_error(f"{name} must be a path, not {type_name(spec[name])}", at, code)
+                raise wrong_type_error(name, "a path", spec[name], at, code)
             path = parse_path(spec[name], at)
             stages.append(
                 SetStage([(path[0], Expression(partial(_build_top_level_field, path, run), NOT_CONSTANT, []))])

@@ -38,7 +38,7 @@ from raftdoc.query.stages.stage import (
 from raftdoc.query.stages.unwind import with_value
 from raftdoc.query.values.collation import Collation, with_collation
 from raftdoc.query.values.extent import estimate_json_bytes
-from raftdoc.query.values.literals import invalid_query_error, unknown_member_error
+from raftdoc.query.values.literals import invalid_query_error, unknown_member_error, wrong_type_error
 from raftdoc.query.values.numbers import as_comparable, as_exact_integer, is_number
 from raftdoc.query.values.order import identity_key
 from raftdoc.query.values.type_names import type_name
@@ -234,7 +234,7 @@ def build_graph_lookup(spec: Value, pointer: str, setting: StageParseContext) ->
         if name not in _ALLOWED_FIELDS:
             raise unknown_member_error("$graphLookup", name, pointer, 40104)
         if name in (*_PATH_FIELDS, "depthField") and not isinstance(member, str):
-            raise invalid_query_error(f"{name} must be a string, not {type_name(member)}", f"{pointer}/{name}", 40103)
+            raise wrong_type_error(name, "a string", member, f"{pointer}/{name}", 40103)
     for name in (*_PATH_FIELDS, "startWith"):
         if name not in spec or (name in _PATH_FIELDS and not spec[name]):
             raise invalid_query_error(f"$graphLookup needs the member {name}", pointer, 40105)
@@ -258,7 +258,7 @@ def build_graph_lookup(spec: Value, pointer: str, setting: StageParseContext) ->
 
 def _parse_max_depth(value: Value, pointer: str) -> int:
     if not is_number(value):
-        raise invalid_query_error(f"maxDepth must be a number, not {type_name(value)}", pointer, 40100)
+        raise wrong_type_error("maxDepth", "a number", value, pointer, 40100)
     if as_comparable(value) < 0:
         raise invalid_query_error("maxDepth cannot be negative", pointer, 40101)
     whole = as_exact_integer(value)
@@ -272,5 +272,5 @@ def _parse_restriction(spec: dict[str, Value], pointer: str, setting: StageParse
         return None
     filter, below = spec["restrictSearchWithMatch"], f"{pointer}/restrictSearchWithMatch"
     if not is_object(filter):
-        raise invalid_query_error(f"restrictSearchWithMatch must be a filter, not {type_name(filter)}", below, 40185)
+        raise wrong_type_error("restrictSearchWithMatch", "a filter", filter, below, 40185)
     return build_match(filter, below, setting)

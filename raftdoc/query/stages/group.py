@@ -31,7 +31,7 @@ from raftdoc.query.stages.stage import (
     with_periodic_pauses,
 )
 from raftdoc.query.values.collation import Collation, with_collation
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
 from raftdoc.query.values.numbers import is_number
 from raftdoc.query.values.order import order_key
 from raftdoc.query.values.type_names import type_name
@@ -230,9 +230,7 @@ def build_bucket(spec: Value, pointer: str, setting: StageParseContext) -> Bucke
         below = f"{pointer}/{escape_pointer_token(name)}"
         if name == "groupBy":
             if not is_path_or_expression(value):
-                raise invalid_query_error(
-                    f"groupBy must be a field path or an expression, not {type_name(value)}", below, 40202
-                )
+                raise wrong_type_error("groupBy", "a field path or an expression", value, below, 40202)
         elif name == "boundaries":
             boundaries = _parse_boundaries(value, below, setting)
         elif name == "default":
@@ -266,7 +264,7 @@ def _parse_constant(spec: Value, pointer: str, setting: StageParseContext, mongo
 
 def _parse_boundaries(spec: Value, pointer: str, setting: StageParseContext) -> list[Value]:
     if not isinstance(spec, list):
-        raise invalid_query_error(f"boundaries must be an array, not {type_name(spec)}", pointer, 40200)
+        raise wrong_type_error("boundaries", "an array", spec, pointer, 40200)
     if len(spec) < 2:
         raise invalid_query_error(f"boundaries must have at least two values, not {len(spec)}", pointer, 40192)
     values = [
@@ -298,7 +296,7 @@ def parse_output_fields(
         return (parse_accumulated_field("count", {"$sum": 1}, at, setting.variables, setting.reading, is_group=False),)
     output, below = spec["output"], f"{pointer}/output"
     if not is_object(output):
-        raise invalid_query_error(f"output must be an object, not {type_name(output)}", below, not_object)
+        raise wrong_type_error("output", "an object", output, below, not_object)
     if "_id" in output:
         raise invalid_query_error(
             "output cannot have an _id: the _id of a bucket is its lower boundary", f"{below}/_id", 15948

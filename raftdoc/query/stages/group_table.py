@@ -19,7 +19,7 @@ from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.expressions.scope import Value
 from raftdoc.query.external_sort import ExternalSorter
-from raftdoc.query.stages.accumulators import SORTING_ACCUMULATORS, AccumulatedField
+from raftdoc.query.stages.accumulators import AccumulatedField, finish_pending_sort
 from raftdoc.query.stages.sort import add_document, sorted_documents
 from raftdoc.query.stages.stage import (
     DOCUMENTS_PER_PAUSE,
@@ -125,7 +125,7 @@ class GroupTable:
         if self._spilled is not None:
             yield from self._spilled.trim_or_spill()
         while self._full:
-            yield from _finish_pending_sort(self._full.pop())
+            yield from finish_pending_sort(self._full.pop())
 
     def add_group(self, id: Value) -> Group:
         """Add the group with an id.
@@ -179,7 +179,7 @@ class GroupTable:
         for group in self._groups.values():
             if self._grows:
                 for state in group.states:
-                    yield from _finish_pending_sort(state)
+                    yield from finish_pending_sort(state)
             yield self._build_result_document(group)
 
     def _build_result_document(self, group: Group) -> Document:
@@ -205,7 +205,7 @@ class GroupTable:
                 yield None
             if group is not None:
                 for state in group.states:
-                    yield from _finish_pending_sort(state)
+                    yield from finish_pending_sort(state)
                 if add_document(results, group.number.to_bytes(8, "big"), self._build_result_document(group)):
                     yield from results.trim_or_spill()
         yield from sorted_documents(results, self._context)
@@ -217,7 +217,7 @@ class GroupTable:
         for entry in spilled.iter_sorted_rows():
             if entry is None:
                 while self._full:
-                    yield from _finish_pending_sort(self._full.pop())
+                    yield from finish_pending_sort(self._full.pop())
                 yield None
                 continue
             number, is_partial, id, *values = _unpack_values(entry[1])
@@ -271,7 +271,3 @@ def _pack_missing(value: object) -> msgpack.ExtType:
 def _unpack_values(packed: bytes) -> list[Value]:
     values: list[Value] = msgpack.unpackb(packed, ext_hook=lambda _code, _data: MISSING)
     return values
-
-
-def _finish_pending_sort(state: Accumulator) -> Iterator[None]:
-    return state.sort_incrementally() if isinstance(state, SORTING_ACCUMULATORS) else iter(())

@@ -24,7 +24,7 @@ from raftdoc.query.stages.stage import (
 )
 from raftdoc.query.stages.unwind import Unwind, with_value
 from raftdoc.query.values.extent import encode_result
-from raftdoc.query.values.literals import check_members, child_pointer, invalid_query_error
+from raftdoc.query.values.literals import check_members, child_pointer, invalid_query_error, wrong_type_error
 from raftdoc.query.values.type_names import type_name
 
 _REFERENCE_BYTES: Final = 8
@@ -142,9 +142,7 @@ def _parse_string_field(spec: dict[str, Value], name: str, pointer: str, *, abse
             raise invalid_query_error(f"$lookup needs the member {name}", pointer, absent)
         return None
     if not isinstance(spec[name], str):
-        raise invalid_query_error(
-            f"{name} must be a string, not {type_name(spec[name])}", f"{pointer}/{name}", TYPE_MISMATCH
-        )
+        raise wrong_type_error(name, "a string", spec[name], f"{pointer}/{name}", TYPE_MISMATCH)
     if not spec[name] and absent is None:
         raise invalid_query_error(f"{name} cannot be empty", f"{pointer}/{name}", FAILED_TO_PARSE)
     return spec[name]  # type: ignore[no-any-return]
@@ -162,7 +160,7 @@ def parse_collection_name(spec: dict[str, Value], name: str, pointer: str) -> st
             "the collection must be a string, and in the same database", below, _error_code_for_object(value)
         )
     if not isinstance(value, str):
-        raise invalid_query_error(f"the collection must be a string, not {type_name(value)}", below, FAILED_TO_PARSE)
+        raise wrong_type_error("the collection", "a string", value, below, FAILED_TO_PARSE)
     if not value:
         raise invalid_query_error("the name of the collection cannot be empty", below, INVALID_NAMESPACE)
     return value
@@ -178,16 +176,14 @@ def _get_pipeline_stages(spec: dict[str, Value], pointer: str) -> list[Value] | 
     if "pipeline" not in spec:
         return None
     if not isinstance(spec["pipeline"], list):
-        raise invalid_query_error(
-            f"pipeline must be an array, not {type_name(spec['pipeline'])}", f"{pointer}/pipeline", TYPE_MISMATCH
-        )
+        raise wrong_type_error("pipeline", "an array", spec["pipeline"], f"{pointer}/pipeline", TYPE_MISMATCH)
     return spec["pipeline"]
 
 
 def _parse_let(spec: dict[str, Value], pointer: str, setting: StageParseContext) -> tuple[tuple[str, Expression], ...]:
     variables, below = spec.get("let", {}), f"{pointer}/let"
     if not is_object(variables):
-        raise invalid_query_error(f"let must be an object, not {type_name(variables)}", below, TYPE_MISMATCH)
+        raise wrong_type_error("let", "an object", variables, below, TYPE_MISMATCH)
     made = []
     for name, value in variables.items():
         at = child_pointer(below, name)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from raftdoc.document.path import Path, is_object, parse_path
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, TYPE_MISMATCH
 from raftdoc.query.expressions.scope import Value
-from raftdoc.query.values.literals import check_members, invalid_query_error
+from raftdoc.query.values.literals import check_members, invalid_query_error, wrong_type_error
 from raftdoc.query.values.type_names import type_name
 
 
@@ -35,9 +35,7 @@ def get_typed_field(spec: dict[str, Value], name: str, pointer: str, test: Calla
         InvalidQuery: the value fails `test`. `kind` names the expected type in the message.
     """
     if not test(spec[name]):
-        raise invalid_query_error(
-            f"{name} must be {kind}, not {type_name(spec[name])}", f"{pointer}/{name}", TYPE_MISMATCH
-        )
+        raise wrong_type_error(name, kind, spec[name], f"{pointer}/{name}", TYPE_MISMATCH)
     return spec[name]
 
 

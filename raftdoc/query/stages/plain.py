@@ -20,7 +20,7 @@ from raftdoc.query.filters.text import TEXT_METADATA
 from raftdoc.query.projections.projection import Projection, parse_projection
 from raftdoc.query.stages.sort import add_document, sorted_documents
 from raftdoc.query.stages.stage import Document, DocumentStream, StageBuilder, StageParseContext, with_periodic_pauses
-from raftdoc.query.values.literals import invalid_query_error, unknown_member_error
+from raftdoc.query.values.literals import invalid_query_error, unknown_member_error, wrong_type_error
 from raftdoc.query.values.numbers import as_exact_integer, clamp_to_long, is_number, untag_number
 from raftdoc.query.values.type_names import type_name
 
@@ -225,7 +225,7 @@ def build_sample(spec: Value, pointer: str, setting: StageParseContext) -> Sampl
 
 def _parse_sample_size(value: Value, pointer: str) -> int:
     if not is_number(value):
-        raise invalid_query_error(f"size must be a number, not {type_name(value)}", pointer, 28746)
+        raise wrong_type_error("size", "a number", value, pointer, 28746)
     size = clamp_to_long(value)
     if size < 1:
         raise invalid_query_error(f"size must be above 0, not {untag_number(value)}", pointer, 28747)
@@ -248,9 +248,7 @@ class DocumentsStage:
     def _validate_elements(self, array: list[Value]) -> Iterator[Document]:
         for element in array:
             if not is_object(element):
-                raise invalid_query_error(
-                    f"a document must be an object, not {type_name(element)}", self.pointer, 40228
-                )
+                raise wrong_type_error("a document", "an object", element, self.pointer, 40228)
             yield element
 
 

@@ -37,9 +37,8 @@ from raftdoc.query.stages.stage import (
     StageParseContext,
 )
 from raftdoc.query.stages.vector_search import SORT_BY_SCORE, check_stage_position
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error, wrong_value_error
 from raftdoc.query.values.numbers import as_float, is_number
-from raftdoc.query.values.type_names import type_name
 
 RANK_FUSION: Final = "$rankFusion"
 RANK_OFFSET: Final = 60
@@ -201,7 +200,7 @@ def _parse_weights(given: dict[str, Value], pipelines: dict[str, Value], pointer
                 f"a weight must belong to a pipeline, and none is named {format_for_message(name)}", at, code
             )
         if not is_number(weight):
-            raise invalid_query_error(f"a weight must be a number, not {type_name(weight)}", at, 13118)
+            raise wrong_type_error("a weight", "a number", weight, at, 13118)
         if not as_float(weight) >= 0:
-            raise invalid_query_error(f"a weight must be 0 or more, not {format_for_message(weight)}", at, 9460300)
+            raise wrong_value_error("a weight", "0 or more", weight, at, 9460300)
     return {name: as_float(weight) for name, weight in given.items()}

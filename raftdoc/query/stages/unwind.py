@@ -12,7 +12,7 @@ from raftdoc.errors import escape_pointer_token, format_for_message
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.scope import Value
 from raftdoc.query.stages.stage import Document, DocumentStream, StageParseContext, is_large, with_periodic_pauses
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
 from raftdoc.query.values.type_names import type_name
 
 Path = tuple[str, ...]
@@ -115,13 +115,11 @@ def _parse_options(spec: dict[str, Value], pointer: str) -> tuple[str, str | Non
         below = f"{pointer}/{escape_pointer_token(name)}"
         if name == "path":
             if not isinstance(member, str):
-                raise invalid_query_error(f"path must be a string, not {type_name(member)}", below, 28808)
+                raise wrong_type_error("path", "a string", member, below, 28808)
             path = member
         elif name == "preserveNullAndEmptyArrays":
             if not isinstance(member, bool):
-                raise invalid_query_error(
-                    f"preserveNullAndEmptyArrays must be true or false, not {type_name(member)}", below, 28809
-                )
+                raise wrong_type_error("preserveNullAndEmptyArrays", "true or false", member, below, 28809)
             preserves = member
         elif name == "includeArrayIndex":
             index = _parse_index_field(member, below)

@@ -11,7 +11,7 @@ from raftdoc.document.order import sort_key
 from raftdoc.document.path import MISSING, ValueOrMissing, get_path, is_object
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
-from raftdoc.errors import InvalidQuery, UpdateRefused, format_for_message
+from raftdoc.errors import UpdateRefused, format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, TYPE_MISMATCH
 from raftdoc.levels import Feature
 from raftdoc.query.expressions.scope import SpecParseState
@@ -23,7 +23,7 @@ from raftdoc.query.updates.context import UpdateContext
 from raftdoc.query.updates.numbers import is_identical
 from raftdoc.query.updates.tree import UpdateAction
 from raftdoc.query.values.collation import Collation, with_collation
-from raftdoc.query.values.literals import as_whole_number
+from raftdoc.query.values.literals import as_whole_number, invalid_query_error
 from raftdoc.query.values.order import bulk_sort_key, flood_resistant_key
 from raftdoc.query.values.regex import is_pattern
 from raftdoc.query.values.type_names import type_name
@@ -34,10 +34,6 @@ _PUSH_MODIFIERS: Final = frozenset({"$each", "$position", "$slice", "$sort"})
 ValueCheck = Callable[[JsonValue, str], None]
 RemovalPredicate = Callable[[JsonValue, UpdateContext], bool]
 ArraySorter = Callable[[list[JsonValue], UpdateContext], list[JsonValue]]
-
-
-def _invalid_query_error(detail: str, pointer: str, mongo_code: int = BAD_VALUE) -> InvalidQuery:
-    return InvalidQuery(detail, pointer=pointer, mongo_code=mongo_code)
 
 
 def _require_array(operator: str, value: ValueOrMissing, pointer: str, mongo_code: int = BAD_VALUE) -> list[JsonValue]:
@@ -86,10 +82,10 @@ def parse_push(argument: JsonValue, pointer: str, check: ValueCheck, collation: 
         return _build_push_action([argument], None, [], pointer)
     for name in argument:
         if name not in _PUSH_MODIFIERS:
-            raise _invalid_query_error(f"there is no clause {format_for_message(name)} for $push", f"{pointer}/{name}")
+            raise invalid_query_error(f"there is no clause {format_for_message(name)} for $push", f"{pointer}/{name}")
     each = argument["$each"]
     if not isinstance(each, list):
-        raise _invalid_query_error(f"$each needs an array, not {type_name(each)}", f"{pointer}/$each")
+        raise invalid_query_error(f"$each needs an array, not {type_name(each)}", f"{pointer}/$each")
     check(each, f"{pointer}/$each")
     position = _parse_integer_modifier(argument, "$position", pointer)
     rearrange: list[ArraySorter] = []
@@ -106,7 +102,7 @@ def _parse_integer_modifier(argument: dict[str, JsonValue], name: str, pointer: 
         return None
     number = _as_integer(argument[name])
     if number is None:
-        raise _invalid_query_error(
+        raise invalid_query_error(
             f"{name} needs an integer, not {format_for_message(argument[name])}", f"{pointer}/{name}"
         )
     return number
@@ -139,14 +135,14 @@ def _parse_sort(argument: JsonValue, pointer: str, key_of: Callable[[JsonValue],
         direction = _parse_sort_direction(argument, pointer)
         return lambda array, _application: sorted(array, key=key_of, reverse=direction < 0)
     if not argument:
-        raise _invalid_query_error("$sort needs at least one path", pointer)
+        raise invalid_query_error("$sort needs at least one path", pointer)
     if len(argument) > SORT_FIELDS_MAX:
-        raise _invalid_query_error(f"$sort can have at most {SORT_FIELDS_MAX} paths, not {len(argument)}", pointer)
+        raise invalid_query_error(f"$sort can have at most {SORT_FIELDS_MAX} paths, not {len(argument)}", pointer)
     steps: list[tuple[tuple[str, ...], bool]] = []
     for text, value in argument.items():
         path = tuple(text.split("."))
         if "" in path or is_operator_name(text):
-            raise _invalid_query_error(f"{format_for_message(text)} is not a path to sort by", f"{pointer}/{text}")
+            raise invalid_query_error(f"{format_for_message(text)} is not a path to sort by", f"{pointer}/{text}")
         steps.append((path, _parse_sort_direction(value, f"{pointer}/{text}") < 0))
     steps.reverse()
 
@@ -164,7 +160,7 @@ def _parse_sort(argument: JsonValue, pointer: str, key_of: Callable[[JsonValue],
 def _parse_sort_direction(value: JsonValue, pointer: str) -> int:
     number = _as_integer(value)
     if number not in (1, -1):
-        raise _invalid_query_error(
+        raise invalid_query_error(
             f'$sort needs 1 or -1, or an object such as {{"score": -1}}, not {format_for_message(value)}', pointer
         )
     return number
@@ -194,11 +190,11 @@ def parse_add_to_set(argument: JsonValue, pointer: str, check: ValueCheck, colla
     if isinstance(argument, dict) and next(iter(argument), None) == "$each":
         given = argument["$each"]
         if not isinstance(given, list):
-            raise _invalid_query_error(
+            raise invalid_query_error(
                 f"$each needs an array, not {type_name(given)}", f"{pointer}/$each", TYPE_MISMATCH
             )
         if len(argument) > 1:
-            raise _invalid_query_error("$addToSet has no clause except $each", pointer)
+            raise invalid_query_error("$addToSet has no clause except $each", pointer)
         each = given
     check(each, pointer)
     key_of = with_collation(collation, flood_resistant_key)
@@ -227,7 +223,7 @@ def parse_pop(argument: JsonValue, pointer: str) -> UpdateAction:
         InvalidQuery: the argument is another value.
     """
     if _as_integer(argument) not in (1, -1):
-        raise _invalid_query_error(f"$pop needs 1 or -1, not {format_for_message(argument)}", pointer, FAILED_TO_PARSE)
+        raise invalid_query_error(f"$pop needs 1 or -1, not {format_for_message(argument)}", pointer, FAILED_TO_PARSE)
     takes_last = _as_integer(argument) == 1
 
     def apply_pop(value: ValueOrMissing, application: UpdateContext) -> ValueOrMissing:
@@ -248,7 +244,7 @@ def parse_pull_all(argument: JsonValue, pointer: str, collation: Collation | Non
         InvalidQuery: the argument is not an array.
     """
     if not isinstance(argument, list):
-        raise _invalid_query_error(f"$pullAll needs an array, not {type_name(argument)}", pointer)
+        raise invalid_query_error(f"$pullAll needs an array, not {type_name(argument)}", pointer)
     key_of = with_collation(collation, flood_resistant_key)
     unwanted = {key_of(element) for element in argument}
     return _build_pull_action("$pullAll", pointer, lambda element, _: key_of(element) in unwanted)

@@ -32,7 +32,7 @@ from raftdoc.document.tagged import (
 )
 from raftdoc.document.types import FORMS_BY_TAG, NUMBER_TAGS
 from raftdoc.document.value import JsonValue
-from raftdoc.errors import InvalidQuery, UpdateRefused, format_for_message
+from raftdoc.errors import UpdateRefused, format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.levels import Feature
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
@@ -40,6 +40,7 @@ from raftdoc.primitives.type_tags import DECIMAL_TAG, LONG_TAG, TIMESTAMP_TAG
 from raftdoc.query.updates.context import UpdateContext
 from raftdoc.query.updates.tree import UpdateAction
 from raftdoc.query.values.collation import Collation, with_collation
+from raftdoc.query.values.literals import invalid_query_error
 
 Number: TypeAlias = "int | float | Decimal"
 
@@ -91,8 +92,8 @@ def parse_arithmetic(operator: str, argument: JsonValue, pointer: str) -> Update
     """
     operand = as_number(argument)
     if operand is None:
-        raise InvalidQuery(
-            f"{operator} needs a number, not {format_for_message(argument)}", pointer=pointer, mongo_code=TYPE_MISMATCH
+        raise invalid_query_error(
+            f"{operator} needs a number, not {format_for_message(argument)}", pointer, TYPE_MISMATCH
         )
     is_sum = operator == "$inc"
 
@@ -187,23 +188,17 @@ def parse_bit(argument: JsonValue, pointer: str) -> UpdateAction:
         InvalidQuery: the argument does not have the form {"and": 5}.
     """
     if not isinstance(argument, dict) or not argument:
-        raise InvalidQuery(
-            f'$bit needs an object such as {{"and": 5}}, not {format_for_message(argument)}',
-            pointer=pointer,
-            mongo_code=BAD_VALUE,
+        raise invalid_query_error(
+            f'$bit needs an object such as {{"and": 5}}, not {format_for_message(argument)}', pointer, BAD_VALUE
         )
     steps: list[tuple[Callable[[int, int], int], int]] = []
     for name, given in argument.items():
         operand = as_number(given)
         if name not in _BITWISE_OPERATIONS:
-            raise InvalidQuery(
-                f"$bit can do and, or, xor, not {format_for_message(name)}", pointer=pointer, mongo_code=BAD_VALUE
-            )
+            raise invalid_query_error(f"$bit can do and, or, xor, not {format_for_message(name)}", pointer, BAD_VALUE)
         if not isinstance(operand, int):
-            raise InvalidQuery(
-                f"{name} of $bit needs an integer, not {format_for_message(given)}",
-                pointer=pointer,
-                mongo_code=BAD_VALUE,
+            raise invalid_query_error(
+                f"{name} of $bit needs an integer, not {format_for_message(given)}", pointer, BAD_VALUE
             )
         steps.append((_BITWISE_OPERATIONS[name], operand))
     has_long = any(map(_is_long, argument.values()))
@@ -236,7 +231,7 @@ def parse_current_date(argument: JsonValue, pointer: str) -> UpdateAction:
             f'$currentDate needs true, {{"$type": "date"}} or {{"$type": "timestamp"}}, '
             f"not {format_for_message(argument)}"
         )
-        raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
+        raise invalid_query_error(detail, pointer, BAD_VALUE)
 
     def apply_current_date(value: ValueOrMissing, application: UpdateContext) -> ValueOrMissing:
         return keep_old_if_identical(value, application.context.now)

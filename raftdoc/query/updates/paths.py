@@ -14,7 +14,7 @@ from typing import Final
 from raftdoc.document.field_names import RESERVED_TYPE_NAMES
 from raftdoc.document.path import Path, split_path
 from raftdoc.document.value import JsonValue
-from raftdoc.errors import InvalidQuery, format_for_message
+from raftdoc.errors import format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, OVERFLOW, TYPE_MISMATCH
 from raftdoc.limits import DOCUMENT_DEPTH_MAX
 from raftdoc.query.expressions.scope import SpecParseState
@@ -28,6 +28,7 @@ from raftdoc.query.updates.tree import (
     is_array_placeholder,
 )
 from raftdoc.query.values.collation import Collation
+from raftdoc.query.values.literals import invalid_query_error, wrong_value_error
 
 FEATURE_NOT_ALLOWED_CODE: Final = 224
 """MongoDB's error code for a feature that is not allowed in this context."""
@@ -45,13 +46,11 @@ def parse_update_path(text: str, pointer: str, filters: dict[str, Filter], *, ma
     path = split_path(text, pointer)
     if len(path) > DOCUMENT_DEPTH_MAX:
         detail = f"a path of an update can have at most {DOCUMENT_DEPTH_MAX} components, not {len(path)}"
-        raise InvalidQuery(detail, pointer=pointer, mongo_code=OVERFLOW)
+        raise invalid_query_error(detail, pointer, OVERFLOW)
     for depth, name in enumerate(path):
         if not name:
-            raise InvalidQuery(
-                f"the path {format_for_message(text)} has an empty name",
-                pointer=pointer,
-                mongo_code=EMPTY_FIELD_NAME_CODE,
+            raise invalid_query_error(
+                f"the path {format_for_message(text)} has an empty name", pointer, EMPTY_FIELD_NAME_CODE
             )
         if not name.startswith("$"):
             continue
@@ -59,21 +58,17 @@ def parse_update_path(text: str, pointer: str, filters: dict[str, Filter], *, ma
             if (depth or may_begin_with_dollar) and name not in RESERVED_TYPE_NAMES and not is_array_placeholder(name):
                 continue
             detail = f"the name {format_for_message(name)} in the path {format_for_message(text)} cannot begin with '$'"
-            raise InvalidQuery(detail, pointer=pointer, mongo_code=DOLLAR_PREFIXED_FIELD_CODE)
+            raise invalid_query_error(detail, pointer, DOLLAR_PREFIXED_FIELD_CODE)
         if depth == 0:
-            raise InvalidQuery(
-                f"a path cannot begin with {format_for_message(name)}", pointer=pointer, mongo_code=BAD_VALUE
-            )
+            raise invalid_query_error(f"a path cannot begin with {format_for_message(name)}", pointer, BAD_VALUE)
         if is_array_placeholder(name) and name != ALL_POSITIONAL and name[2:-1] not in filters:
             detail = (
                 f"there is no array filter for the identifier {format_for_message(name[2:-1])} of "
                 f"{format_for_message(text)}"
             )
-            raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
+            raise invalid_query_error(detail, pointer, BAD_VALUE)
     if path.count(POSITIONAL) > 1:
-        raise InvalidQuery(
-            f"the path {format_for_message(text)} can have only one '$'", pointer=pointer, mongo_code=BAD_VALUE
-        )
+        raise invalid_query_error(f"the path {format_for_message(text)} can have only one '$'", pointer, BAD_VALUE)
     return path
 
 
@@ -98,30 +93,20 @@ def parse_array_filters(
     if value is None:
         return {}
     if not isinstance(value, list):
-        raise InvalidQuery(
-            f"array_filters must be an array, not {format_for_message(value)}",
-            pointer=pointer,
-            mongo_code=TYPE_MISMATCH,
-        )
+        raise wrong_value_error("array_filters", "an array", value, pointer, TYPE_MISMATCH)
     filters: dict[str, Filter] = {}
     for position, spec in enumerate(value):
         filter_pointer = f"{pointer}/{position}"
         if not isinstance(spec, dict):
-            raise InvalidQuery(
-                f"an array filter must be an object, not {format_for_message(spec)}",
-                pointer=filter_pointer,
-                mongo_code=TYPE_MISMATCH,
-            )
+            raise wrong_value_error("an array filter", "an object", spec, filter_pointer, TYPE_MISMATCH)
         # Errors of the filter itself are reported before errors of the array filter.
         filter = parse_filter(spec, filter_pointer, reading=SpecParseState(collation), limits=limits)
         if filter.uses_expressions:
-            raise InvalidQuery(
-                "an array filter cannot use $expr", pointer=filter_pointer, mongo_code=FEATURE_NOT_ALLOWED_CODE
-            )
+            raise invalid_query_error("an array filter cannot use $expr", filter_pointer, FEATURE_NOT_ALLOWED_CODE)
         identifier = _extract_identifier(spec, filter_pointer)
         if identifier in filters:
             detail = f"there are two array filters for {format_for_message(identifier)}"
-            raise InvalidQuery(detail, pointer=filter_pointer, mongo_code=FAILED_TO_PARSE)
+            raise invalid_query_error(detail, filter_pointer, FAILED_TO_PARSE)
         filters[identifier] = filter
     return filters
 
@@ -129,18 +114,17 @@ def parse_array_filters(
 def _extract_identifier(spec: dict[str, JsonValue], pointer: str) -> str:
     names = _top_level_fields(spec)
     if not names:
-        raise InvalidQuery(
-            'an array filter needs the name of an identifier, such as {"item.qty": 5}',
-            pointer=pointer,
-            mongo_code=FAILED_TO_PARSE,
+        raise invalid_query_error(
+            'an array filter needs the name of an identifier, such as {"item.qty": 5}', pointer, FAILED_TO_PARSE
         )
     if len(names) > 1:
         detail = f"an array filter can have only one identifier, not {format_for_message(', '.join(sorted(names)))}"
-        raise InvalidQuery(detail, pointer=pointer, mongo_code=FAILED_TO_PARSE)
+        raise invalid_query_error(detail, pointer, FAILED_TO_PARSE)
     (name,) = names
     if _IDENTIFIER.fullmatch(name) is None:
-        detail = f"an identifier must be a lower-case letter, then letters and digits, not {format_for_message(name)}"
-        raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
+        raise wrong_value_error(
+            "an identifier", "a lower-case letter, then letters and digits", name, pointer, BAD_VALUE
+        )
     return name
 
 
@@ -167,4 +151,4 @@ def check_all_filters_used(filters: dict[str, Filter], used: set[str], pointer: 
     for identifier in filters:
         if identifier not in used:
             detail = f"no path of the update uses the array filter {format_for_message(identifier)}"
-            raise InvalidQuery(detail, pointer=pointer, mongo_code=FAILED_TO_PARSE)
+            raise invalid_query_error(detail, pointer, FAILED_TO_PARSE)

@@ -23,9 +23,8 @@ from raftdoc.errors import escape_pointer_token, format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.locales.collators import CollationRules, find_locale_rules, make_sort_key_function
 from raftdoc.query.values.extent import check_value_size
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error, wrong_value_error
 from raftdoc.query.values.numbers import as_float, is_number
-from raftdoc.query.values.type_names import type_name
 
 T = TypeVar("T")
 PathTree: TypeAlias = "dict[str, PathTree] | None"
@@ -139,8 +138,9 @@ def parse_collation(spec: JsonValue, pointer: str, *, is_stored: bool = False) -
         InvalidQuery: it is not a valid collation.
     """
     if not isinstance(spec, dict) or not is_object(spec):
-        detail = f'a collation must be an object such as {{"locale": "en", "strength": 2}}, not {type_name(spec)}'
-        raise invalid_query_error(detail, pointer, TYPE_MISMATCH)
+        raise wrong_type_error(
+            "a collation", 'an object such as {"locale": "en", "strength": 2}', spec, pointer, TYPE_MISMATCH
+        )
     given: dict[str, Any] = {}
     for name, value in spec.items():
         at = f"{pointer}/{escape_pointer_token(name)}"
@@ -163,23 +163,17 @@ def parse_collation(spec: JsonValue, pointer: str, *, is_stored: bool = False) -
 def _parse_option(name: str, value: Any, pointer: str) -> Any:
     if name == "strength":
         if not is_number(value):
-            raise invalid_query_error(f"strength must be a number, not {type_name(value)}", pointer, TYPE_MISMATCH)
+            raise wrong_type_error("strength", "a number", value, pointer, TYPE_MISMATCH)
         # MongoDB ignores the fraction.
         if not 1 <= as_float(value) < STRENGTH_MAX + 1:
-            raise invalid_query_error(
-                f"strength must be from 1 to {STRENGTH_MAX}, not {format_for_message(value)}", pointer, BAD_VALUE
-            )
+            raise wrong_value_error("strength", f"from 1 to {STRENGTH_MAX}", value, pointer, BAD_VALUE)
         return int(as_float(value))
     is_word = name == "locale" or name in OPTION_CHOICES
     if not isinstance(value, str if is_word else bool):
         wanted = "a string" if is_word else "true or false"
-        raise invalid_query_error(f"{name} must be {wanted}, not {type_name(value)}", pointer, TYPE_MISMATCH)
+        raise wrong_type_error(name, wanted, value, pointer, TYPE_MISMATCH)
     if name in OPTION_CHOICES and value not in OPTION_CHOICES[name]:
-        raise invalid_query_error(
-            f"{name} must be one of {', '.join(OPTION_CHOICES[name])}, not {format_for_message(value)}",
-            pointer,
-            BAD_VALUE,
-        )
+        raise wrong_value_error(name, f"one of {', '.join(OPTION_CHOICES[name])}", value, pointer, BAD_VALUE)
     return value
 
 

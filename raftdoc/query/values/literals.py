@@ -6,17 +6,33 @@ import math
 from collections.abc import Container, Iterable
 from decimal import Decimal
 
+from raftdoc.document.path import MissingType
 from raftdoc.document.tagged import tag_of, tagged_number_of
 from raftdoc.document.types import NUMBER_TAGS, check_tagged
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidDocument, InvalidQuery, escape_pointer_token, format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
+from raftdoc.query.values.type_names import type_name
 
 
-def invalid_query_error(detail: str, pointer: str, mongo_code: int) -> InvalidQuery:
+def invalid_query_error(detail: str, pointer: str, mongo_code: int = BAD_VALUE) -> InvalidQuery:
     """Return an InvalidQuery for the part of the request at `pointer`."""
     return InvalidQuery(detail, pointer=pointer, mongo_code=mongo_code)
+
+
+def wrong_type_error(
+    subject: str, wanted: str, value: JsonValue | MissingType, pointer: str, mongo_code: int
+) -> InvalidQuery:
+    """Return an error that names the type of the value, such as "input must be an array, not string"."""
+    return invalid_query_error(f"{subject} must be {wanted}, not {type_name(value)}", pointer, mongo_code)
+
+
+def wrong_value_error(
+    subject: str, wanted: str, value: object, pointer: str, mongo_code: int = BAD_VALUE
+) -> InvalidQuery:
+    """Return an error that shows the value, such as "strength must be from 1 to 5, not 7"."""
+    return invalid_query_error(f"{subject} must be {wanted}, not {format_for_message(value)}", pointer, mongo_code)
 
 
 def child_pointer(pointer: str, name: str) -> str:

@@ -26,6 +26,7 @@ from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.primitives.type_tags import REGEX_TAG
 from raftdoc.query.values.backtracking import BacktrackingPattern, compile_backtracker
 from raftdoc.query.values.backtracking_syntax import UnsupportedRegexSyntax
+from raftdoc.query.values.literals import invalid_query_error
 from raftdoc.query.values.pattern_size import pattern_size, position_count
 
 PATTERN_TAG: Final = REGEX_TAG
@@ -196,9 +197,7 @@ def split_regex_value(value: dict[str, JsonValue], pointer: str) -> tuple[str, s
         source, options = (content[name] for name in _REGEX_FIELDS)
         if isinstance(source, str) and isinstance(options, str):
             return source, options
-    raise InvalidQuery(
-        f'{PATTERN_TAG} needs an object of the strings "pattern" and "options"', pointer=pointer, mongo_code=2
-    )
+    raise invalid_query_error(f'{PATTERN_TAG} needs an object of the strings "pattern" and "options"', pointer, 2)
 
 
 def literal_prefix(source: object, options: object) -> str | None:
@@ -252,7 +251,7 @@ def compile_query_pattern(
         try:
             backtracker = compile_backtracker(source, options, pointer)
         except UnsupportedRegexSyntax as error:
-            raise InvalidQuery(f"the pattern is not valid: {error}", pointer=pointer, mongo_code=mongo_code) from None
+            raise invalid_query_error(f"the pattern is not valid: {error}", pointer, mongo_code) from None
     cost = max(1, len(source) // SOURCE_CHARS_PER_POSITION)
     return Pattern(
         source, options, None, None, finding_cost=cost, reads_far=_may_scan_past_match(source), backtracker=backtracker
@@ -266,17 +265,13 @@ def _may_scan_past_match(source: str) -> bool:
 def _check_source_and_options(source: str, options: str, pointer: str, mongo_code: int) -> None:
     unknown = [letter for letter in options if letter not in OPTIONS]
     if unknown:
-        raise InvalidQuery(
-            f"there is no option {unknown[0]!r} for regular expressions", pointer=pointer, mongo_code=51108
-        )
+        raise invalid_query_error(f"there is no option {unknown[0]!r} for regular expressions", pointer, 51108)
     if len(source) > PATTERN_BYTES_MAX:
-        raise InvalidQuery(
-            f"a pattern can have at most {PATTERN_BYTES_MAX} characters, not {len(source)}",
-            pointer=pointer,
-            mongo_code=mongo_code,
+        raise invalid_query_error(
+            f"a pattern can have at most {PATTERN_BYTES_MAX} characters, not {len(source)}", pointer, mongo_code
         )
     if "\0" in source:
-        raise InvalidQuery("a pattern cannot contain a NUL character", pointer=pointer, mongo_code=BAD_VALUE)
+        raise invalid_query_error("a pattern cannot contain a NUL character", pointer, BAD_VALUE)
 
 
 def _compile(source: str, options: str, pointer: str, mongo_code: int, *, finds_spans: bool) -> tuple[Any, Any]:
@@ -293,8 +288,8 @@ def _compile(source: str, options: str, pointer: str, mongo_code: int, *, finds_
             finder = re2.compile(prefix + _Re2Translator(source, options, for_spans=True).run(), settings)
     except (_UntranslatablePattern, re2.error, UnicodeEncodeError) as error:
         reason = error.args[0].decode() if error.args and isinstance(error.args[0], bytes) else str(error)
-        raise InvalidQuery(
-            f"the pattern is not valid, or cannot run in linear time: {reason}", pointer=pointer, mongo_code=mongo_code
+        raise invalid_query_error(
+            f"the pattern is not valid, or cannot run in linear time: {reason}", pointer, mongo_code
         ) from None
     finally:
         # The module keeps the last 128 patterns, with their grown automata.

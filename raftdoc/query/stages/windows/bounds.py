@@ -12,9 +12,9 @@ from raftdoc.query.expressions.scope import Value
 from raftdoc.query.sort import Sort
 from raftdoc.query.stages.stage import StageParseContext
 from raftdoc.query.stages.windows.series import PartitionSeries, WindowSpans
-from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
 from raftdoc.query.values.numbers import Number, add, as_comparable, as_exact_integer, is_number
-from raftdoc.query.values.type_names import INT32_MAX, INT32_MIN, type_name
+from raftdoc.query.values.type_names import INT32_MAX, INT32_MIN
 
 _VALID_FIELD_SETS: Final = ({"documents"}, {"range"}, {"range", "unit"})
 
@@ -82,7 +82,7 @@ def parse_window(spec: Value, pointer: str, sort: Sort, setting: StageParseConte
         InvalidQuery: the window is not valid, or needs another `sortBy`.
     """
     if not is_object(spec):
-        raise invalid_query_error(f"window must be an object, not {type_name(spec)}", pointer, FAILED_TO_PARSE)
+        raise wrong_type_error("window", "an object", spec, pointer, FAILED_TO_PARSE)
     if not spec:
         return Window()
     if set(spec) not in _VALID_FIELD_SETS:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftdoc.document.path import Path, evaluate_field_path, is_object, parse_path
-from raftdoc.errors import escape_pointer_token, format_for_message
+from raftdoc.errors import escape_pointer_token
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.expressions.operands import is_nullish
@@ -22,8 +22,7 @@ from raftdoc.query.stages.windows.bounds import Window
 from raftdoc.query.stages.windows.operators import WindowOutput
 from raftdoc.query.stages.windows.sequential import carry_forward, interpolate_gaps
 from raftdoc.query.stages.windows.stage import SetWindowFields, check_output_paths, parse_sort_by
-from raftdoc.query.values.literals import invalid_query_error
-from raftdoc.query.values.type_names import type_name
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error, wrong_value_error
 
 _METHODS: Final = {"locf": carry_forward, "linear": interpolate_gaps}
 
@@ -52,9 +51,7 @@ def build_fill(spec: Value, pointer: str, setting: StageParseContext) -> Fill:
         below = f"{pointer}/output/{escape_pointer_token(name)}"
         path = parse_path(name, below)
         if not is_object(member):
-            raise invalid_query_error(
-                f"an output must be an object with value or method, not {type_name(member)}", below, 6050200
-            )
+            raise wrong_type_error("an output", "an object with value or method", member, below, 6050200)
         # Unlike the other members, a value may be null.
         has_value = "value" in member
         has_method = "method" in check_stage_fields("an output", member, below, optional=("value", "method"))
@@ -88,9 +85,7 @@ def _parse_partition_by(spec: dict[str, Value], pointer: str, setting: StagePars
 def _parse_fill_method(spec: dict[str, Value], path: Path, sort: Sort, pointer: str) -> WindowOutput:
     method = get_typed_field(spec, "method", pointer, is_string, "a string")
     if method not in _METHODS:
-        raise invalid_query_error(
-            f'method must be "locf" or "linear", not {format_for_message(method)}', f"{pointer}/method", 6050202
-        )
+        raise wrong_value_error("method", '"locf" or "linear"', method, f"{pointer}/method", 6050202)
     if method == "linear" and len(sort.fields) != 1:
         raise invalid_query_error("a linear fill needs a sortBy with exactly one field", f"{pointer}/method", 605001)
     operand = Expression(lambda frame: evaluate_field_path(frame[0], path), NOT_CONSTANT, [])
