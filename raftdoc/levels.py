@@ -312,6 +312,8 @@ class Feature:
     """The writes of a driver's session share an idempotency record, which keeps only the latest result."""
     ADMIN_KEYS: Final = 5
     """Every node accepts an idempotency key with a change of users, roles, tokens, backup schedules or members."""
+    READ_REFRESH: Final = 5
+    """Every node can move the snapshot of a transaction forward, so its reads stay in one until its first write."""
     READ_PROJECTIONS: Final = 5
     """The check of a transaction's query can name the fields that it depends on."""
     DRAFT_ORDER: Final = 5

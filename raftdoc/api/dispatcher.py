@@ -259,7 +259,7 @@ class Dispatcher:
         origin = call.fields.get(b"origin")
         if origin is not None:
             fields += self._origin_checks.cors_headers(call, origin.decode("latin-1"))
-        state = format_state_headers(call.request, self._renamed_at)
+        state = format_state_headers(call.request, self._renamed_at) + call.snapshot_header
         fields = f"{fields}{state}X-Request-Id: {call.request_id or self._assign_request_id(call)}\r\n"
         if self._audit is not None:
             self._audit.record_response(call, status)

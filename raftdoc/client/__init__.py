@@ -39,6 +39,7 @@ Converting method calls to requests, and responses to results:
     transaction_collection  the methods of a collection inside a transaction
     transaction_reads  sends a read with the buffered writes that it depends on
     transaction_run  the checks and writes of one run of a transaction's function
+    transaction_snapshot  keeps the reads of a run in one snapshot until its first write
     held_writes      the buffered writes of a transaction
     ranges           splits a query into ranges of ids
     index_build      waits until an index is ready

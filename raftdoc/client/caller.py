@@ -10,12 +10,14 @@ from raftdoc.client.collection_schemas import CheckedSchemas
 from raftdoc.client.connection import ResponseHead
 from raftdoc.client.generated_ids import IdempotencyKeyGenerator
 from raftdoc.client.options import CallOptions
+from raftdoc.read_sets.forecasts import WriteForecasts
 
 
 class RequestSender(Protocol):
     keys: IdempotencyKeyGenerator
     """Generates idempotency keys for writes that need to know their key before they are sent."""
     schemas: CheckedSchemas
+    forecasts: WriteForecasts
 
     def identify_cluster(self) -> frozenset[str]:
         """Return ids that overlap with another sender's if both talk to one cluster. Empty before the first call."""

@@ -58,6 +58,7 @@ from raftdoc.client.topology import Topology
 from raftdoc.client.tracing import start_span
 from raftdoc.client.values import NO_PLACEMENT_CHANGE, DatabaseInfo, build_placement_change, encode
 from raftdoc.levels import Feature
+from raftdoc.read_sets.forecasts import WriteForecasts
 
 if TYPE_CHECKING:
     from raftdoc.client.otel import CallSpan
@@ -461,6 +462,7 @@ class AsyncClient(AsyncClusterMethods):
             self._client_options = replace(self._client_options, **given)
         self._options = (call_options or CallOptions()).changed({**changes, "typed": typed} if typed else changes)
         self.schemas = CheckedSchemas()
+        self.forecasts = WriteForecasts()
         self.keys = IdempotencyKeyGenerator()
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop that the connections of the client belong to."""

@@ -64,6 +64,8 @@ class RaftdocError(node_errors.RaftdocError):
         self.request_id: str | None = None
         self.as_of: str | None = None
         """The `Raftdoc-Index` header of the response, which identifies the state that the error is based on."""
+        self.snapshot_verdict: str | None = None
+        """The `Raftdoc-Snapshot` header of the response to a read of a transaction."""
         self.idempotency_key: str | None = None
         """The idempotency key that the write was sent with."""
         self.replayed = False

@@ -48,9 +48,8 @@ def error_from_response(response: Response, node: NodeState, *, is_bare: bool = 
             problem = None
         if isinstance(problem, dict):
             replayed = is_replay(fields)
-            as_of = fields.get("Raftdoc-Index")
-            retry_after_s = _retry_after_s(fields)
-            return error_of_problem(status, problem, retry_after_s=retry_after_s, replayed=replayed, as_of=as_of)
+            state = {"as_of": fields.get("Raftdoc-Index"), "snapshot_verdict": fields.get("Raftdoc-Snapshot")}
+            return error_of_problem(status, problem, retry_after_s=_retry_after_s(fields), replayed=replayed, **state)
     return InvalidAnswer(f"{node.url} answered {status}, and no problem document with it", status=status)
 
 

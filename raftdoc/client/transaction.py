@@ -15,7 +15,8 @@ were applied. The commit is one request that contains the checks and the writes.
 the transaction, and responds when the function can run again. If the commit's response is lost, the same request is
 resent with the same idempotency key, without running the function again.
 
-Under snapshot isolation, all reads use the same snapshot instead, and the commit checks only the written documents.
+A run that only reads needs no commit: see `transaction_snapshot`. Under snapshot isolation, all reads use
+the snapshot of its start, and the commit checks only the written documents.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ from raftdoc.client.replayed_results import RETURN_VALUE_FIELD, pack_result, unp
 from raftdoc.client.transaction_collection import AsyncTransactionCollection
 from raftdoc.client.transaction_reads import error_pointers
 from raftdoc.client.transaction_run import JsonObject, TransactionRun
+from raftdoc.client.transaction_snapshot import RunSnapshot
 from raftdoc.client.typed import decode_typed
 from raftdoc.client.values import Document, DocumentT, encode
 
@@ -108,6 +110,7 @@ class TransactionAttempts:
         self._options = options.never_stale()
         self._random = Random()
         self._deadline_s: float | None = None
+        self._last_snapshot: RunSnapshot | None = None
         self._count = 0
         self._run_count = 0
         """The number of runs under the caller's key that are known to have been rejected."""
@@ -122,7 +125,8 @@ class TransactionAttempts:
         """Return the transaction for the next run, or None if an earlier call with this key committed: see `answer`."""
         if self._deadline_s is None:
             self._deadline_s = asyncio.get_running_loop().time() + self._options.timeout_s
-        run = TransactionRun(self._caller, self._database, self._options, self._deadline_s)
+        run = TransactionRun(self._caller, self._database, self._options, self._deadline_s, self._last_snapshot)
+        self._last_snapshot = run.read_snapshot
         if self._options.idempotency_key is not None:
             if await self._has_committed(run):
                 return None
@@ -131,10 +135,7 @@ class TransactionAttempts:
             # Another user used this key, so the cluster hides its outcome. The next run would be rejected too.
             raise self._reused[1]
         if self._isolation == "snapshot":
-            path = build_path("dbs", self._database, "snapshots")
-            run.snapshot = (
-                await self._caller.call("POST", path, run.next_call_options(), database=self._database)
-            ).member("at", str)
+            run.snapshot = await run.take_snapshot()
         return AsyncTransaction(run)
 
     async def commit(self, transaction: AsyncTransaction, answer: object) -> bool:
@@ -160,7 +161,7 @@ class TransactionAttempts:
                 return False
             raise run.refusal
         # With a caller's key, the result of a run without writes is stored too, if the run read anything.
-        if not run.writes and (not run.checks if is_named else run.moment_count < 2):
+        if not run.writes and (not run.checks if is_named else run.moment_count < 2 or run.has_read_one_state):
             await self._release_turn()
             return True
         await run.wait_for_earlier_runs()
@@ -211,7 +212,7 @@ class TransactionAttempts:
                 # The run's snapshot has been compacted away.
                 await self._back_off(run.refusal)
                 return True
-            if run.is_cancelled or not run.checks or run.moment_count < 2:
+            if run.is_cancelled or not run.checks or run.moment_count < 2 or run.has_read_one_state:
                 return False
             options = run.next_call_options().changed({"idempotency_key": None})
             await commit(self._caller, self._database, options, [], run.all_checks())

@@ -78,15 +78,25 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         run = self._run
         # Safety: copy the id. Another task could modify a dict id during the read, and the check must use the same id.
         id = self._tag_uuids(deep_copy(id))
-        if run.snapshot is not None:
+        snapshot = None if run.writes or run.snapshot is not None else run.read_snapshot
+        if snapshot is not None:
+            await snapshot.begin_read((run.database, self.name, True))
+        if run.snapshot is not None or (snapshot is not None and snapshot.is_frozen):
+            # The check of a query would turn on the change log, and an outdated run needs no more checks.
+            reader = self._collection_for_read(is_checked=not run.read_snapshot.is_outdated)
             with missing_is_answer("collection_not_found"):
-                return next(iter(await self._collection_for_read().get_many([id])), None)
+                return next(iter(await reader.get_many([id])), None)
             return None
-        found = await self._collection_for_read(sees_writes=False, is_checked=False).get_versioned(id)
+        read = TransactionRead(run, sees_writes=False, is_checked=False)
+        found = await AsyncCollection[DocumentT](read, run.database, self.name, run.options, self._model).get_versioned(
+            id
+        )
         if found is None:
             run.add_check(collection=self.name, id=id, absent=True)
         else:
             run.add_check(collection=self.name, id=id, etag=found.revision)
+        if snapshot is not None and not await snapshot.finish_read(read.verdict):
+            return await self.get(id)
         held = run.held.get(self.name)
         if (
             own := []
@@ -361,9 +371,9 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         """
         return value if self._model is None else with_tagged_uuids(value)
 
-    def _collection_for_read(self, *, sees_writes: bool = True, is_checked: bool = True) -> AsyncCollection[DocumentT]:
+    def _collection_for_read(self, *, is_checked: bool = True) -> AsyncCollection[DocumentT]:
         """Return a collection handle for a single read; see `TransactionRead`."""
-        question = TransactionRead(self._run, sees_writes=sees_writes, is_checked=is_checked)
+        question = TransactionRead(self._run, is_checked=is_checked)
         return AsyncCollection(question, self._run.database, self.name, self._run.options, self._model)
 
 

@@ -12,6 +12,7 @@ from raftdoc.client.call import Response, build_path
 from raftdoc.client.errors import InvalidRequest, InvalidUse, NotFound, RaftdocError
 from raftdoc.client.options import CallOptions, indexes_of_documents
 from raftdoc.client.transaction_run import JsonObject, TransactionRun, may_target_ids
+from raftdoc.client.transaction_snapshot import SNAPSHOT_HEADER, RunSnapshot
 from raftdoc.client.values import Json
 from raftdoc.read_sets.dependencies import NARROW_READ_SET_BYTES_MAX, ReadSetEntry, derive_read_set, uses_synonyms
 from raftdoc.read_sets.equalities import equality_key_of, required_keys
@@ -50,6 +51,9 @@ class TransactionRead:
         """The fields of its own collection that the read depends on, or None for all."""
         self.keys = run.keys
         self.schemas = run.caller.schemas
+        self.forecasts = run.caller.forecasts
+        self.verdict: str | None = None
+        """The SNAPSHOT_HEADER of the last response."""
 
     def identify_cluster(self) -> frozenset[str]:
         return self._run.caller.identify_cluster()
@@ -151,13 +155,49 @@ class TransactionRead:
         return {equality_key_of(document["_id"]) or b"" for document in page["documents"]}
 
     async def _send(self, method: str, path: str, details: dict[str, Any], *, is_final: bool = True) -> Response:
-        """Send a read with its pending writes. An error caused by one of the writes fails
-        the run only if `is_final`.
-        """
-        run = self._run
+        """Send a read with its pending writes. An error that one of them causes fails the run only if `is_final`."""
+        run, snapshot = self._run, self._run.read_snapshot
         _reject_late_read(run)
         if run.snapshot is not None:
             return await self._send_to_snapshot(method, path, details, is_final=is_final)
+        if run.writes:
+            return await self._send_and_record(method, path, details, is_final=is_final)
+        if method == "GET":
+            # The caller settles this read, because it records the check.
+            return await self._send_and_record(method, path, _ask_for_verdict(details, snapshot))
+        is_first_page = self._groups is None
+        if is_first_page:
+            await snapshot.begin_read((run.database, _collection_of(path), False))
+        sees_present = not snapshot.is_frozen and (is_first_page or snapshot.at is None)
+        if sees_present and (response := await self._read_present(path, details, is_first_page=is_first_page)):
+            return response
+        snapshot.count_frozen_read()
+        body = orjson.dumps(orjson.loads(details["body"]) | {"at": snapshot.at})
+        return await self._send_and_record(method, path, _ask_for_verdict(details, snapshot) | {"body": body})
+
+    async def _read_present(self, path: str, details: dict[str, Any], *, is_first_page: bool) -> Response | None:
+        """Read before the first write. Return None if the read has to be repeated in the run's snapshot."""
+        snapshot = self._run.read_snapshot
+        try:
+            response = await self._send_and_record("POST", path, _ask_for_verdict(details, snapshot))
+        except (NotFound, InvalidRequest) as error:
+            # An error without a check is no result.
+            if self._groups is None or self._run.refusal is error or await snapshot.finish_read(self.verdict):
+                raise
+        else:
+            if is_first_page and response.parsed is not None and response.parsed.get("cursor") is not None:
+                since = response.fields.get("Raftdoc-Index", "")
+                reads = _reads_of_query(path, details)
+                snapshot.page_checks += [{"collection": name, "filter": each, "since": since} for name, each in reads]
+            if await snapshot.finish_read(self.verdict):
+                return response
+        self._groups = self._narrowed_at = None
+        return None
+
+    async def _send_and_record(
+        self, method: str, path: str, details: dict[str, Any], *, is_final: bool = True
+    ) -> Response:
+        run = self._run
         run.moment_count += 1
         if self._pending:
             details = details | {"body": orjson.dumps(orjson.loads(details["body"]) | {"pending": self._pending})}
@@ -173,6 +213,7 @@ class TransactionRead:
             response = await run.caller.call(method, path, run.next_call_options(), **details)
         except RaftdocError as error:
             run.is_cancelled |= error.code == "cancelled"
+            self.verdict = error.snapshot_verdict
             is_of_write = bool(self._pending) and _is_buffered_write_error(error)
             if is_of_write and not is_final:
                 raise
@@ -184,7 +225,7 @@ class TransactionRead:
                 # expression fails on a document).
                 self._add_commit_check(path, details, error.as_of)
             raise
-        index = response.fields.get("Raftdoc-Index", "")
+        index, self.verdict = response.fields.get("Raftdoc-Index", ""), response.fields.get(SNAPSHOT_HEADER)
         # Each additional group responded at a different point in time.
         run.moment_count += max(len(indexes_of_documents(index)) - 1, 0)
         if path.endswith(QUERY_ENDPOINTS):
@@ -212,13 +253,13 @@ class TransactionRead:
             raise
 
     def _has_lost_source(self, error: RaftdocError) -> bool:
-        """Return whether the database is gone, or the collection that served the earlier pages is.
+        """Return whether the database or the snapshot is gone, or the collection that served the earlier pages is.
 
         Safety: no check can detect this. The name may exist again by commit time, and the change log does not show the
         gap.
         """
         is_elsewhere = self._groups is not None and error.code in ("collection_not_found", "invalid_cursor")
-        return is_elsewhere or error.code == "database_not_found"
+        return is_elsewhere or error.code in ("database_not_found", "compacted")
 
     def _add_commit_check(
         self, path: str, details: dict[str, Any], index: str, read_set: list[ReadSetEntry] | None = None
@@ -266,8 +307,17 @@ def _with_read_set_header(details: dict[str, Any]) -> dict[str, Any]:
 
     Nodes of earlier releases ignore the header.
     """
+    return _with_preference(details, "read-set")
+
+
+def _ask_for_verdict(details: dict[str, Any], snapshot: RunSnapshot) -> dict[str, Any]:
+    # A batch has no headers for its lines.
+    return _with_preference(details, snapshot.preference) | {"line": None} if snapshot.is_wanted else details
+
+
+def _with_preference(details: dict[str, Any], preference: str) -> dict[str, Any]:
     headers = dict(details.get("conditions", ()))
-    headers["Prefer"] = ", ".join(filter(None, [headers.get("Prefer"), "read-set"]))
+    headers["Prefer"] = ", ".join(filter(None, [headers.get("Prefer"), preference]))
     return details | {"conditions": [*headers.items()]}
 
 

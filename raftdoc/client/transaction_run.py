@@ -12,11 +12,13 @@ from typing import Any, Final
 
 import orjson
 
+from raftdoc.client.call import build_path
 from raftdoc.client.caller import RequestSender
 from raftdoc.client.errors import DeadlineExceeded, InvalidUse, RaftdocError
 from raftdoc.client.held_writes import BufferedWrites
 from raftdoc.client.operations import Operation, to_wire_operation
 from raftdoc.client.options import CallOptions
+from raftdoc.client.transaction_snapshot import RunSnapshot
 from raftdoc.client.values import Json, encode
 from raftdoc.read_sets.id_lists import split_id_lists
 
@@ -36,7 +38,14 @@ EARLIER_RUN_POLL_S: Final = 0.01
 class TransactionRun:
     """One execution of a transaction's function, with its recorded reads and buffered writes."""
 
-    def __init__(self, caller: RequestSender, database: str, options: CallOptions, deadline_s: float) -> None:
+    def __init__(
+        self,
+        caller: RequestSender,
+        database: str,
+        options: CallOptions,
+        deadline_s: float,
+        previous: RunSnapshot | None = None,
+    ) -> None:
         self.caller = caller
         self.keys = caller.keys
         self.database = database
@@ -45,6 +54,8 @@ class TransactionRun:
         self.snapshot: str | None = None
         """The snapshot that all reads use, or None for a serializable run, which reads the latest state."""
         self.checks: dict[bytes, JsonObject] = {}
+        self.read_snapshot = RunSnapshot(caller.forecasts, self.checks, self.take_snapshot, previous)
+        """The snapshot of a serializable run before its first write."""
         self.collations: dict[str, Json] = {}
         """The default collation of each collection, keyed by the path of the query endpoint."""
         self.checks_bytes = 0
@@ -129,6 +140,24 @@ class TransactionRun:
             raise DeadlineExceeded("the deadline of the transaction passed in its function; nothing was done")
         return self.options.with_time_left(left_s)
 
+    @property
+    def has_read_one_state(self) -> bool:
+        """Whether the run has only read, and all its reads are known to agree with one state."""
+        return not self.writes and self.read_snapshot.at is not None
+
+    async def take_snapshot(self, checks: list[JsonObject] | None = None) -> str:
+        """Return a snapshot of the present.
+
+        Raises:
+            Conflict: the checks may not hold in it.
+        """
+        path, body = (
+            build_path("dbs", self.database, "snapshots"),
+            b"" if checks is None else encode({"checks": checks}),
+        )
+        response = await self.caller.call("POST", path, self.next_call_options(), database=self.database, body=body)
+        return response.member("at", str)
+
     def copy_as_json(self, value: object) -> Any:
         """Return a JSON-typed copy of a value, which is not affected by the caller's later changes."""
         return orjson.loads(encode(value, typed=self.options.typed, is_document=True))
@@ -171,7 +200,12 @@ class TransactionRun:
 
     def all_checks(self) -> list[JsonObject]:
         """Return the checks for the reads, and for the updated documents that queries have seen."""
+        if self.has_read_one_state:
+            return [self.read_snapshot.build_constant_check(self.keys.next_key(), passes=True)]
         checks = [] if self.snapshot is not None and self.writes else list(self.checks.values())
+        if self.read_snapshot.is_outdated:
+            # Safety: the frozen reads by id have no checks, and the outdated read may be valid again.
+            checks.append(self.read_snapshot.build_constant_check(self.keys.next_key(), passes=False))
         for collection, (index, ids) in self._seen.items():
             for texts in split_id_lists(ids):
                 listed = [ids[text] for text in texts]
@@ -193,6 +227,8 @@ class TransactionRun:
                 "For other filters, use update_many, delete_many or a find_one_and_ method"
             )
         for kind, members in [(request.kind, self.copy_as_json(request.members)) for request in requests]:
+            if not self.writes:
+                self.read_snapshot.record_write()
             if collection not in self.held:
                 self.held[collection] = BufferedWrites()
             self.held[collection].add(len(self.writes), kind, members)

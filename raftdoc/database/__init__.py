@@ -20,6 +20,7 @@ modules that are listed below it.
     metadata               describes collections, indexes and the change log, combined over all groups
     operations             reports the progress of long-running operations
     history                snapshots for repeated reads; maps operation times to log positions
+    transaction_snapshots  keeps the reads of an open transaction in one snapshot until its first write
     transactions           atomic checks and writes; two-phase commit across shards
     consistent_snapshots   snapshots of all shards at one point in time
     request_status         looks up the outcome of a request by its idempotency key

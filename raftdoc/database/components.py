@@ -52,6 +52,7 @@ from raftdoc.database.shards.feeds import ShardedFeeds
 from raftdoc.database.shards.operations import ShardedOperations
 from raftdoc.database.shards.queries import ShardedQueries
 from raftdoc.database.shards.sizes import DocumentSizeEstimator
+from raftdoc.database.transaction_snapshots import TransactionSnapshots
 from raftdoc.database.transactions.bulks import CrossShardBulks
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.transactions.found import ShardedSingleUpdates
@@ -272,6 +273,7 @@ class DatabaseComponents:
             snapshots,
             queries.earlier_states,
         )
+        self.transaction_snapshots = TransactionSnapshots(directory, reads, queries, self.history, self.transactions)
         self.sharded = ShardedOperations(placements, dispatcher, primary, reads)
         self.sharded_queries = ShardedQueries(
             directory, router, placements, dispatcher, primary, snapshots, reads, queries, self.results

@@ -318,6 +318,11 @@ class DatabaseMachine:
         """The settings and the first position of the change log, or None if the log is disabled."""
         return self._state.log
 
+    @property
+    def keeps_old_documents(self) -> bool:
+        """Whether the change log is enabled, and records the old version of each document."""
+        return self._state.log is not None and self._state.log.first_old is not None
+
     def open_draft(self) -> Draft:
         """Return a draft of the current state: a snapshot that accepts private, uncommitted writes.
 

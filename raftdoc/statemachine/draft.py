@@ -28,6 +28,7 @@ from raftdoc.statemachine.effort import UNLIMITED_EFFORT, EffortExceeded
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.reader import DatabaseReader
 from raftdoc.statemachine.refusal import CommandRejected, RetryableConflict
+from raftdoc.statemachine.transactions.handlers import validate_checks
 from raftdoc.storage.engine import Engine, EngineReads, EngineSnapshot
 from raftdoc.storage.overlay import OverlaidSnapshot
 
@@ -156,6 +157,10 @@ class Draft:
         byte_count = sum([len(condition or b"") + READ_BYTES_MIN for _, condition, *_ in reads])
         return self._try_inline(self.has_changed, reads) if byte_count <= INLINE_COMMAND_BYTES_MAX else None
 
+    def validate_inline(self, command: bytes) -> bool | None:
+        """Fast path of `validate` for the event loop. Return None if it needs over a millisecond."""
+        return self._try_inline(self.validate, command) if len(command) <= INLINE_COMMAND_BYTES_MAX else None
+
     def _try_inline(self, work: Callable[[A], T], argument: A) -> T | None:
         target = self._target
         staged, savepoint = target.staged, target.savepoint()
@@ -207,6 +212,11 @@ class Draft:
                 elif staged.get(collection.prefix + id_key) is not None:
                     numbers.append((name, id_key, collection.order.sequence_number_of(staged, id_key)))
         return numbers
+
+    def validate(self, command: bytes) -> bool:
+        """Return whether the checks of a TRANSACTION command pass. Afterwards the draft can only be closed."""
+        self._target.log = self._log
+        return validate_checks(self._target, decode(command)) is None
 
     def has_changed(self, reads: Iterable[Sequence[Any]]) -> bool:
         """Return whether a logged change invalidates any read, given as the arguments of `build_read_to_validate`."""

@@ -730,15 +730,14 @@ def test_a_concurrent_insert_that_matches_a_query_reruns_the_transaction(raftdoc
 
     def count_orders(txn: Transaction) -> None:
         counted.append(txn["orders"].count_documents({"customer": "ada"}))
-        if len(counted) in (2, 4):
-            orders.insert_one({"customer": "ada" if len(counted) == 2 else "bob"})
+        if len(counted) in (1, 3):
+            orders.insert_one({"customer": "ada" if len(counted) == 1 else "bob"})
         txn["totals"].put("ada", {"orders": counted[-1]})
 
     raftdoc_database.transaction(count_orders)
-    # The first run enables the change log. The second run conflicts with the concurrent insert.
-    assert counted == [0, 0, 1]
+    assert counted == [0, 1]
     raftdoc_database.transaction(count_orders)
-    assert counted == [0, 0, 1, 1]
+    assert counted == [0, 1, 1]
     assert raftdoc_database["totals"].get("ada") == {"_id": "ada", "orders": 1}
 
 

@@ -29,6 +29,13 @@ SWAP = [*AWAY, ("twin", "shop")]
 STOCK = [{"_id": "ink", "qty": 3}, {"_id": "pen", "qty": 5}]
 
 
+async def read_then_write(collection: str, txn: Any) -> None:
+    """Make the client expect writers, whose queries read the present instead of a snapshot."""
+    for _ in range(3):
+        await txn[collection].count_documents()
+    txn["log"].put(collection, {})
+
+
 @pytest_asyncio.fixture(params=[{}, {"parts": 3}], ids=["one part", "three parts"])
 async def own(request: Any, world: InProcessCluster) -> AsyncIterator[AsyncClient]:
     server = HttpServer(world.database("n1"), HttpSettings(), Registry(), world.members["n1"].fatal.append)
@@ -38,6 +45,7 @@ async def own(request: Any, world: InProcessCluster) -> AsyncIterator[AsyncClien
             await (await own.create_database(name, request.param)).keep_changes(old=True)
         for name in ("stock", "shelf"):
             await own["shop"][name].insert_many(STOCK)
+            await own["shop"].transaction(partial(read_then_write, name))
         for name in ("stock", "spare"):
             await own["twin"][name].put("ink", {"qty": 100})
         yield own

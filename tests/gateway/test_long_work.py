@@ -130,6 +130,7 @@ async def test_read_checks_are_routed_to_shards_on_the_loop_only_if_few(
     async with client.start_session() as session, await session.start_transaction():
         for start in range(read_count):
             await orders.find_one({"_id": {"$in": [*range(start, 300)]}}, session=session)
+        await orders.insert_one({"_id": 2}, session=session)
     assert places == {place}
 
 

@@ -112,7 +112,7 @@ async def test_http_check_ignores_other_fields_only_with_a_projection(own: Async
         runs.append(txn.run)
 
     await shop.transaction(read_rank)
-    (check,) = runs[0].all_checks()
+    *_, check = runs[0].checks.values()
     await shop["stock"].update_one({"_id": "a/1"}, {"$inc": {"paid": 1}})
     await shop.commit([], [check])
     with pytest.raises(TransactionConflict):

@@ -164,13 +164,17 @@ async def run_seed_and_compare(own: AsyncClient, driver: Any, seed: int) -> bool
                 await own[database][name].delete_many({})
             await own[database][name].insert_many(documents)
     steps = [random_write(random, searches=driver is not None) for _ in range(random.randrange(4))]
-    # Use at least two steps: a transaction with a single read is serialized at that read, not at the commit.
+    has_writes = bool(steps)
     steps += [random_read(random) for _ in range(random.randint(1, 2) + (not steps))]
     if random.random() < 0.5:
         random.shuffle(steps)
     others: list[list[CollectionCall]] = [[] for _ in steps]
     for _ in range(random.randint(1, 2)):
         random.choice([*others, others[-1]]).append(random_concurrent_write(random))
+    if not has_writes:
+        # A transaction that only reads is serialized at its snapshot, not at the commit.
+        steps.append(CollectionCall("log", "replace_one", [{"_id": "last"}, {"seed": seed}], {"upsert": True}))
+        others.append([])
     seen = await run_transaction(own, driver, "shop", steps, others)
     if seen != FAILED:
         assert seen == await run_transaction(own, driver, "twin", steps, []), (seed, steps, others)

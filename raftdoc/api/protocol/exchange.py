@@ -171,6 +171,7 @@ class Call:
         "request",
         "request_id",
         "route",
+        "snapshot_header",
         "started_ns",
         "to",
     )
@@ -201,6 +202,8 @@ class Call:
         self.read_set: Sequence[tuple[str, object]] | None = None
         """The collections and filters that the query's result depends on, if the client has requested them."""
         self.read_projection: Mapping[str, int] | None = None
+        self.snapshot_header = ""
+        """The header line that answers `Prefer: snapshot`. An error response has it too."""
 
     def header(self, wanted: bytes) -> str:
         """Return any header, even one that is not in `fields`, or "" if it is missing. `wanted` is lowercase."""

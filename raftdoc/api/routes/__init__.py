@@ -39,6 +39,7 @@ Shared modules:
     generated_ids     ids for documents that have none
     arrow_streams     a result as Arrow
     page_cursors      the contents of a cursor
+    read_snapshots    whether a read agrees with the snapshot of a transaction
     query_parameters  a query in the parameters of a URL
 
 Where to find the logic for:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from functools import partial
 from typing import Final
 
@@ -20,20 +20,23 @@ from raftdoc.api.operation import (
     ResponseSpec,
 )
 from raftdoc.api.protocol.exchange import JSON_HEADER, Call, HandlerResult, Response
-from raftdoc.api.protocol.names import validate_collection_name, validate_database_name
+from raftdoc.api.protocol.names import validate_collection_name, validate_database_name, validate_namespace
 from raftdoc.api.protocol.packing import VARY_ACCEPT_ENCODING
 from raftdoc.api.protocol.preconditions import evaluate_read_preconditions, is_create_only, revision_to_match
 from raftdoc.api.protocol.responses import format_location_header, format_replay_headers, http_date
 from raftdoc.api.protocol.targets import is_json_segment
 from raftdoc.api.routes.dependencies import RouteDependencies
 from raftdoc.api.routes.openapi_schemas import ENTITY_TAG_SCHEMA, Parameter, Schema, object_of, ref
+from raftdoc.api.routes.read_snapshots import PREFERS_SNAPSHOT, read_and_compare
+from raftdoc.database.transactions.spec import TransactionCheck
 from raftdoc.document import DocumentId, id_key, parse_document, parse_id, with_id
 from raftdoc.document.number_forms import has_longs
 from raftdoc.errors import InvalidId, InvalidName, NotFound
 from raftdoc.limits import PACKED_BYTES_MIN
 from raftdoc.query.updates.update import OPERATORS
-from raftdoc.routing.fast_path import map_result
+from raftdoc.routing.fast_path import map_result, maybe_await
 from raftdoc.statemachine.outcome import Outcome, StoredDocument
+from raftdoc.statemachine.transactions.checks import revision_check
 
 ID_CHARS_SHOWN: Final = 60
 """How much of an id's JSON an error message shows."""
@@ -99,6 +102,9 @@ class DocumentRoutes:
     )
     def get(self, call: Call) -> HandlerResult:
         database, collection, _ = call.parameters
+        headers = call.message.header.fields
+        if b"prefer" in headers and (preference := PREFERS_SNAPSHOT.search(headers[b"prefer"])):
+            return self._get_in_transaction(call, preference[1])
         found = self._database.get_document(
             call.request,
             validate_database_name(database),
@@ -106,6 +112,17 @@ class DocumentRoutes:
             parse_path_document_id(call),
         )
         return map_result(found, self._build_get_response, call)
+
+    async def _get_in_transaction(self, call: Call, snapshot: bytes | None) -> Response:
+        (database, collection), id = validate_namespace(call.parameters[:2]), parse_path_document_id(call)
+
+        def checks_of(found: StoredDocument | None) -> list[TransactionCheck]:
+            return [TransactionCheck(collection, id, revision_check(id_key(id), found.revision if found else 0))]
+
+        def read() -> Awaitable[StoredDocument | None]:
+            return maybe_await(self._database.get_document(call.request, database, collection, id))
+
+        return self._build_get_response(call, await read_and_compare(self._database, call, snapshot, read, checks_of))
 
     def _build_get_response(self, call: Call, document: StoredDocument | None) -> Response:
         if document is None:

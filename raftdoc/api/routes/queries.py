@@ -59,6 +59,7 @@ from raftdoc.api.routes.page_cursors import (
     requested_read_ahead,
 )
 from raftdoc.api.routes.query_parameters import build_find_body
+from raftdoc.api.routes.read_snapshots import PREFERS_SNAPSHOT, read_and_compare
 from raftdoc.api.routes.transactions import read_pending, read_snapshot
 from raftdoc.auth.permissions import can_read_all
 from raftdoc.cluster.diagnostics.redaction import redact
@@ -66,6 +67,7 @@ from raftdoc.cluster.diagnostics.sources import ReadSources
 from raftdoc.database.outputs.spec import OutputStage, split_output_stage
 from raftdoc.database.read_set import QueryReadSet, find_read_projection
 from raftdoc.database.reads.results import STREAMING_PAGE_SIZE
+from raftdoc.database.transactions.spec import TransactionCheck
 from raftdoc.document import DocumentId, encode_json
 from raftdoc.errors import (
     AccessDenied,
@@ -79,7 +81,8 @@ from raftdoc.errors import (
 from raftdoc.levels import Feature
 from raftdoc.limits import BODY_DEPTH_MAX, NS_PER_MS, NS_PER_US, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.locales.collators import collation_tables_version
-from raftdoc.query.plans.inline_cost import vector_bytes
+from raftdoc.query.filters.portable import extract_portable_conditions
+from raftdoc.query.plans.inline_cost import can_run_inline, vector_bytes
 from raftdoc.query.plans.position_token import decode_position
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindResult, ReadStats, ValuesResult
@@ -88,8 +91,10 @@ from raftdoc.query.reads.paging import NO_LIMIT, Paging
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import AggregateQuery, ReadRequest
 from raftdoc.query.reads.selection import Selection
+from raftdoc.read_sets.dependencies import derive_read_set, uses_synonyms
 from raftdoc.routing.cancellation import Cancellation, report_cancellation
 from raftdoc.routing.fast_path import MaybeAwaitable, map_result
+from raftdoc.statemachine.transactions.checks import unchanged_check
 
 JsonObject: TypeAlias = dict[str, Any]
 ParsedAggregation: TypeAlias = tuple[ReadRequest[AggregateQuery], OutputStage | None, int | None, str | None]
@@ -743,8 +748,10 @@ class QueryRoutes:
         asked, call.request.at = PreparedRead.from_request(request, work), request.at
         is_of_transaction = _is_transaction_read(call)
         is_first = request.cursor is None and call.read_set is None
-        # A snapshot does not change, so it has no read set.
-        tells_read_set = is_of_transaction and is_first and request.kind in READ_SET_COMMANDS and not request.at
+        preference = PREFERS_SNAPSHOT.search(call.message.header.fields.get(b"prefer", b""))
+        # Under snapshot isolation, a read needs no read set.
+        is_checked = is_of_transaction and (preference is not None or not request.at)
+        tells_read_set = is_checked and is_first and request.kind in READ_SET_COMMANDS
         if is_of_transaction and is_first:
             call.read_projection = find_read_projection(request, self._database.level)
         # Safety: in a transaction, do not expand views or apply default collations. The client could not tell which of
@@ -757,7 +764,24 @@ class QueryRoutes:
             asked if paging is None else asked.with_paging(paging, self._database.level),
             max_time_ms=request.max_time_ms,
         )
-        return self._run_with_read_set(call, request, run) if tells_read_set else run()
+        if tells_read_set:
+            run = partial(self._run_with_read_set, call, request, run)
+        return run() if preference is None or request.at else self._run_and_compare(call, request, run, preference[1])
+
+    async def _run_and_compare(
+        self, call: Call, request: ReadRequest[Any], run: Callable[[], Awaitable[T]], snapshot: bytes | None
+    ) -> T:
+        def checks_of(_: object) -> list[TransactionCheck] | None:
+            # Use the wide read set, because it must also cover the pages that the client has not read yet.
+            if not can_run_inline(request.body) or uses_synonyms(request.body.get("pipeline")):
+                return None
+            return [
+                TransactionCheck(name, None, unchanged_check(extract_portable_conditions(filter), ()))
+                for name, filter in derive_read_set(call.parameters[1], request.body)
+            ]
+
+        await self._database.transaction_snapshots.enable_change_log(call.request, call.parameters[0])
+        return await read_and_compare(self._database, call, snapshot, run, checks_of)
 
     async def _run_with_read_set(self, call: Call, request: ReadRequest[Any], run: Callable[[], Awaitable[T]]) -> T:
         database, collection = validate_namespace(call.parameters)

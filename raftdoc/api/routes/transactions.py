@@ -33,6 +33,7 @@ from raftdoc.api.routes.openapi_schemas import (
     ref,
     with_collection_field,
 )
+from raftdoc.api.routes.read_snapshots import format_snapshot
 from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.database.transactions.turns import Turn
@@ -40,12 +41,14 @@ from raftdoc.database.writes.bulk_writes import BulkResult
 from raftdoc.document import DocumentId, check_id, encode_json, id_key, with_id
 from raftdoc.document.document import ParsedDocument
 from raftdoc.errors import (
+    Conflict,
     InvalidId,
     InvalidQuery,
     InvalidRequest,
     RaftdocError,
     TooLarge,
     TransactionConflict,
+    UpgradeUnfinished,
     check_known_fields,
     format_for_message,
     invalid_field_error,
@@ -127,6 +130,10 @@ SCHEMAS: Final[dict[str, Schema]] = {
         },
         required=(),
     ),
+    "SnapshotRequest": optional_object_of(
+        {"checks": {"type": "array", "description": "Checks of a transaction, which must hold in the snapshot."}},
+        required=(),
+    ),
     "Snapshot": optional_object_of(
         {"at": STRING_SCHEMA | {"description": "For `at` of a query, and for `since` of a check."}}, required=("at",)
     ),
@@ -181,13 +188,23 @@ class TransactionRoutes:
         summary="Name the present state of a database, so that later queries can read it.",
         access=AccessKind.READ,
         needs=Audience.SIGHTED,
+        body=BodyKind.OBJECT,
+        request="SnapshotRequest",
+        is_body_required=False,
         responses=(ResponseSpec(200, "The snapshot. Nothing has to be done to end it.", "Snapshot"),),
         level=Feature.OPERATION_TIMES,
     )
     async def snapshot(self, call: Call) -> Reply:
         database = validate_database_name(call.parameters[0])
-        call.request.indexes = (await self._database.history.take_snapshot(call.request, database)).indexes
-        return json_response({"at": ",".join(f"{group}:{index}" for group, index in call.request.indexes)})
+        checked = await self._parser.parse(_parse_snapshot_checks, call.body, call.request.deadline_ns)
+        if checked is None:
+            at = (await self._database.history.take_snapshot(call.request, database)).indexes
+        else:
+            UpgradeUnfinished.check(Feature.READ_REFRESH, self._database.level)
+            if not (at := await self._database.transaction_snapshots.refresh(call.request, database, checked)):
+                raise Conflict("no snapshot is known in which all checks hold")
+        call.request.indexes = at
+        return json_response({"at": format_snapshot(at)})
 
     def _commit(self, call: Call, transaction: _Transaction) -> HandlerResult:
         done = self._commit_in_turn(call, validate_database_name(call.parameters[0]), transaction)
@@ -231,13 +248,21 @@ def _parse_transaction(body: bytes, *, identify: IdAssigner, bytes_max: int) -> 
     members = parse_request_fields(body, TRANSACTION_FIELDS)
     LARGE_LIMITS.check_counts(len(_read_list_field(members, "checks")), len(_read_list_field(members, "writes")))
     return _Transaction(
-        [
-            _parse_check(value, f"/checks/{position}")
-            for position, value in enumerate(_read_list_field(members, "checks"))
-        ],
+        _parse_checks(members),
         parse_writes(_read_list_field(members, "writes"), "/writes", identify=identify, bytes_max=bytes_max),
         _encode_stored_result(members.get("answer")),
     )
+
+
+def _parse_snapshot_checks(body: bytes) -> list[TransactionCheck] | None:
+    members = parse_request_fields(body, frozenset({"checks"}))
+    return _parse_checks(members) if "checks" in members else None
+
+
+def _parse_checks(members: dict[str, Any]) -> list[TransactionCheck]:
+    return [
+        _parse_check(value, f"/checks/{number}") for number, value in enumerate(_read_list_field(members, "checks"))
+    ]
 
 
 def _encode_stored_result(value: Any) -> bytes | None:

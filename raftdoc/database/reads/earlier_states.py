@@ -2,8 +2,8 @@
 
 A snapshot read undoes the changes between its snapshot and its starting state. Starting from the current state, each
 read of a transaction would have to undo everything that others have written since the snapshot. So a node caches a
-state whenever a snapshot is taken or read. The cache is only an optimization: on a miss, the read starts from the
-current state and returns the same result.
+state whenever a snapshot is taken or read. On a miss, the read starts from the current state and returns the same
+result, provided that the change log is enabled.
 
 In contrast, `consistent_snapshots.pins` retains the exact state that a request needs, and the read fails without it.
 """
@@ -15,6 +15,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 from raftdoc.ids import Index, NodeId
@@ -57,8 +58,12 @@ class RecentStateCache:
 
     def cache_current_state(self, replica: Replica) -> None:
         """Cache the current state of a replica, because a snapshot of it is being taken."""
-        self._add_state(replica)
-        self._evict_excess(replica)
+        states = self._states.get(replica)
+        if states and states[-1].source.applied_index == replica.machine.applied_index:
+            states[-1].used_ns = self._now_ns()
+        else:
+            self._add_state(replica)
+            self._evict_excess(replica)
 
     def create_draft(self, replica: Replica, index: Index, collections: Iterable[str]) -> Draft:
         """Return a draft of the earliest usable state at or after `index`.
@@ -98,9 +103,14 @@ class RecentStateCache:
 
     def _evict_excess(self, replica: Replica) -> None:
         states, now_ns = self._states[replica], self._now_ns()
-        if len(states) > STATES_MAX:
+        if len(states) <= STATES_MAX:
+            return
+        if database_machine(replica).keeps_old_documents:
             position = choose_state_to_evict([(state.source.applied_index, now_ns - state.used_ns) for state in states])
             self._evict(replica, states[position])
+        else:
+            # Without a change log, a state serves only its own snapshot, so its neighbours do not matter.
+            self._evict(replica, min(states, key=attrgetter("used_ns")))
 
     def _evict(self, replica: Replica, state: _CachedState) -> None:
         assert state.alarm is not None, replica.group

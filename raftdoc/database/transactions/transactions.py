@@ -138,6 +138,17 @@ class TransactionCommitter:
         outcome = await self._predecessors.run_write(request, database, send)
         return BulkResult(await beside(decode_results, outcome.data["results"]), outcome.replayed, outcome.time_ms)
 
+    async def restrict_checks(
+        self, request: Request, database: str, checks: Sequence[TransactionCheck]
+    ) -> Sequence[TransactionCheck]:
+        """Return checks as `commit` would send them: restricted to the documents that the caller can see."""
+        limits, is_brief = limits_for_version(self._writes.level), len(checks) <= ON_LOOP_STEPS_MAX
+        checks, _ = await self._queries.run_in_thread_if_large(
+            0, self._validate_and_restrict, request, database, checks, [], limits, is_brief=is_brief
+        )
+        has_filters = request.caller is not None and request.caller.rights.has_filters
+        return await self._adapt_checks_to_row_filter(request, database, checks) if has_filters else checks
+
     async def _replay_earlier_outcome(
         self, request: Request, database: str, group: GroupId, refusal: ErrorBuilder
     ) -> Outcome:

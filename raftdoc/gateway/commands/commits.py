@@ -151,7 +151,8 @@ class CommitCommands:
                 if has_time
                 else history.take_snapshot(command.build_step_request(), database)
             )
-            transaction.snapshot, transaction.before_query = (await taking).indexes, None
+            transaction.snapshot = (await taking).indexes
+            transaction.before_query = transaction.read_phase = None
         except NotFound as error:
             raise write_conflict_error(error) from None
 
@@ -305,7 +306,8 @@ class CommitCommands:
         if transaction.is_over:
             # Creating the collections took so long that the transaction expired and its writes were discarded.
             raise no_such_transaction_error(transaction.key)
-        if transaction.is_committed or not (transaction.writes or transaction.moment_count > 1):
+        needs_commit = transaction.writes or (transaction.moment_count > 1 and not transaction.has_read_one_state)
+        if transaction.is_committed or not needs_commit:
             self._transactions.mark_committed(transaction)
             return {"ok": 1.0}
         request = self._build_short_request(command, more_ms=transaction.step_count // STEPS_PER_MS)
@@ -345,7 +347,7 @@ class CommitCommands:
         Raises:
             CommandRefused: the reads are no longer valid, so the driver should retry the transaction.
         """
-        if transaction.reads:
+        if transaction.reads and not transaction.has_read_one_state:
             try:
                 await self._commit(command.build_step_request(), transaction, [])
             except TransactionConflict as error:

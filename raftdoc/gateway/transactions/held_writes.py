@@ -161,6 +161,12 @@ class TransactionWriteBuffer:
     async def _begin_statement(self, transaction: OpenTransaction, command: MongoCommand) -> None:
         """Start a statement, periodically checking for conflicts. The dispatcher does the final check."""
         transaction.check_database(command.database)
+        if (phase := transaction.read_phase) is not None:
+            transaction.read_phase = None
+            try:
+                self._database.transaction_snapshots.end_phase(phase)
+            except Conflict as conflict:
+                raise write_conflict_error(conflict) from None
         if transaction.unchecked is not None and transaction.unchecked.statement_count >= STATEMENTS_PER_CONFLICT_CHECK:
             await check_conflicts(self._database, transaction, command)
             command.request.barriers = {}

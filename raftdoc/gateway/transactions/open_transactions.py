@@ -3,8 +3,8 @@
 Transactions are optimistic: nothing is written before the commit. Writes are buffered here, and the transaction's later
 reads see them as if they had been applied. Each read is recorded as a check. The commit is a single database command,
 which applies all the writes if nothing that was read has changed, and none of them otherwise. Most conflicts are
-detected earlier (see `write_conflicts`). Under snapshot isolation, reads see one snapshot and need no checks (see
-`first_committer`).
+detected earlier (see `write_conflicts`). A transaction that only reads needs no commit, because it reads one snapshot
+(`database.transaction_snapshots`). Under snapshot isolation, reads need no checks (see `first_committer`).
 
 A driver sends all commands of a transaction to one node. If that node is lost, another node finds the outcome by the
 commit's idempotency key (`commands.commits`).
@@ -21,6 +21,7 @@ from typing import Any, Final
 
 from raftdoc.access.caller import Caller, has_same_rights
 from raftdoc.database.reads.queries import rejected_write_position
+from raftdoc.database.transaction_snapshots import ReadPhase
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead, TransactionWrite
 from raftdoc.database.transactions.turns import DocumentKey, Turn
 from raftdoc.database.wait_queues import Age
@@ -108,6 +109,8 @@ class OpenTransaction:
     """The transaction limits of the cluster version, set by the first command."""
     snapshot: tuple[tuple[GroupId, Index], ...] = ()
     """The snapshot that all reads see. Empty for a serializable transaction, which reads the current state."""
+    read_phase: ReadPhase | None = field(default_factory=ReadPhase)
+    """None after the first write statement, and under snapshot isolation."""
     before_query: Callable[[MongoCommand, str], Awaitable[None]] | None = None
     """Prepares the database for validating a query on a collection. None if no preparation is needed."""
     reads: list[TransactionRead] = field(default_factory=list)
@@ -219,6 +222,11 @@ class OpenTransaction:
         return self.checks_bytes < NARROW_READ_SET_BYTES_MAX
 
     @property
+    def has_read_one_state(self) -> bool:
+        """Whether the transaction has only read, and all its reads are known to agree with one state."""
+        return self.read_phase is not None and bool(self.read_phase.snapshot)
+
+    @property
     def step_count(self) -> int:
         return len(self.reads) + len(self.writes)
 
@@ -312,7 +320,8 @@ class TransactionRegistry:
         if command.body.get("startTransaction") and (known is None or known.number < number):
             begun = OpenTransaction(key, number, database, self._now_ns(), session[1])
             if known is not None and known.will_rerun and known.database == database:
-                begun.lost = known.lost
+                begun.lost, has_only_read = known.lost, known.read_phase is not None
+                begun.read_phase = ReadPhase(needs_snapshot=has_only_read, wants_snapshot=has_only_read)
             return self._begin(session, begun)
         found = self.find(command)
         if found is None:
@@ -384,7 +393,7 @@ class TransactionRegistry:
         filter: JsonValue,
         read: Request,
         projection: ReadProjection | None = None,
-    ) -> None:
+    ) -> TransactionRead:
         """Add a commit check that no document matching `filter` was added, removed or changed since a read.
 
         Raises:
@@ -398,7 +407,7 @@ class TransactionRegistry:
         key = collection, text, first is not None and _is_served_by_other_groups(first, read)
         # An ended transaction has no commit, so nothing would release its bytes.
         if transaction.is_over:
-            return
+            raise no_such_transaction_error(transaction.key)
         if key not in transaction.queries:
             check = TransactionCheck(
                 collection, None, checks.unchanged_check(extract_portable_conditions(filter), since, projection)
@@ -406,26 +415,28 @@ class TransactionRegistry:
             transaction.queries[key] = self._add_read(transaction, TransactionRead(check, since), len(text))
         if transaction.unchecked is not None:
             transaction.unchecked.reads.append(transaction.queries[key])
+        return transaction.queries[key]
 
     def record_revision(
         self, transaction: OpenTransaction, collection: str, id: DocumentId, key: bytes, revision: int, read: Request
-    ) -> None:
+    ) -> TransactionRead:
         """Add a commit check that a document, whose id key is `key`, still has a revision, or is still absent.
 
         Raises the same errors as `record_read`.
         """
         transaction.moment_count += 1
         if transaction.is_over:
-            return
+            raise no_such_transaction_error(transaction.key)
         check = TransactionCheck(collection, id, checks.revision_check(key, revision))
+        recorded = TransactionRead(check, read.oldest or read.indexes)
         first = transaction.revisions.get((collection, key))
         # Safety: check every distinct result, not just the first. A document that was absent and then present may be
         # absent again at the commit.
         if first is None or first.check.check != check.check:
-            added = self._add_read(transaction, TransactionRead(check, read.oldest or read.indexes), len(key))
-            first = transaction.revisions.setdefault((collection, key), added)
+            first = transaction.revisions.setdefault((collection, key), self._add_read(transaction, recorded, len(key)))
         if transaction.unchecked is not None:
             transaction.unchecked.reads.append(first)
+        return recorded
 
     def _add_read(self, transaction: OpenTransaction, read: TransactionRead, byte_count: int) -> TransactionRead:
         count_max = transaction.limits.check_count

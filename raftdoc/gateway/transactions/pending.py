@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import grant_filter_of
 from raftdoc.database.database import Database
 from raftdoc.database.read_set import QueryReadSet, find_read_projection
-from raftdoc.database.transactions.spec import TransactionWrite
+from raftdoc.database.transactions.spec import TransactionRead, TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.document.pieces import decode_json
@@ -38,11 +39,11 @@ from raftdoc.gateway.transactions.open_transactions import (
 from raftdoc.gateway.transactions.write_set import WriteSet, find_insert_positions
 from raftdoc.levels import Feature
 from raftdoc.query.context import QueryBudget
-from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.filters.portable import extract_portable_conditions
 from raftdoc.query.filters.shapes import try_parse_by_shape
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, can_run_inline
-from raftdoc.query.reads.answers import make_get_many_work
+from raftdoc.query.reads.answers import FindResult, make_get_many_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import ReadRequest, parse_get_many
 from raftdoc.read_sets.dependencies import ReadSetEntry, derive_read_set, uses_synonyms
@@ -94,6 +95,7 @@ class TransactionReader:
     def __init__(self, database: Database, transactions: TransactionRegistry, bytes_max: int) -> None:
         self._database = database
         self._transactions = transactions
+        self._snapshots = database.transaction_snapshots
         self._bytes_max = bytes_max
 
     async def default_collation(
@@ -143,10 +145,7 @@ class TransactionReader:
         self, transaction: OpenTransaction, command: MongoCommand, collection: str, id: DocumentId
     ) -> VisibleDocument | None:
         """Like `get_by_id`, but also record the read, so that the commit checks the document."""
-        got = await self.get_by_id(transaction, command.request, collection, id)
-        if got is not None and got.revision is not None:
-            self._transactions.record_revision(transaction, collection, id, got.key, got.revision, command.request)
-        return got
+        return await self._get_if(transaction, command.request, collection, id, None)
 
     async def get_by_unique(
         self, transaction: OpenTransaction, request: Request, collection: str, filter: JsonValue
@@ -159,13 +158,29 @@ class TransactionReader:
         checks = self._database.precommit_checks
         if parsed is None or (id := checks.guess_id(transaction.database, collection, filter)) is None:
             return None
+        got = await self._get_if(transaction, request, collection, id, parsed)
+        return None if got is None else got.text
+
+    async def _get_if(
+        self, transaction: OpenTransaction, request: Request, collection: str, id: DocumentId, filter: Filter | None
+    ) -> VisibleDocument | None:
+        """Read a document and record the read. Return None if a query is needed, also if `filter` does not match."""
+        if (phase := transaction.read_phase) is not None:
+            first = transaction.database, collection, filter is None
+            await self._snapshots.begin_read(phase, request, first, transaction.reads)
+            if phase.is_frozen:
+                return None
         got = await self.get_by_id(transaction, request, collection, id)
-        if got is None or not got.text or len(got.text) > LARGE_DOCUMENT_BYTES or not parsed.matches_json(got.text):
+        if got is None:
+            return None
+        if filter and not (got.text and len(got.text) <= LARGE_DOCUMENT_BYTES and filter.matches_json(got.text)):
             request.indexes = request.oldest = ()
             return None
-        if got.revision is not None:
-            self._transactions.record_revision(transaction, collection, id, got.key, got.revision, request)
-        return got.text
+        if got.revision is None:
+            return got
+        read = self._transactions.record_revision(transaction, collection, id, got.key, got.revision, request)
+        stands = phase is None or await self._snapshots.finish_read(phase, request, [read], transaction.reads)
+        return got if stands else None
 
     async def query(
         self,
@@ -178,6 +193,36 @@ class TransactionReader:
         """Return a page of a search, and record its read set for the commit, even if the query fails."""
         if transaction.snapshot:
             return await self._query_snapshot(transaction, request, collection, work)
+        phase, latest = transaction.read_phase, list[TransactionRead]()
+        run = partial(self._query_and_record, transaction, request, collection, search, work, latest)
+        if phase is None:
+            return await run()
+        await self._snapshots.begin_read(phase, request, (transaction.database, collection, False), transaction.reads)
+        try:
+            answer = await run()
+        except NotFound as error:
+            if error.what == "database":
+                # No snapshot explains this result, so the commit has to validate the reads.
+                phase.snapshot, phase.is_frozen, phase.wants_snapshot = (), False, False
+            if await self._snapshots.finish_read(phase, request, latest, transaction.reads):
+                raise
+        else:
+            if await self._snapshots.finish_read(phase, request, latest, transaction.reads):
+                return answer
+            if isinstance(answer, FindResult):
+                self._database.results.close(answer.rest)
+        # The snapshot has been frozen, so read from it.
+        return await self.query(transaction, request, collection, search, work)
+
+    async def _query_and_record(
+        self,
+        transaction: OpenTransaction,
+        request: Request,
+        collection: str,
+        search: TransactionQueryState,
+        work: PreparedRead[T],
+        recorded: list[TransactionRead],
+    ) -> T:
         database, read_set = transaction.database, None
         pipeline = search.read.body.get("pipeline")
         if search.reads is None and (transaction.uses_precise_read_sets or uses_synonyms(pipeline)):
@@ -196,14 +241,15 @@ class TransactionReader:
             # The caller reads the view's underlying collections instead.
             search.reads, request.joined_reads = [], None
             raise
+        except Compacted as error:
+            raise snapshot_too_old_error(error, is_in_transaction=True) from None
         except DefaultCollation:
             raise write_conflict_error(Conflict(f"another collection has got the name {collection}")) from None
         finally:
             reads = derive_read_set(collection, search.read.body) if search.reads is None else search.reads
             for number, (name, filter) in enumerate(reads):
-                self._transactions.record_read(
-                    transaction, name, filter, request, None if number else search.projection
-                )
+                projection = None if number else search.projection
+                recorded.append(self._transactions.record_read(transaction, name, filter, request, projection))
 
     async def read_from_snapshot(
         self, transaction: OpenTransaction, request: Request, collection: str, ids: Sequence[DocumentId]
@@ -241,7 +287,8 @@ class TransactionReader:
 
         Return None if no buffered write can affect the read.
         """
-        if transaction.before_query is not None:
+        is_outdated = transaction.read_phase is not None and transaction.read_phase.is_outdated
+        if transaction.before_query is not None and not is_outdated:
             await transaction.before_query(command, collection)
         if transaction.writes and uses_synonyms(body.get("pipeline")):
             return await self.encode_writes(transaction.writes, transaction)

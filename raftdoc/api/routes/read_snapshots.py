@@ -1,0 +1,62 @@
+"""`Prefer: snapshot` on a read: reports whether its result also holds in a transaction's snapshot.
+
+A preference is used because nodes of earlier releases ignore it. See `database.transaction_snapshots`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
+
+from raftdoc.api.protocol.exchange import Call
+from raftdoc.api.protocol.request_fields import parse_index_token
+from raftdoc.database.database import Database
+from raftdoc.database.transaction_snapshots import Snapshot
+from raftdoc.database.transactions.spec import TransactionCheck
+from raftdoc.errors import NotFound
+from raftdoc.levels import Feature
+
+T = TypeVar("T")
+
+PREFERS_SNAPSHOT: Final = re.compile(rb'(?:^|,)\s*snapshot(?:="([\d:,]+)")?\s*(?:,|$)', re.IGNORECASE)
+
+
+def format_snapshot(snapshot: Snapshot) -> str:
+    return ",".join(f"{group}:{index}" for group, index in snapshot)
+
+
+async def read_and_compare(
+    database: Database,
+    call: Call,
+    token: bytes | None,
+    read: Callable[[], Awaitable[T]],
+    checks_of: Callable[[T | None], list[TransactionCheck] | None],
+) -> T:
+    """Run a read, and set its `Raftdoc-Snapshot` header. Without a `token`, it is the first read of a transaction.
+
+    `checks_of` describes a result, which is None for a missing collection. It returns None if it cannot.
+    """
+    name, snapshots = call.parameters[0], database.transaction_snapshots
+    if database.level < Feature.READ_REFRESH:
+        return await read()
+    known = None if token is None else parse_index_token("snapshot", token)
+
+    def report(result: T | None) -> None:
+        record = database.record_of(name)
+        if known is None:
+            verdict = "shards" if record and record.parts else format_snapshot(snapshots.adopt(call.request, name))
+        elif (checks := checks_of(result)) is not None and snapshots.holds_at(call.request, name, known, checks):
+            verdict = format_snapshot(known)
+        else:
+            verdict = "changed"
+        call.snapshot_header = f"Raftdoc-Snapshot: {verdict or 'none'}\r\n"
+
+    try:
+        result = await read()
+    except NotFound as error:
+        if error.what == "collection":
+            report(None)
+        raise
+    report(result)
+    return result

@@ -1,0 +1,40 @@
+"""Predicts whether a transaction is about to write, from earlier ones that began with the same kind of read.
+
+A snapshot of several shards can take 100 ms and holds back their writes, and a transaction that writes gains nothing
+from it. So a transaction takes one only when it has read more than its predecessors did before they wrote.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Final, TypeAlias
+
+FirstRead: TypeAlias = tuple[str, str, bool]
+"""The database and the collection of a transaction's first read, and whether that read was by id."""
+
+FORECASTS_MAX: Final = 4096
+
+
+class WriteForecasts:
+    def __init__(self) -> None:
+        self._read_counts: dict[FirstRead, int] = {}
+        self.sharded: set[str] = set()
+        """In a client, the databases that are known to have shards."""
+
+    def expects_write(self, first: FirstRead, read_count: int) -> bool:
+        """Return whether a transaction that has made this many reads may still write after another one."""
+        return read_count < self._read_counts.get(first, 0)
+
+    def record_write(self, first: FirstRead, read_count: int) -> None:
+        """Record how many reads a transaction made before its first write."""
+        if len(self._read_counts) >= FORECASTS_MAX:
+            self._read_counts.clear()
+        self._read_counts[first] = max(read_count, self._read_counts.get(first, 0))
+
+    def record_outage(self, first: FirstRead) -> None:
+        """Record that no snapshot could be taken, so that later transactions do not wait for one until they need it."""
+        self.record_write(first, sys.maxsize)
+
+    def record_mistake(self, first: FirstRead) -> None:
+        """Record that a transaction wrote nothing, and had a conflict for lack of a snapshot."""
+        self._read_counts.pop(first, None)
