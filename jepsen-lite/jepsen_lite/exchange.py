@@ -37,7 +37,7 @@ class Request:
     @property
     def is_read(self) -> bool:
         """Whether the request cannot change anything."""
-        return self.method == "GET" or self.path.rsplit("/", 1)[-1] in {"query", "count", "get-many"}
+        return self.method == "GET" or self.path.rsplit("/", 1)[-1] in {"query", "count", "get-many", "snapshots"}
 
     @property
     def idempotency_key(self) -> str | None:

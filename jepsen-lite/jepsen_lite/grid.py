@@ -51,6 +51,7 @@ COMBINATIONS: Final = (
     ("change-feed", "snapshot-storm,partition-leader"),
     ("change-feed", "power-loss,answers-lost"),
     ("list-append", "kill,partition-halves"),
+    ("read-only", "kill,partition-leader"),
     ("bank", "pause,clock-jump"),
     ("tickets", "kill,chores"),
     ("tickets", "partition-leader,latency"),
@@ -101,7 +102,7 @@ REGION_COMBINATIONS: Final = (
 WORKLOAD_BATCHES: Final = (
     "register,set,counter,duplicates,unique-ids,queue,availability",
     "long-fork,causal-reverse,sessions,index-scan,queries,create-drop,membership",
-    "list-append,bank,bank-sums,change-feed,tickets",
+    "list-append,read-only,bank,bank-sums,change-feed,tickets",
     "expiry,out,searches,unique,filtered-writes",
     "large-writes",
     "application",
@@ -143,13 +144,14 @@ def list_cells() -> list[GridCell]:
     """Return all cells: first every fault alone, cycling through the workloads, and then the combinations."""
     # A workload with its own settings runs only with the faults chosen for it. So do `out`, which is slow, and
     # those that older releases do not support.
-    chosen = {*WORKLOAD_SETTINGS, "out", "searches", "unique", "filtered-writes"}
+    chosen = {*WORKLOAD_SETTINGS, "out", "searches", "unique", "filtered-writes", "read-only"}
     workloads = [name for name in WORKLOADS if name not in chosen]
     # Only some workloads can be checked across a split.
     faults = [name for name in FAULTS if name != "splits" and name not in REGION_FAULTS]
     alone = [GridCell(workloads[at % len(workloads)], (name,)) for at, name in enumerate(faults)]
     alone += [
-        GridCell(workload, ("splits",)) for workload in ("bank", "list-append", "change-feed", "duplicates", "unique")
+        GridCell(workload, ("splits",))
+        for workload in ("bank", "list-append", "read-only", "change-feed", "duplicates", "unique")
     ]
     pairs = [GridCell(workload, tuple(names.split(","))) for workload, names in COMBINATIONS]
     return (

@@ -18,6 +18,7 @@ from jepsen_lite.workloads.ordering import CausalReverseWorkload, LongForkWorklo
 from jepsen_lite.workloads.outputs import OutWorkload
 from jepsen_lite.workloads.queries import QueriesWorkload
 from jepsen_lite.workloads.queue import QueueWorkload
+from jepsen_lite.workloads.read_only import ReadOnlyWorkload
 from jepsen_lite.workloads.register import RegisterWorkload
 from jepsen_lite.workloads.searches import SearchesWorkload
 from jepsen_lite.workloads.service import AvailabilityWorkload, MembershipWorkload
@@ -48,6 +49,7 @@ WORKLOADS: Final[dict[str, Callable[[], Workload]]] = {
     "membership": MembershipWorkload,
     "availability": AvailabilityWorkload,
     "list-append": ListAppendWorkload,
+    "read-only": ReadOnlyWorkload,
     "bank": BankWorkload,
     "bank-sums": BankSumsWorkload,
     "change-feed": ChangeFeedWorkload,

@@ -37,6 +37,7 @@ class ListAppendWorkload:
 
     ok_min: ClassVar[Mapping[str, int]] = {"txn": 8}
     is_resolved: ClassVar[bool] = True
+    collection: ClassVar[str] = LISTS_COLLECTION
 
     def __init__(self) -> None:
         self._count = 0
@@ -44,7 +45,7 @@ class ListAppendWorkload:
         self._turns: list[str] = []
 
     async def prepare(self, client: Client) -> None:
-        await send_with_retries(client, Request("PUT", command_path(LISTS_COLLECTION, "").rstrip("/"), {}))
+        await send_with_retries(client, Request("PUT", command_path(self.collection, "").rstrip("/"), {}))
 
     async def step(self, client: Client) -> None:
         steps = [self._generate_step(client) for _ in range(client.random.randint(1, STEPS_MAX))]
@@ -64,21 +65,21 @@ class ListAppendWorkload:
                 lists[key] = answer.body["values"] if answer.body else []
                 found = {"etag": answer.headers["ETag"]} if answer.body else {"absent": True}
                 checks.append({"collection": LISTS_COLLECTION, "id": key, **found})
-            writes = [_build_append(key, value) for f, key, value in steps if f == "append"]
+            writes = [build_append(self.collection, key, value) for f, key, value in steps if f == "append"]
             body = {"checks": checks, "writes": writes}
             # After a conflict, the next transaction of any client takes over the turn. Older nodes ignore the header.
             prefer = {"Prefer": f"turn={self._turns.pop()}" if self._turns else "turn"}
             answer = await client.send(Request("POST", f"{DATABASE_PATH}/txn", body, headers | prefer))
             if isinstance(answer.body, dict) and "turn" in answer.body:
                 self._turns.append(answer.body["turn"])
-            return answer._replace(body=_fill_read_results(steps, lists)) if answer.outcome == "ok" else answer
+            return answer._replace(body=fill_read_results(steps, lists)) if answer.outcome == "ok" else answer
 
         await client.perform_as_one_operation("txn", None, steps, act, id=headers["Idempotency-Key"])
 
     async def finish(self, client: Client) -> Any:
         """Read every list. Clients move on to new lists, so they would not notice data loss in an old one."""
         for key in sorted(self._keys):
-            await _record_final_read(client, key)
+            await _record_final_read(client, self.collection, key)
 
     @staticmethod
     def check(evidence: RunEvidence) -> list[CheckReport]:
@@ -178,25 +179,25 @@ class BankSumsWorkload(BankWorkload):
         return Request("POST", command_path(self.collection, "aggregate"), {"pipeline": pipeline}, headers)
 
 
-async def _record_final_read(client: Client, key: str) -> None:
+async def _record_final_read(client: Client, collection: str, key: str) -> None:
     """Record a transaction that reads one list. It is named `last-read`, so that it does not count as load."""
 
     async def act() -> Reply:
-        asked = Request("GET", document_path(LISTS_COLLECTION, key))
+        asked = Request("GET", document_path(collection, key))
         answer = accept_errors(await send_with_retries(client, asked), "document_not_found", "collection_not_found")
         if answer.outcome != "ok":
             raise ClusterNotRecovered(f"the list {key} cannot be read: {answer}")
-        return answer._replace(body=[["r", key, answer.body["values"] if answer.body else []]])
+        return answer._replace(body=[["r", key, answer.body.get("values", []) if answer.body else []]])
 
     await client.perform_as_one_operation("last-read", None, [["r", key, None]], act)
 
 
-def _build_append(key: str, value: int) -> dict[str, Any]:
+def build_append(collection: str, key: str, value: int) -> dict[str, Any]:
     update = {"_id": key, "update": {"$push": {"values": value}}, "upsert": True}
-    return {"collection": LISTS_COLLECTION, "update": update}
+    return {"collection": collection, "update": update}
 
 
-def _fill_read_results(steps: list[list[Any]], lists: dict[str, list[int]]) -> list[list[Any]]:
+def fill_read_results(steps: list[list[Any]], lists: dict[str, list[int]]) -> list[list[Any]]:
     """Return the steps with each read's result: the initial list plus the transaction's earlier appends."""
     answered = []
     for f, key, value in steps:

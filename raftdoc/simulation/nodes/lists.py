@@ -42,14 +42,14 @@ class ListClient(Client):
             lists[key], revision = read
             condition = checks.revision_check(id_key(key), revision)
             conditions.append(TransactionCheck(self._collection_of(key), key, condition))
-        writes = [_build_append(self._collection_of(key), key, value) for f, key, value in steps if f == "append"]
+        writes = [build_append(self._collection_of(key), key, value) for f, key, value in steps if f == "append"]
         await self._send_and_record(
             invoked,
             idempotency,
             lambda on, request: on.commit_transaction(
                 request, self.database, conditions, writes, bytes_max=MIB, turn=self._build_turn(self.database)
             ),
-            result=_fill_in_read_results(steps, lists),
+            result=fill_in_read_results(steps, lists),
         )
 
     def _random_step(self) -> list[Any]:
@@ -67,11 +67,11 @@ class ListClient(Client):
         return ([], 0) if document is None else (orjson.loads(document.body)["values"], document.revision)
 
 
-def _build_append(collection: str, key: str, value: int) -> TransactionWrite:
+def build_append(collection: str, key: str, value: int) -> TransactionWrite:
     return build_update(collection, key, {"$push": {"values": value}}, upsert=True)
 
 
-def _fill_in_read_results(steps: list[list[Any]], lists: dict[str, list[int]]) -> list[list[Any]]:
+def fill_in_read_results(steps: list[list[Any]], lists: dict[str, list[int]]) -> list[list[Any]]:
     """Return the steps with the result of each read: the stored list, plus the values appended by earlier steps."""
     answered = []
     for f, key, value in steps:

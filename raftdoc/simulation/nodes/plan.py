@@ -104,6 +104,8 @@ class NodeRunPlan:
     client_count: int = 4
     list_client_count: int = 0
     """The number of additional clients that append to lists and read them in transactions."""
+    interactive_list_client_count: int = 0
+    """The number of such clients with projected reads and read-only transactions, which follow the splits."""
     reader_count: int = 0
     """The number of feed readers. If non-zero, the plan also has clients that validate filters, and an operator that
     changes the retention of the change log.
@@ -226,32 +228,28 @@ FLOOD_SEED_PERIOD: Final = 48
 FLOOD_SEED_OFFSET: Final = 31
 FILTERED_WRITE_SEED_PERIOD: Final = 48
 FILTERED_WRITE_SEED_OFFSET: Final = 27
+INTERACTIVE_SEED_PERIOD: Final = 48
+INTERACTIVE_SEED_OFFSET: Final = 26
 
 
 def plan_for_seed(seed: int, random: Random) -> NodeRunPlan:
     """Return the plan of a seed."""
-    if seed % LARGE_WRITE_SEED_PERIOD == LARGE_WRITE_SEED_OFFSET:
-        return random_large_write_plan(random)
-    if seed % WORKLOAD_SEED_PERIOD == OUT_SEED_OFFSET:
-        return random_out_plan(random)
-    if seed % WORKLOAD_SEED_PERIOD == MERGE_SEED_OFFSET:
-        return random_merge_plan(random)
-    if seed % WORKLOAD_SEED_PERIOD == SWAP_SEED_OFFSET:
-        return random_name_swap_plan(random)
-    if seed % WORKLOAD_SEED_PERIOD == SPLIT_SEED_OFFSET:
-        return random_split_plan(random)
-    if seed % WORKLOAD_SEED_PERIOD == REPLACEMENT_SEED_OFFSET:
-        return random_replacement_plan(random)
-    if seed % WORKLOAD_SEED_PERIOD == SEARCH_SEED_OFFSET:
-        return random_search_plan(random)
-    if seed % WORKLOAD_SEED_PERIOD == QUIESCENT_SEED_OFFSET:
-        return random_quiescent_plan(random)
-    if seed % WORKLOAD_SEED_PERIOD == UNIQUE_SEED_OFFSET:
-        return random_unique_index_plan(random)
-    if seed % FLOOD_SEED_PERIOD == FLOOD_SEED_OFFSET:
-        return random_flood_plan(random)
-    if seed % FILTERED_WRITE_SEED_PERIOD == FILTERED_WRITE_SEED_OFFSET:
-        return random_filtered_write_plan(random)
+    for period, offset, build_plan in (
+        (LARGE_WRITE_SEED_PERIOD, LARGE_WRITE_SEED_OFFSET, random_large_write_plan),
+        (WORKLOAD_SEED_PERIOD, OUT_SEED_OFFSET, random_out_plan),
+        (WORKLOAD_SEED_PERIOD, MERGE_SEED_OFFSET, random_merge_plan),
+        (WORKLOAD_SEED_PERIOD, SWAP_SEED_OFFSET, random_name_swap_plan),
+        (WORKLOAD_SEED_PERIOD, SPLIT_SEED_OFFSET, random_split_plan),
+        (WORKLOAD_SEED_PERIOD, REPLACEMENT_SEED_OFFSET, random_replacement_plan),
+        (WORKLOAD_SEED_PERIOD, SEARCH_SEED_OFFSET, random_search_plan),
+        (WORKLOAD_SEED_PERIOD, QUIESCENT_SEED_OFFSET, random_quiescent_plan),
+        (WORKLOAD_SEED_PERIOD, UNIQUE_SEED_OFFSET, random_unique_index_plan),
+        (FLOOD_SEED_PERIOD, FLOOD_SEED_OFFSET, random_flood_plan),
+        (FILTERED_WRITE_SEED_PERIOD, FILTERED_WRITE_SEED_OFFSET, random_filtered_write_plan),
+        (INTERACTIVE_SEED_PERIOD, INTERACTIVE_SEED_OFFSET, random_interactive_plan),
+    ):
+        if seed % period == offset:
+            return build_plan(random)
     if seed % PERMANENT_FAULT_SEED_PERIOD == 0:
         return replace(random_plan(random), lasting_faults=PERMANENT_FAULTS)
     number, rest = divmod(seed, SCENARIO_SEED_PERIOD)
@@ -423,6 +421,12 @@ def random_split_plan(random: Random) -> NodeRunPlan:
         has_index=False,
         has_collections=False,
     )
+
+
+def random_interactive_plan(random: Random) -> NodeRunPlan:
+    """Return a plan with projected reads and read-only transactions. In half of them, their database is split."""
+    plan = replace(random_split_plan(random), interactive_list_client_count=4)
+    return plan if random.random() < 0.5 else replace(plan, split_counts=())
 
 
 def random_name_swap_plan(random: Random) -> NodeRunPlan:
