@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from enum import Enum
+from enum import Enum, StrEnum
 from typing import Final, NamedTuple, TypeVar
 
 from raftdoc.access.grants import Verb
@@ -53,7 +53,7 @@ MONITOR: Final = (Verb.MONITOR,)
 ADMIN: Final = (Verb.ADMIN,)
 
 
-class BodyKind(Enum):
+class BodyKind(StrEnum):
     """The kind of body that an operation reads."""
 
     NONE = "none"

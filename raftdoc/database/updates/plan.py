@@ -31,6 +31,7 @@ from raftdoc.document.members import decode_fields
 from raftdoc.document.path import is_object
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.strict_json import is_too_deep
+from raftdoc.document.value import NULL_ID
 from raftdoc.errors import InvalidQuery, RaftdocError, UpgradeUnfinished
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE
 from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
@@ -217,31 +218,15 @@ class UpdatePlan:
         self._is_any_size = is_any_size
         self._seed = seed
         self._rested_at = REQUEST_STEPS_MAX
-        # Parse the caller's own filter first, so that an error's pointer refers to the request.
         collation = None if spec.collation is None else parse_collation(spec.collation, "/collation")
-        own = None if spec.own_filter is None else _parse_spec_filter(spec.own_filter, collation)
-        if own is None:
-            self.filter = _parse_spec_filter(spec.filter, collation)
-        else:
-            self.filter = own.restrict_to(_parse_spec_filter(spec.grant_conditions, None))
-        self._own_filter = own
-        self._placing = own or self.filter
-        """The filter that determines the element for the positional `$`. It excludes the caller's grants."""
-        reading = SpecParseState(collation)
-        if self.filter.text is not None:
-            reading.metadata = TEXT_METADATA
-        self.sort: Sort | None = None if spec.sort is None else parse_sort(spec.sort, "/sort", collation, reading)
-        self.sorts_by_metadata = bool(reading.metadata_read_count)
-        if self.sorts_by_metadata:
-            self.filter = self.filter.with_score_output()
-        elif self.sort is None and self.filter.near_node is not None and not spec.multi:
-            self.sort, self.filter, self.sorts_by_metadata = SORT_BY_DISTANCE, self.filter.with_distance_output(), True
-        if collation is not None and not (self.sort and self.sort.fields):
-            self.sort = exact_id_first_sort(spec.filter if own is None else spec.own_filter, collation)
+        self.sort: Sort | None = None
+        self.sorts_by_metadata = False
+        self._own_filter: Filter | None = None
         self._projection: Projection | None = None
-        if spec.projection is not None:
-            self._projection = parse_projection(spec.projection, "/projection", reading=SpecParseState(collation))
-            self._projection.check_filter(self.filter)
+        self._only_id_key = _extract_only_id_key(spec)
+        """Set if the id alone selects the document. The filter is then parsed only if it is needed, which is rare."""
+        if self._only_id_key is None:
+            self._parse_selection(collation)
         self._update: Update | None = None
         self._change_size = 0
         if not spec.is_delete:
@@ -254,10 +239,45 @@ class UpdatePlan:
                     "one document"
                 )
                 raise InvalidQuery(detail, pointer="/update", mongo_code=FAILED_TO_PARSE)
-        self.has_portable_filter = is_within_size_limits(spec.filter, PORTABLE_QUERY_LIMITS) and is_portable(
-            self.filter.root
-        )
         self._upserted: bytes | None = None
+
+    def _parse_selection(self, collation: Collation | None) -> None:
+        """Parse the filter, the sort and the projection."""
+        spec = self.spec
+        # Parse the caller's own filter first, so that an error's pointer refers to the request.
+        self._own_filter = own = None if spec.own_filter is None else _parse_spec_filter(spec.own_filter, collation)
+        if own is None:
+            self.filter = _parse_spec_filter(spec.filter, collation)
+        else:
+            self.filter = own.restrict_to(_parse_spec_filter(spec.grant_conditions, None))
+        self._placing = own or self.filter
+        reading = SpecParseState(collation)
+        if self.filter.text is not None:
+            reading.metadata = TEXT_METADATA
+        self.sort = None if spec.sort is None else parse_sort(spec.sort, "/sort", collation, reading)
+        self.sorts_by_metadata = bool(reading.metadata_read_count)
+        if self.sorts_by_metadata:
+            self.filter = self.filter.with_score_output()
+        elif self.sort is None and self.filter.near_node is not None and not spec.multi:
+            self.sort, self.filter, self.sorts_by_metadata = SORT_BY_DISTANCE, self.filter.with_distance_output(), True
+        if collation is not None and not (self.sort and self.sort.fields):
+            self.sort = exact_id_first_sort(spec.filter if own is None else spec.own_filter, collation)
+        if spec.projection is not None:
+            self._projection = parse_projection(spec.projection, "/projection", reading=SpecParseState(collation))
+            self._projection.check_filter(self.filter)
+
+    @cached_property
+    def filter(self) -> Filter:
+        return _parse_spec_filter(self.spec.filter, None)
+
+    @cached_property
+    def _placing(self) -> Filter:
+        """The filter that determines the element for the positional `$`. It excludes the caller's grants."""
+        return self.filter
+
+    @cached_property
+    def has_portable_filter(self) -> bool:
+        return is_within_size_limits(self.spec.filter, PORTABLE_QUERY_LIMITS) and is_portable(self.filter.root)
 
     @cached_property
     def context(self) -> EvaluationContext:
@@ -288,11 +308,12 @@ class UpdatePlan:
     def runs_in_state_machine(self) -> bool:
         """Whether the state machine executes the change itself. Otherwise the new document is computed here."""
         update = self._update
-        # The state machine would take the position for `$` from the guard, which also includes the grants' conditions.
-        finds_position = self.has_portable_filter and self._own_filter is None
         if self._change_size > CHANGE_BYTES_MAX and not self._is_any_size:
             return False
-        return update is None or (update.is_portable and (finds_position or not update.uses_position))
+        if update is None or not update.is_portable:
+            return update is None
+        # The state machine would take the position for `$` from the guard, which also includes the grants' conditions.
+        return not update.uses_position or (self.has_portable_filter and self._own_filter is None)
 
     def estimate_effort(self, body: bytes) -> int:
         """Return the estimated cost of changing a document in the state machine."""
@@ -429,7 +450,7 @@ class UpdatePlan:
 
     def encoded_changes(self) -> list[EncodedChange]:
         """Return the changes that the steps of this plan refer to."""
-        return self._encode_changes(is_settled=is_id_only_filter(self.spec.filter))
+        return self._encode_changes(is_settled=self._only_id_key is not None or is_id_only_filter(self.spec.filter))
 
     def changes_used_by(self, steps: Sequence[WriteStep]) -> list[EncodedChange]:
         """Return only the changes that these steps need.
@@ -447,7 +468,7 @@ class UpdatePlan:
         # If a step's key or revision already implies the filter, omit the guard, so that no replica has to parse and
         # match it.
         uses_position = self._update is not None and self._update.uses_position
-        guard = self.spec.filter if self.has_portable_filter and (uses_position or not is_settled) else None
+        guard = self.spec.filter if (uses_position or not is_settled) and self.has_portable_filter else None
         body = {} if self._update is None else self.spec.update
         return [update_steps.encode_change(ChangeKind.UPDATE, body, array_filters=self.spec.array_filters, guard=guard)]
 
@@ -494,11 +515,11 @@ class UpdatePlan:
 
         The filter must name the id and be portable.
         """
-        if not self.runs_in_state_machine or not self.has_portable_filter or self.spec.multi:
+        if not self.runs_in_state_machine or self.spec.multi:
             return None
         if self.must_project_before_write or self.spec.refusal is not None or self.spec.collation is not None:
             return None
-        key = _find_single_id_key(self.filter.root)
+        key = self._only_id_key or (_find_single_id_key(self.filter.root) if self.has_portable_filter else None)
         if key is None:
             return None
         expected = self.spec.if_match
@@ -651,6 +672,16 @@ def _parse_update(spec: UpdateSpec, text: bytes, level: int, collation: Collatio
     # This raises if the name is invalid at every cluster version.
     parse_encoded_update(spec.update, text, spec.array_filters)
     raise UpgradeUnfinished(Feature.EXTENDED_NAMES, level)
+
+
+def _extract_only_id_key(spec: UpdateSpec) -> bytes | None:
+    """Return the key of the id that a request names, if it selects its document by nothing else."""
+    is_plain = spec.sort is None and spec.projection is None and spec.collation is None and spec.own_filter is None
+    if not is_plain or not isinstance(spec.filter, dict) or len(spec.filter) != 1:
+        return None
+    id = extract_filter_id(spec.filter)
+    # Null is left to the search, as in `_id_key_or_none`.
+    return None if id is None or id is NULL_ID else id_key(id)
 
 
 def _conjuncts(node: FilterNode) -> tuple[FilterNode, ...]:
