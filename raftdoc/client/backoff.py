@@ -46,11 +46,11 @@ class RetryBudget:
     def on_call(self) -> None:
         self._left = min(RETRY_BUDGET_MAX, self._left + self._rate)
 
-    def try_take(self) -> bool:
-        """Take one retry from the budget; return False if none is left."""
-        if self._left < 1.0:
+    def try_take(self, count: int = 1) -> bool:
+        """Take retries from the budget; return False if too few are left."""
+        if self._left < count:
             return False
-        self._left -= 1.0
+        self._left -= count
         return True
 
 

@@ -267,7 +267,7 @@ class BatchQueue:
         again: list[_QueuedCall] = []
         delay_s, rest = 0.0, b""
         sending, has_begun = retrier.start(call, deadline_s), False
-        sending.is_new = attempt == 0
+        sending.is_new, sending.call_count = attempt == 0, len(waiting)
         try:
             head, lease = await sending.run_attempts()
             has_begun, node = True, head.get_header("Raftdoc-Node")

@@ -13,15 +13,18 @@ from pathlib import Path
 from typing import Final
 
 from raftdoc.client.connection import Connection
-from raftdoc.client.errors import InvalidUse, RaftdocError, Unreachable
+from raftdoc.client.errors import InvalidUse, RaftdocError, Unavailable, Unreachable
 from raftdoc.client.nodes import COOLDOWN_S_MAX, NodeState
 from raftdoc.client.options import ClientOptions
 from raftdoc.client.timeouts import timeout_at
 from raftdoc.client.trust import TlsContextCache, build_handshake_error
+from raftdoc.errors import OverBudget
 from raftdoc.platform.current import system
 from raftdoc.platform.resolver import Resolver
 from raftdoc.tls.failures import CONNECTION_CLOSED_ERRORS
 
+RESPONSE_TIME_MARGIN: Final = 3
+"""A call stops waiting for a connection when it has only this many mean response times left."""
 IDLE_S_MAX: Final = 30.0
 """A connection that was idle for longer is not reused: the node, or a middlebox, may have dropped it."""
 KEEPALIVE_PROBES_MAX: Final = 127
@@ -66,16 +69,24 @@ class ConnectionPool:
         probe, which must not in turn wait for their connections.
 
         Raises:
-            Unreachable: the node accepts no connection, none was released in time, or the node appears hung.
+            Unreachable: the node accepts no connection, or appears hung.
+            Unavailable: the node is responding, but no connection was released in time.
         """
-        until_s = self._loop.time() + timeout_s
+        began_s = self._loop.time()
+        until_s = began_s + timeout_s
+        # Under overload, every call would otherwise get its connection just before its deadline, and none would finish.
+        wait_s = timeout_s - min(timeout_s / 2, RESPONSE_TIME_MARGIN * self.node.latency_s)
         try:
-            async with timeout_at(until_s):
+            async with timeout_at(began_s + wait_s):
                 connection = self.take_idle()
                 while connection is None and is_bounded and self._is_full():
                     connection = await self._wait_for_slot()
         except TimeoutError:
-            raise Unreachable(f"all connections to {self.node.url} were busy for {timeout_s:.1f} s") from None
+            detail = f"all connections to {self.node.url} were busy for {wait_s:.1f} s"
+            if self.node.heard_s < began_s:
+                raise Unreachable(detail) from None
+            detail = f"the node is overloaded: {detail}"
+            raise Unavailable(detail, code=OverBudget.code, retryable=True, retry_after_s=timeout_s) from None
         left_s = max(0.001, until_s - self._loop.time())
         return connection or await self._open(min(left_s, self._options.connect_timeout_s))
 

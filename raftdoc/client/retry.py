@@ -32,6 +32,7 @@ from raftdoc.client.hedging import HedgedRequest, hedge_delay_s
 from raftdoc.client.nodes import Balancer, NodeState
 from raftdoc.client.pool import ConnectionPool
 from raftdoc.client.responses import error_from_response
+from raftdoc.errors import OverBudget
 
 
 class ClusterNodes(Protocol):
@@ -272,6 +273,7 @@ class InFlightCall(Generic[T]):
         "_retrier",
         "_tried",
         "_was_doubled",
+        "call_count",
         "discard",
         "is_new",
         "was_unknown",
@@ -291,6 +293,8 @@ class InFlightCall(Generic[T]):
         self._deadline_s = deadline_s
         self._finish = finish
         self.discard = discard
+        self.call_count = 1
+        """The number of the program's calls that this request carries."""
         self.is_new = True
         """Whether nothing of this call has been sent yet."""
         self._tried: list[NodeState] = []
@@ -344,7 +348,9 @@ class InFlightCall(Generic[T]):
                 delay_s = max(retry_delay_s(attempt, error, retrier.random), error.retry_after_s)
                 is_late = loop.time() + delay_s >= deadline_s
                 is_free = is_failover(error, is_alone=is_alone) or is_throttled(error)
-                goes_on = repeats and not is_late and (is_free or retrier.budget.try_take())
+                # An overloaded node would get the work of every call in a batch again.
+                cost = self.call_count if error.code == OverBudget.code else 1
+                goes_on = repeats and not is_late and (is_free or retrier.budget.try_take(cost))
                 if told is None or not _is_less_informative(error, told, deadline_s - started_s):
                     told = error
                 if not goes_on:

@@ -48,6 +48,8 @@ class VirtualNode:
     has_replica: bool = True
     is_lagging: bool = False
     """Whether the node rejects reads that have a maximum staleness."""
+    is_overloaded: bool = False
+    """Whether the node rejects every call, although it is ready."""
 
     @property
     def url(self) -> str:
@@ -73,6 +75,9 @@ class VirtualNode:
                 self.line_s,
                 http_response(200, b"{}") if is_ready else problem_response(503, "not_ready", retryable=True),
             )
+        elif self.is_overloaded:
+            self.asked += [method] * max(1, len(body.splitlines()))
+            delay_s, data = self.line_s, problem_response(503, "over_budget", retryable=True)
         elif self.health in ("cut off", "unheard"):
             # The node waits for a leader until the caller's timeout expires.
             self.asked.append(method)

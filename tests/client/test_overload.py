@@ -1,0 +1,54 @@
+"""The client does not add to the load of a node that is overloaded, and reports that node as busy."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from raftdoc.client.backoff import RETRY_BUDGET_MAX
+from raftdoc.client.errors import RaftdocError
+from raftdoc.client.options import ClientOptions
+from tests.client.virtual import VirtualCluster
+
+
+def offer(cluster, method, rate, count):
+    """Start calls at a fixed rate, each with a timeout of one second. Return how many ended in each way."""
+
+    async def call(documents):
+        try:
+            await (documents.put("a", {}) if method == "put" else documents.get("a"))
+        except RaftdocError as error:
+            return type(error).__name__, error.code, error.outcome
+        return "completed"
+
+    async def use(client):
+        documents, calls = client.database("d").collection("c"), []
+        for _ in range(count):
+            calls.append(asyncio.ensure_future(call(documents)))
+            await asyncio.sleep(1 / rate)
+        return Counter(await asyncio.gather(*calls))
+
+    return cluster.run(use, timeout_s=1, options=ClientOptions(connections_max=8))
+
+
+@pytest.mark.parametrize("node_count", [1, 3])
+@pytest.mark.parametrize("level", [1, 5], ids=["single calls", "batches"])
+@pytest.mark.parametrize("method", ["get", "put"])
+def test_attempts_at_overloaded_nodes_stay_within_the_retry_budget(node_count, level, method):
+    cluster, count = VirtualCluster(node_count, level=level), 1000
+    for node in cluster.nodes:
+        node.is_overloaded, node.line_s = True, 0.01
+    assert offer(cluster, method, 500, count) == {("Unavailable", "over_budget", "not_applied"): count}
+    attempt_count = sum(len(node.asked) for node in cluster.nodes)
+    assert count < attempt_count <= count * (1 + ClientOptions().retry_rate_max) + RETRY_BUDGET_MAX
+
+
+def test_calls_that_wait_for_a_connection_keep_enough_time_for_their_response():
+    cluster = VirtualCluster(1)
+    cluster.nodes[0].work_s = 0.1
+    results = offer(cluster, "put", 400, 2000)
+    assert results.keys() == {"completed", ("Unavailable", "over_budget", "not_applied")}
+    # Eight connections complete 80 calls a second, and no call is sent in vain.
+    assert results["completed"] == len(cluster.nodes[0].asked) >= 400
