@@ -336,6 +336,8 @@ class Feature:
     """The collections of a database and their indexes can be listed from one state."""
     ATOMIC_OUTPUTS: Final = 5
     """`$out` checks that its target is unchanged, and a large one switches the target to a staging collection."""
+    OVERLOAD_REPORTS: Final = 5
+    """Nodes report to each other which requests they reject because of overload."""
     EXPIRY_LAG_REPORTS: Final = 5
     """Nodes report to each other how far the deletion of expired documents is behind."""
     TRANSACTION_TURNS: Final = 5

@@ -467,6 +467,7 @@ STATE_OPEN_FILES_MAX: Final = 256
 ACCESS_GRACE_MS: Final = 5 * 60 * 1000
 """How long a node keeps authenticating users after losing contact with a majority of the catalog group."""
 HTTP_CONNECTIONS_MAX: Final = 4096
+"""The connection limit of a node with little memory. The default follows the machine: see `server.memory`."""
 OPTIONS_BYTES_MAX: Final = 32 * KIB
 """Maximum body size of an operation that does not carry documents."""
 GRANTS_BYTES_MAX: Final = 32 * KIB

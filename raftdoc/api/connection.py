@@ -43,8 +43,9 @@ CHUNK_COST_NS: Final = 50_000
 """The estimated CPU time to send such a piece."""
 WRITE_BUFFER_BYTES_MAX: Final = 64 * 1024
 """The write buffer limit of a TLS connection. It matches the default for a connection without TLS."""
-HALF_CLOSE_PROBE_INTERVAL_S: Final = 0.5
-"""How often the server checks whether a client that has half-closed is still waiting for its read."""
+HALF_CLOSE_PROBE_S_MIN: Final = 0.01
+HALF_CLOSE_PROBE_S_MAX: Final = 0.5
+"""How often the server checks whether a client that has half-closed is still waiting. The interval doubles."""
 FIRST_BYTE: Final = b"H"
 """The first byte of every response. `_probe_half_closed_client` sends it early."""
 PLAIN_HTTP_PORT_MESSAGE: Final = "this port speaks plain HTTP, not TLS: the URL must begin with http://"
@@ -63,7 +64,7 @@ class ConnectionHost(Protocol):
     trusted_proxies: Networks
 
     def on_connection_opened(self, connection: Connection) -> RaftdocError | None:
-        """Register a new connection. Return the reason for refusing it, or None to accept it."""
+        """Register a new connection. Return the error for its requests if it is above the limit, else None."""
 
     def on_login(self, connection: Connection, user: str) -> None: ...
 
@@ -83,6 +84,7 @@ class Connection(asyncio.Protocol):
         self._standstills_before = host.pause_detector.count
         self._parser = RequestParser(self)
         self.create_future = loop.create_future
+        self.departure: asyncio.Future[None] = loop.create_future()
         self._transport: asyncio.Transport | None = None
         self._waiting: deque[tuple[RequestHead, BodyBuffer]] = deque()
         self._payload: BodyBuffer = NO_BODY
@@ -92,6 +94,7 @@ class Connection(asyncio.Protocol):
         self.certificate_name = ""
         """The common name in the client's verified certificate, or empty if there is none."""
         self.has_tls = False
+        self.over_limit: RaftdocError | None = None
         self.known: CachedHeader | None = None
         self.admitted: tuple[bytes | None, Caller] | None = None
         self.is_busy = False
@@ -149,7 +152,7 @@ class Connection(asyncio.Protocol):
         if self.has_tls:
             self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES_MAX)
             self.certificate_name = common_name(transport.get_extra_info("peercert"))
-        self._fault = self._host.on_connection_opened(self) or self._fault
+        self.over_limit = self._host.on_connection_opened(self)
         if self._fault is not None:
             self._is_deaf = True
             self._start_queued_requests()
@@ -194,13 +197,14 @@ class Connection(asyncio.Protocol):
             return False
         stays = self._has_pending_requests and not self._is_over
         if stays:
-            self._loop.call_later(HALF_CLOSE_PROBE_INTERVAL_S, self._probe_half_closed_client)
+            self._loop.call_later(HALF_CLOSE_PROBE_S_MIN, self._probe_half_closed_client, HALF_CLOSE_PROBE_S_MIN)
         return stays
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
         self._is_deaf = True
         self._waiting.clear()
+        self.departure.cancel()
         self._fail_incomplete_payload("the connection was lost in the middle of a body")
         self._wake_writer()
         if self._watched is not None:
@@ -428,6 +432,7 @@ class Connection(asyncio.Protocol):
             or not call.payload.is_whole
             or (self._is_deaf and not self._waiting and self._fault is None)
             or self._host.is_closing
+            or self.over_limit is not None
         )
 
     def _on_response_sent(self, is_last: bool) -> None:
@@ -497,15 +502,15 @@ class Connection(asyncio.Protocol):
             else:
                 transport.close()
 
-    def _probe_half_closed_client(self) -> None:
-        """Cancel a read request if its client has fully disconnected, as opposed to half-closed.
+    def _probe_half_closed_client(self, interval_s: float) -> None:
+        """End the connection if its client has fully disconnected, as opposed to half-closed.
 
         TCP reveals the difference only after a write: the kernel of a client that is gone responds with a reset.
         """
         transport = self._transport
         if transport is None or transport.is_closing():
             return
-        if self._watched is not None and not self._watched.done():
+        if self.is_busy and not self._is_over:
             # The event loop no longer reads from this socket, so it would not see the reset.
             if transport.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
                 transport.abort()
@@ -514,7 +519,7 @@ class Connection(asyncio.Protocol):
                 self._is_begun = True
                 self._held += FIRST_BYTE
                 self.flush()
-        self._loop.call_later(HALF_CLOSE_PROBE_INTERVAL_S, self._probe_half_closed_client)
+        self._loop.call_later(interval_s, self._probe_half_closed_client, min(2 * interval_s, HALF_CLOSE_PROBE_S_MAX))
 
     def _start_lingering_close(self) -> None:
         """Do a lingering close, so that the last response arrives.

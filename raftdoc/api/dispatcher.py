@@ -58,7 +58,7 @@ from raftdoc.api.protocol.restores import parse_restore_attempt
 from raftdoc.api.protocol.rights import check_rights
 from raftdoc.api.protocol.sessions import ADMIN_PAGE_HEADER, apply_session_cookie
 from raftdoc.api.protocol.targets import read_query, split_target
-from raftdoc.api.quotas import enforce_quotas
+from raftdoc.api.quotas import enforce_quotas, must_always_work
 from raftdoc.api.router import Router
 from raftdoc.api.settings import HttpSettings
 from raftdoc.api.slow import record_slow_call
@@ -75,6 +75,7 @@ from raftdoc.errors import (
     NotHosted,
     NotReady,
     OutcomeKind,
+    OverBudget,
     RaftdocError,
     TooLarge,
     TooManyConnections,
@@ -103,7 +104,6 @@ from raftdoc.node.tenants import DELAYED_NS_MIN, HTTP_REQUEST_COST_NS, WRITE_COS
 from raftdoc.routing.cancellation import CANCELLED_MESSAGE
 from raftdoc.routing.fast_path import DeferredResult, maybe_await
 from raftdoc.routing.requests import Request
-from raftdoc.telemetry.tracing import child_span
 from raftdoc.transport.pause_detector import CLIENT_GONE_DETAIL
 
 log = logging.getLogger("raftdoc.api")
@@ -135,6 +135,7 @@ class Dispatcher:
         self._node = database.node
         self._now_ns = database.now_ns
         self._begin_request = database.tenants.begin_request
+        self._admission = database.admission
         self._router = Router(handlers)
         self._metrics = metrics
         self._slow = database.diagnostics.slow
@@ -226,6 +227,7 @@ class Dispatcher:
             return
         if future.cancelled():
             # Either the server is stopping, so the outcome is unknown, or the client of a read has disconnected.
+            self._admission.finish(call.request)
             if self._audit is not None:
                 self._audit.record_unknown_outcome(call)
             if call.request.span is not None:
@@ -250,6 +252,8 @@ class Dispatcher:
         return result
 
     def _respond(self, call: Call, reply: Reply) -> None:
+        if call.request.queue is not None:
+            self._admission.finish(call.request)
         length = reply.length if type(reply) is StreamedResponse else None
         if length is None:
             reply = self._apply_client_preferences(call, reply)
@@ -284,8 +288,11 @@ class Dispatcher:
                 if took_ns >= DELAYED_NS_MIN and not _is_paced_by_client(call.route):
                     account.count_if_delayed(took_ns)
             call.channel.respond(call, status, fields, content)
-            return
-        task = asyncio.ensure_future(call.channel.stream(call, status, fields, content, length))
+        else:
+            self._start_stream(call, status, call.channel.stream(call, status, fields, content, length))
+
+    def _start_stream(self, call: Call, status: int, stream: Awaitable[None]) -> None:
+        task, span = asyncio.ensure_future(stream), call.request.span
         self.waiting[task] = call
         task.add_done_callback(partial(self._on_stream_done, call))
         if span is not None:
@@ -437,6 +444,8 @@ class Dispatcher:
     def _accept_request(self, call: Call) -> HandlerResult:
         """Check the body of a call, and run its handler."""
         route, caller = call.route, call.request.caller
+        if call.channel.over_limit is not None and not must_always_work(call):
+            raise OverBudget(call.channel.over_limit.detail)
         database = call.parameters[0] if route.scope_length else ""
         if database in self._database_rates or (caller is not None and caller.quota is not None):
             enforce_quotas(self._traffic, call, database)
@@ -446,18 +455,17 @@ class Dispatcher:
             account.requests += 1
         if self._audit is not None:
             self._audit.check_log_writable(route)
-        if tenant is not None and tenant.backlog is not None:
+        if tenant is not None and (route.lane or tenant.backlog is not None):
+            call.request.departure = call.channel.departure
             cost_ns = WRITE_COST_NS if route.is_write else HTTP_REQUEST_COST_NS
-            if not tenant.backlog.try_spend(cost_ns):
-                return self._accept_request_in_round(call, route, tenant.backlog.wait(cost_ns))
+            if due := self._admission.admit(call.request, route.lane, cost_ns):
+                return self._accept_request_when_due(call, route, due)
         if call.payload.is_awaiting_data:
             return self._run_pre_body_checks(call, route)
         return self._check_body_and_handle(call, route)
 
-    async def _accept_request_in_round(self, call: Call, route: Route, due: Awaitable[None]) -> Reply:
-        """Continue with the call of a heavy tenant once it is due."""
-        with child_span(call.request.span, "fair_share"):
-            await due
+    async def _accept_request_when_due(self, call: Call, route: Route, due: Awaitable[None]) -> Reply:
+        await due
         proceed = self._run_pre_body_checks if call.payload.is_awaiting_data else self._check_body_and_handle
         return await maybe_await(proceed(call, route))
 

@@ -24,7 +24,7 @@ def enforce_quotas(traffic: TrafficLimiter, call: Call, database: str) -> None:
         TooManyConnections: the connection is closed after the response.
         RateLimited: the request is over a rate.
     """
-    if _is_exempt(call):
+    if must_always_work(call):
         return
     caller = call.request.caller
     if caller is not None and caller.quota is not None and call.channel.is_open:
@@ -38,7 +38,8 @@ def enforce_quotas(traffic: TrafficLimiter, call: Call, database: str) -> None:
         raise error
 
 
-def _is_exempt(call: Call) -> bool:
+def must_always_work(call: Call) -> bool:
+    """Return whether a request is a health check, or one that an operator needs in order to relieve a node."""
     route = call.route
     if route.needs is Audience.EVERYBODY or route.id == DISCOVERY_OPERATION:
         return True

@@ -6,7 +6,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
-from raftdoc.api.operation import COLLECTION_PATH, DATABASE_PATH, FILE_SEGMENT, AccessKind, BodyKind, Operation
+from raftdoc.api.operation import (
+    COLLECTION_PATH,
+    DATABASE_PATH,
+    EVENT_STREAM,
+    FILE_SEGMENT,
+    READ,
+    READ_WRITE,
+    WRITE,
+    AccessKind,
+    BodyKind,
+    Operation,
+)
 from raftdoc.api.protocol.exchange import Handler, Route
 from raftdoc.api.protocol.targets import percent_decode
 from raftdoc.errors import NotFound
@@ -131,7 +142,18 @@ def _build_route(operation: Operation, handler: Handler) -> Route:
         operation.access in (AccessKind.WRITE, AccessKind.MEMBERSHIP),
         2 if operation.path.startswith(COLLECTION_PATH) else 1 if operation.path.startswith(DATABASE_PATH) else 0,
         operation.collection,
+        operation.id if _needs_slot(operation) else "",
     )
+
+
+def _needs_slot(operation: Operation) -> bool:
+    """Return whether an operation works on documents, at the node's pace and for longer than a rejection would take."""
+    is_paced_by_client = EVENT_STREAM in operation.media_types or operation.body is BodyKind.FILE
+    is_for_documents = operation.needs in (READ, WRITE, READ_WRITE) or operation.body in (
+        BodyKind.WRITES,
+        BodyKind.LINES,
+    )
+    return operation.has_database and is_for_documents and not is_paced_by_client and operation.id != "get_document"
 
 
 def _get_or_add_child(node: _Node, segment: str) -> _Node:

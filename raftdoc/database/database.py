@@ -42,6 +42,7 @@ class Database(DocumentStore):
         self.backups = components.backups
         self.traffic = components.traffic
         self.diagnostics = components.diagnostics
+        self.admission = components.node.admission
         self.tenants = components.node.tenants
         self.files = FileService(self, components.random)
         self.outputs = PipelineOutputWriter(self)

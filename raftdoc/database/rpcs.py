@@ -176,6 +176,7 @@ QUERY: Final[RpcKind[Any]] = RpcKind(
     encode_arguments=_encode_query,
     decode_arguments=_decode_query,
     has_lists=True,
+    is_queued=True,
 )
 QUERY_SHARES: Final[RpcKind[Sequence[ShardResponse | None]]] = RpcKind(
     "shares",

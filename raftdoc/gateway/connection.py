@@ -221,6 +221,8 @@ class GatewayConnection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
         self.session.is_gone = True
+        if self.session.departure is not None:
+            self.session.departure.cancel()
         self.session.may_wait = False
         self._is_full = False
         if self.work is not None:

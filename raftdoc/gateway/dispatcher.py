@@ -80,15 +80,15 @@ from raftdoc.gateway.writes.inserts import InsertRunner
 from raftdoc.levels import Feature
 from raftdoc.limits import COLLECTION_NAME_BYTES_MAX, NS_PER_S
 from raftdoc.node.parser import InputParser
-from raftdoc.node.tenants import MONGO_COMMAND_COST_NS, WRITE_COST_NS, current_backlog
+from raftdoc.node.tenants import MONGO_COMMAND_COST_NS, WRITE_COST_NS
 from raftdoc.placement import count_distinct_nodes
 from raftdoc.query.pipeline_specs import has_write_stage
 from raftdoc.query.updates.tree import PATH_CONFLICT_CODE
 from raftdoc.routing.cancellation import CANCELLED_MESSAGE, Cancellation
 from raftdoc.routing.fast_path import maybe_await
-from raftdoc.telemetry.tracing import child_span
 from raftdoc.transport.client_listener import NO_USERS_YET
 
+SYSTEM_PREFIX: Final = "system."
 TRANSACTION_COMMANDS: Final = frozenset(
     {
         "create",
@@ -119,6 +119,8 @@ CANCELLABLE_WRITE_COMMANDS: Final = frozenset(
     {"bulkWrite", "insert", "update", "delete", "findAndModify", "findandmodify", "aggregate"}
 )
 """The write commands that can be cancelled between their steps. Other commands are atomic or read-only."""
+QUEUED_COMMANDS: Final = CANCELLABLE_WRITE_COMMANDS | {"find", "count", "distinct"}
+"""The commands that begin work on documents, and so need a slot under overload."""
 TRANSACTION_END_COMMANDS: Final = frozenset({"commitTransaction", "abortTransaction"})
 
 
@@ -211,19 +213,17 @@ class CommandDispatcher:
         if body.get("explain") is True and next(iter(body)) == "aggregate":
             body = rewrite_as_explain(body)
         command = MongoCommand(body, session, self._database.now_ns(), size, self._shard_count)
-        command.converted = message.converted
+        command.converted, command.is_answered = message.converted, message.is_answered
         command.orders_new_collections = self._orders_new_collections
         row = self._rows.get(command.name)
         if row is None:
             instead = COMMAND_ALTERNATIVES.get(command.name)
             more = "" if instead is None else f"; {instead}"
             raise CommandRefused(f"no such command: '{command.name}'{more}", COMMAND_NOT_FOUND)
-        if targets_profiler(command):
-            row = self._profile_rows.get(command.name, row)
-        elif targets_bucket_collection(command):
-            row = self._bucket_rows.get(command.name, row)
-        elif command.database in SYSTEM_DATABASES and self._cluster_reads.is_target(command):
-            row = self._cluster_rows.get(command.name, row)
+        named = body[command.name]
+        is_system_collection = type(named) is str and named.startswith(SYSTEM_PREFIX)
+        if is_system_collection or command.name == "profile" or command.database in SYSTEM_DATABASES:
+            row = self._select_special_row(command, row)
         command.is_of_account = row.is_of_account
         if self._database.tracer is not None:
             # The heartbeats and logins of drivers do not begin traces: they would only be noise.
@@ -239,6 +239,15 @@ class CommandDispatcher:
         if command.nodes_wanted > 1 and command.nodes_wanted > count_distinct_nodes(self._database.known_nodes()):
             return self._run_with_unmet_write_concern(command, row)
         return self._run_command(command, row)
+
+    def _select_special_row(self, command: MongoCommand, row: CommandSpec) -> CommandSpec:
+        """Return the handler for a collection that the gateway emulates, or else `row`."""
+        if targets_profiler(command):
+            return self._profile_rows.get(command.name, row)
+        if targets_bucket_collection(command):
+            return self._bucket_rows.get(command.name, row)
+        is_emulated = command.database in SYSTEM_DATABASES and self._cluster_reads.is_target(command)
+        return self._cluster_rows.get(command.name, row) if is_emulated else row
 
     def _run_command(self, command: MongoCommand, row: CommandSpec) -> CommandResult:
         if row.is_for_anybody:
@@ -311,7 +320,7 @@ class CommandDispatcher:
     async def _read_within_max_staleness(self, command: MongoCommand, row: CommandSpec) -> Body:
         """Run a stale read. If the replica is too stale, read the newest state instead."""
         with suppress(StalenessNotMet):
-            return await maybe_await(_handle_when_due(command, row))
+            return await maybe_await(self._handle_when_admitted(command, row))
         command.request.consistency, command.request.max_staleness_ms = "linearizable", None
         return await maybe_await(row.handle(command))
 
@@ -342,16 +351,31 @@ class CommandDispatcher:
 
     def _invoke_handler(self, command: MongoCommand, row: CommandSpec) -> CommandResult:
         if command.reads_snapshot:
-            return self._snapshots.read(command, lambda: maybe_await(_handle_when_due(command, row)))
+            return self._snapshots.read(command, lambda: maybe_await(self._handle_when_admitted(command, row)))
         if command.request.max_staleness_ms is not None:
             return self._read_within_max_staleness(command, row)
         if not command.is_in_transaction:
-            return _handle_when_due(command, row)
+            return self._handle_when_admitted(command, row)
         return (
             self._end_transaction(command, row)
             if command.name in TRANSACTION_END_COMMANDS
             else self._run_in_transaction(command, row)
         )
+
+    def _handle_when_admitted(self, command: MongoCommand, row: CommandSpec) -> CommandResult:
+        """Run the handler of a command, once `node.admission` lets it start."""
+        body, lane = command.body, ""
+        # Safety: a client with `w=0` would not learn of a rejection, and may leave before its write has begun.
+        is_queued = command.name in QUEUED_COMMANDS and command.is_answered
+        if is_queued and (not command.is_in_transaction or body.get("startTransaction")):
+            lane, command.request.departure = command.name, command.session.departure
+        # A read through the gateway costs about as much as a write over HTTP.
+        due = self._database.admission.admit(command.request, lane, WRITE_COST_NS)
+        return row.handle(command) if due is None else self._handle_after(due, command, row)
+
+    async def _handle_after(self, due: Awaitable[None], command: MongoCommand, row: CommandSpec) -> Body:
+        await due
+        return await maybe_await(row.handle(command))
 
     async def _end_transaction(self, command: MongoCommand, row: CommandSpec) -> Body:
         """Run a commit or an abort after the earlier commands of its transaction."""
@@ -460,7 +484,7 @@ class CommandDispatcher:
                 self._check_rights(command, row)
                 transaction.check_open()
             await self._join_transaction(command, transaction)
-            answer = await maybe_await(_handle_when_due(command, row))
+            answer = await maybe_await(self._handle_when_admitted(command, row))
             await check_conflicts(self._database, transaction, command)
             # If the transaction ended in the meantime, the command may not have seen the transaction's writes.
             transaction.check_open()
@@ -555,21 +579,6 @@ class CommandDispatcher:
         collection = named if isinstance(named, str) and not (row.is_of_database or row.is_of_account) else ""
         for verb in (Verb.MONITOR,) if is_current_op_pipeline(command.body) else row.needs:
             caller.rights.require(verb, command.database, collection)
-
-
-def _handle_when_due(command: MongoCommand, row: CommandSpec) -> CommandResult:
-    """Run the handler of a command: now, or in a later round if its tenant is heavy."""
-    # A read through the gateway costs about as much as a write over HTTP.
-    backlog = current_backlog()
-    if backlog is None or backlog.try_spend(WRITE_COST_NS):
-        return row.handle(command)
-    return _handle_after(backlog.wait(WRITE_COST_NS), command, row)
-
-
-async def _handle_after(due: Awaitable[None], command: MongoCommand, row: CommandSpec) -> Body:
-    with child_span(command.request.span, "fair_share"):
-        await due
-    return await maybe_await(row.handle(command))
 
 
 def _add_common_fields(rows: Mapping[str, CommandSpec]) -> Mapping[str, CommandSpec]:

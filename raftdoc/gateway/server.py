@@ -97,7 +97,7 @@ class GatewayServer:
             lambda refusal: GatewayConnection(self, next(self._ids), refusal),
             tls or ClientTls(),
             without_tls=lambda: InvalidRequest(TLS_REQUIRED_MESSAGE),
-            connections_max=settings.http_connections_max,
+            connections_max=settings.connections_max,
             linger_s=settings.linger_s_max,
             failures=metrics.counter(
                 "raftdoc_mongo_tls_failures_total", "Connections of MongoDB clients that ended without a TLS handshake."
@@ -166,6 +166,7 @@ class GatewayServer:
     def on_connection_opened(self, connection: GatewayConnection) -> RaftdocError | None:
         self._pause_detector.check_for_pause()
         self._usage.connection_count += 1
+        connection.session.departure = asyncio.get_running_loop().create_future()
         connection.session.on_login = partial(self._listener.on_login, connection)
         return self._listener.on_opened(connection, has_users=not self._gate.is_open)
 
@@ -331,6 +332,8 @@ class GatewayServer:
         self._commands.value += 1
         now_ns = self._now_ns()
         command = connection.session.command
+        if command is not None and command.request.queue is not None:
+            self._database.admission.finish(command.request)
         if command is not None and command.account is None and body.get("ok"):
             tenants = self._database.tenants
             command.account = tenants.count_late_request(command.database, command.request.caller, command.size)
@@ -361,9 +364,8 @@ class GatewayServer:
 
     def _on_response_done(self, connection: GatewayConnection, work: asyncio.Future[bytes | None]) -> None:
         del self._work[work]
-        if connection.session.span is not None:
-            end_command_span(connection.session, None)
         if work.cancelled():
+            self._end_without_response(connection.session)
             connection.abort()
             return
         error = work.exception()
@@ -375,10 +377,15 @@ class GatewayServer:
         else:
             self._abort_after_failure(connection, error)
 
+    def _end_without_response(self, session: ConnectionSession) -> None:
+        if session.command is not None:
+            self._database.admission.finish(session.command.request)
+        if session.span is not None:
+            end_command_span(session, None)
+
     def _abort_after_failure(self, connection: GatewayConnection, error: BaseException) -> None:
         """Close a connection without a response, because the outcome of its command cannot be reported."""
-        if connection.session.span is not None:
-            end_command_span(connection.session, None)
+        self._end_without_response(connection.session)
         log.error("command failed address=%s", connection.session.address, exc_info=error)
         connection.abort()
         if isinstance(error, Fatal):

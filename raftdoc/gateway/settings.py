@@ -15,7 +15,7 @@ class GatewaySettings:
 
     document_bytes_max: int = limits.DOCUMENT_BYTES_MAX
     """The size limit of a document as it is stored."""
-    http_connections_max: int = limits.HTTP_CONNECTIONS_MAX
+    connections_max: int = limits.HTTP_CONNECTIONS_MAX
     """Also limits the connections of drivers, which are counted separately."""
     linger_s_max: float = limits.HTTP_LINGER_S_MAX
     request_timeout_ms: int = limits.REQUEST_TIMEOUT_MS

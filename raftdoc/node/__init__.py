@@ -6,7 +6,8 @@
 
 The other modules, by subject:
 
-- writes: `admission`, `proposals`, `large_commands`, `document_holds`, `forwarding`, `log_writer`, `waiters`
+- overload: `admission`, `lanes`
+- writes: `proposals`, `large_commands`, `document_holds`, `forwarding`, `log_writer`, `waiters`
 - reads: `reads`, `staleness`
 - peers: `peer_messages`, `outbox`, `heartbeats`, `unknown_groups`, `applying`, `loads`, `digests`, `round_trips`
 - cut links: `relays`, `detours`
@@ -35,7 +36,7 @@ The node does not route, retry or parse, and does not know what a database is.
 Where to find the logic for:
 
 - when a client learns the outcome of its write, and whether that is `unknown`: `proposals`
-- when a write is rejected because too much work is queued: `admission.check_admission`
+- when a request waits or is rejected under overload: `lanes`; for a command, `admission.check_admission`
 - which database has to wait for the others: `FairScheduler._classify`
 - how old the state of a `stale` read is, and when a peer counts as hung: `staleness`
 - the timestamp of a new entry when a clock is wrong: `StalenessTracker.entry_time_ms`

@@ -1,10 +1,279 @@
-"""Decides whether a node accepts a command: role and budgets are checked before the command is queued."""
+"""Decides whether a node accepts work: a client's request before it begins, and a command before it is queued.
+
+A node that starts every request under overload shares its time among so many that all callers give up. So each request
+needs a slot in its lane (`lanes`), and waits in the lane's queue if none is free. It leaves the queue without effect if
+its caller departs, or if it has waited too long. HTTP, the gateway and the RPC server all make these calls:
+
+    due = admission.admit(request, "update", cost_ns)    # None if the request may start now
+    ...
+    admission.finish(request)                            # however the request ends, also while it waits
+
+Only requests for documents have a lane. Raft's messages, health checks, metrics, logins and administration never wait
+here, and neither does the rest of work that has begun: a cursor's next batch, or a transaction's later statements.
+"""
 
 from __future__ import annotations
 
-from raftdoc.errors import Draining, NotLeader, OverBudget
-from raftdoc.limits import APPLY_LAG_ENTRIES_MAX, PROPOSALS_WAITING_MAX, UNCOMMITTED_BYTES_MAX_NODE
+import asyncio
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, NamedTuple, Protocol
+
+from raftdoc.errors import Draining, NotLeader, OverBudget, RaftdocError, Unavailable
+from raftdoc.limits import (
+    APPLY_LAG_ENTRIES_MAX,
+    NS_PER_MS,
+    NS_PER_S,
+    PROPOSALS_WAITING_MAX,
+    TICK_INTERVAL_MS,
+    UNCOMMITTED_BYTES_MAX_NODE,
+)
+from raftdoc.node.lanes import Lane
+from raftdoc.node.metrics import NodeMetrics
 from raftdoc.node.replica import Replica
+from raftdoc.node.tenants import CURRENT_TENANT, CpuLedger, Tenant
+from raftdoc.telemetry.tracing import Span, child_span
+
+BUSY_LAG_NS_MIN: Final = 3 * NS_PER_MS
+"""A tick that is this late shows a busy event loop. The timers of an idle one are late by up to a millisecond."""
+SATURATED_TICKS: Final = 3
+"""The node counts as saturated for this many ticks after one that found the event loop or a thread busy."""
+ITERATION_NS_MAX: Final = (TICK_INTERVAL_MS + 50) * NS_PER_MS
+STARTS_PER_ITERATION_MAX: Final = 64
+"""If the last tick is older than ITERATION_NS_MAX, new requests are queued, and each iteration starts only this many.
+
+Requests that finish without waiting occupy no slot, but thousands in one iteration would delay the heartbeats.
+"""
+PROBE_INTERVAL_NS: Final = 200 * NS_PER_MS
+"""A full lane gets one more slot this often if nothing finishes and nobody gives up: the next request may be short."""
+SWEEP_TICKS: Final = 200
+REJECTIONS_KEPT_NS: Final = 60 * NS_PER_S
+"""Every SWEEP_TICKS (5 s), the lanes that are unused are dropped, unless they have rejected a request this recently."""
+REJECTING_LISTED_MAX: Final = 5
+RETRY_AFTER_MS_MIN: Final = 100
+RETRY_AFTER_MS_MAX: Final = 2000
+CALLER_LEFT_DETAIL: Final = "the client has left while its request was waiting to start"
+
+
+class AdmittedRequest(Protocol):
+    """The fields of `routing.requests.Request` that admission uses."""
+
+    deadline_ns: int
+    span: Span | None
+    departure: asyncio.Future[None] | None
+    queue: RequestQueue | None
+    queued_ns: int
+    started_ns: int
+
+
+class _Waiter(NamedTuple):
+    request: AdmittedRequest
+    due: asyncio.Future[None]
+    timer: asyncio.TimerHandle
+    on_departure: Callable[[object], None]
+
+
+@dataclass(slots=True, eq=False)
+class RequestQueue:
+    """A lane, and the requests that wait for its slots."""
+
+    tenant: Tenant
+    operation: str
+    lane: Lane = field(default_factory=Lane)
+    waiters: OrderedDict[int, _Waiter] = field(default_factory=OrderedDict)
+    """By the `id` of their request, oldest first."""
+    is_full: bool = False
+    """True if the waiters lack slots, so that a new request must not overtake them. Otherwise they start shortly."""
+    since_ns: int = 0
+    """The time since which the queue has had waiters."""
+    advanced_ns: int = 0
+    """The last time that a waiter was started."""
+    rejected_count: int = 0
+    rejected_ns: int = -REJECTIONS_KEPT_NS
+
+
+class RequestAdmission:
+    def __init__(self, ledger: CpuLedger, now_ns: Callable[[], int], metrics: NodeMetrics) -> None:
+        self._ledger = ledger
+        self._now_ns = now_ns
+        self._metrics = metrics
+        self._loop = asyncio.get_running_loop()
+        self._queues: dict[tuple[Tenant, str], RequestQueue] = {}
+        self._waiting: dict[RequestQueue, None] = {}
+        """The queues that have waiters, in the order in which they are served."""
+        self._is_scheduled = False
+        self._saturated_ticks = 0
+        self._tick_count = 0
+        self._lagging_after_ns = now_ns() + ITERATION_NS_MAX
+
+    def admit(self, request: AdmittedRequest, operation: str, cost_ns: int) -> Awaitable[None] | None:
+        """Admit a request of the current tenant. Return None if it may start now, or else what it has to await.
+
+        A request without an `operation` needs no slot, and waits only for the fair share of a heavy tenant.
+
+        Raises:
+            OverBudget: the request would wait too long.
+            Unavailable: the request would have to wait, and its caller has left. The awaitable raises both errors too.
+        """
+        tenant = CURRENT_TENANT.get()
+        if tenant is None:
+            return None
+        if operation and request.queue is None:
+            queue = self._queues.get((tenant, operation))
+            if queue is None:
+                queue = self._queues[tenant, operation] = RequestQueue(tenant, operation)
+            lane, now_ns = queue.lane, self._now_ns()
+            if queue.is_full or lane.running_count >= lane.limit or now_ns > self._lagging_after_ns:
+                return self._wait(request, tenant, self._enqueue(queue, request, now_ns), cost_ns)
+            lane.running_count += 1
+            request.queue, request.started_ns = queue, now_ns
+        if tenant.backlog is None or tenant.backlog.try_spend(cost_ns):
+            return None
+        return self._wait(request, tenant, None, cost_ns)
+
+    async def _wait(self, request: AdmittedRequest, tenant: Tenant, due: Awaitable[None] | None, cost_ns: int) -> None:
+        if due is not None:
+            with child_span(request.span, "queue"):
+                await due
+        if tenant.backlog is not None and not tenant.backlog.try_spend(cost_ns):
+            with child_span(request.span, "fair_share"):
+                await tenant.backlog.wait(cost_ns)
+
+    def finish(self, request: AdmittedRequest) -> None:
+        """Release the slot of a request, or its place in the queue. This does nothing if it has neither."""
+        queue, now_ns = request.queue, self._now_ns()
+        if queue is None:
+            return
+        request.queue = None
+        has_left = request.departure is not None and request.departure.done()
+        is_wasted = has_left or now_ns > request.deadline_ns
+        if id(request) not in queue.waiters:
+            took_ns = now_ns - request.started_ns
+            queue.lane.on_finished(took_ns, is_wasted=is_wasted, is_saturated=self._saturated_ticks > 0)
+        else:
+            self._remove_waiter(queue, request, now_ns).due.cancel()
+            self._metrics.abandoned_requests.value += has_left
+        if request.queued_ns:
+            queue.lane.on_queued_request_ended(now_ns - request.queued_ns, is_wasted=is_wasted)
+        if queue.waiters:
+            self._schedule_starts()
+
+    def tick(self, now_ns: int, lag_ns: int) -> None:
+        """Sample whether the node is saturated, and widen the lanes whose requests wait for something else."""
+        is_busy = lag_ns >= BUSY_LAG_NS_MIN or self._ledger.thread_job_count > 0
+        self._saturated_ticks = SATURATED_TICKS if is_busy else max(0, self._saturated_ticks - 1)
+        self._lagging_after_ns = now_ns + ITERATION_NS_MAX
+        for queue in self._waiting:
+            lane = queue.lane
+            if not self._saturated_ticks:
+                lane.limit = max(lane.limit, 2 * lane.running_count)
+            elif now_ns - max(queue.advanced_ns, queue.rejected_ns) > PROBE_INTERVAL_NS and lane.is_patient:
+                lane.limit = max(lane.limit, lane.running_count + 1)
+            self._schedule_starts()
+        self._tick_count += 1
+        if not self._tick_count % SWEEP_TICKS:
+            self._queues = {
+                key: queue
+                for key, queue in self._queues.items()
+                if queue.lane.running_count or queue.waiters or now_ns - queue.rejected_ns < REJECTIONS_KEPT_NS
+            }
+
+    def count_requests(self) -> int:
+        """Return how many requests have a slot or wait for one."""
+        return sum([queue.lane.running_count + len(queue.waiters) for queue in self._queues.values()])
+
+    def list_rejecting(self) -> list[RequestQueue]:
+        """Return the queues that have rejected requests in the last minute, those with the most rejections first."""
+        oldest_ns = self._now_ns() - REJECTIONS_KEPT_NS
+        recent = [queue for queue in self._queues.values() if queue.rejected_count and queue.rejected_ns > oldest_ns]
+        return sorted(recent, key=lambda queue: -queue.rejected_count)[:REJECTING_LISTED_MAX]
+
+    def _enqueue(self, queue: RequestQueue, request: AdmittedRequest, now_ns: int) -> asyncio.Future[None]:
+        lane, left_ns = queue.lane, request.deadline_ns - now_ns
+        if request.departure is not None and request.departure.done():
+            self._metrics.abandoned_requests.value += 1
+            raise Unavailable(CALLER_LEFT_DETAIL)
+        if not queue.waiters:
+            queue.since_ns = queue.advanced_ns = now_ns
+        if lane.should_reject(len(queue.waiters), now_ns - queue.since_ns, left_ns):
+            raise self._count_rejection(queue, now_ns)
+        timer = self._loop.call_later(lane.wait_ns_max(left_ns) / NS_PER_S, self._reject_waiter, queue, request)
+        waiter = _Waiter(request, self._loop.create_future(), timer, partial(self._on_departure, request))
+        if request.departure is not None:
+            request.departure.add_done_callback(waiter.on_departure)
+        request.queue, request.queued_ns = queue, now_ns
+        queue.waiters[id(request)] = waiter
+        queue.is_full |= lane.running_count >= lane.limit
+        self._waiting[queue] = None
+        self._schedule_starts()
+        return waiter.due
+
+    def _schedule_starts(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._start_waiters)
+
+    def _start_waiters(self) -> None:
+        """Give the free slots to the oldest waiters, one for each queue in turn."""
+        self._is_scheduled, now_ns, count = False, self._now_ns(), 0
+        while ready := [queue for queue in self._waiting if queue.lane.running_count < queue.lane.limit]:
+            if count >= STARTS_PER_ITERATION_MAX:
+                self._schedule_starts()
+                break
+            for queue in ready:
+                request = next(iter(queue.waiters.values())).request
+                if now_ns - request.queued_ns > queue.lane.patience_ns:
+                    self._reject_waiter(queue, request)
+                    continue
+                queue.lane.running_count += 1
+                request.started_ns = queue.advanced_ns = now_ns
+                _wake(self._remove_waiter(queue, request, now_ns), None)
+                count += 1
+        for queue in self._waiting:
+            queue.is_full = queue.lane.running_count >= queue.lane.limit
+
+    def _reject_waiter(self, queue: RequestQueue, request: AdmittedRequest) -> None:
+        now_ns, request.queue = self._now_ns(), None
+        _wake(self._remove_waiter(queue, request, now_ns), self._count_rejection(queue, now_ns))
+
+    def _on_departure(self, request: AdmittedRequest, _: object) -> None:
+        if request.queue is not None and id(request) in request.queue.waiters:
+            _wake(request.queue.waiters[id(request)], Unavailable(CALLER_LEFT_DETAIL))
+            self.finish(request)
+
+    def _remove_waiter(self, queue: RequestQueue, request: AdmittedRequest, now_ns: int) -> _Waiter:
+        waiter = queue.waiters.pop(id(request))
+        waiter.timer.cancel()
+        if request.departure is not None:
+            request.departure.remove_done_callback(waiter.on_departure)
+        if not queue.waiters:
+            queue.is_full = False
+            del self._waiting[queue]
+        self._metrics.queue_delay.observe((now_ns - request.queued_ns) / NS_PER_S)
+        return waiter
+
+    def _count_rejection(self, queue: RequestQueue, now_ns: int) -> OverBudget:
+        """Count a rejected request, and return its error."""
+        self._metrics.rejected_requests.value += 1
+        queue.rejected_count = queue.rejected_count + 1 if now_ns - queue.rejected_ns < REJECTIONS_KEPT_NS else 1
+        queue.rejected_ns, count = now_ns, len(queue.waiters)
+        wait_ms = queue.lane.expected_wait_ns(count) // NS_PER_MS
+        return OverBudget(
+            f"this node is overloaded: {count} requests for {queue.operation} in {queue.tenant.name} wait to start",
+            retry_after_ms=min(max(wait_ms, RETRY_AFTER_MS_MIN), RETRY_AFTER_MS_MAX),
+        )
+
+
+def _wake(waiter: _Waiter, error: RaftdocError | None) -> None:
+    # The future is done if its task was cancelled. The server then calls `finish`.
+    if waiter.due.done():
+        return
+    if error is None:
+        waiter.due.set_result(None)
+    else:
+        waiter.due.set_exception(error)
 
 
 def check_admission(replica: Replica, *, is_draining: bool) -> None:

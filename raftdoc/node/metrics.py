@@ -13,6 +13,7 @@ from raftdoc.telemetry.metrics import Registry
 log = logging.getLogger("raftdoc.node")
 
 LAG_BUCKETS_S = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
+QUEUE_DELAY_BUCKETS_S = (0.005, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0)
 ROLE_CHANGES_LOGGED_MAX: Final = 16
 """Maximum number of role changes that one turn logs individually."""
 
@@ -48,6 +49,18 @@ class NodeMetrics:
             "raftdoc_loop_lag_seconds",
             "Delay of the event loop: how much later than planned its tick ran.",
             LAG_BUCKETS_S,
+        )
+        self.queue_delay = registry.histogram(
+            "raftdoc_request_queue_seconds",
+            "The wait of the requests that could not start immediately.",
+            QUEUE_DELAY_BUCKETS_S,
+        )
+        self.rejected_requests = registry.counter(
+            "raftdoc_requests_rejected_total", "Requests that were rejected without effect, because of overload."
+        )
+        self.abandoned_requests = registry.counter(
+            "raftdoc_requests_abandoned_total",
+            "Requests that were dropped, because their client left before they began.",
         )
         self.round_trips = registry.gauge_family(
             "raftdoc_peer_round_trip_seconds",

@@ -19,7 +19,7 @@ from raftdoc.limits import (
     READ_QUEUE_MAX,
     WALL_CLOCK_SKEW_MS_MAX,
 )
-from raftdoc.node.admission import check_admission
+from raftdoc.node.admission import RequestAdmission, check_admission
 from raftdoc.node.applying import PeerApplyTracker
 from raftdoc.node.clock import Clock
 from raftdoc.node.digests import DigestChecker
@@ -108,7 +108,7 @@ class Node:
         self.applying = PeerApplyTracker(self.staleness, election_timeout_ms)
         self.loads, self.tenants = LoadTracker(), CpuLedger(clock.cpu_ns)
         self.usage = UsageSampler(self.tenants, clock.now_ns)
-        self.metrics = metrics
+        self.metrics, self.admission = metrics, RequestAdmission(self.tenants, clock.now_ns, metrics)
         self.health = HealthMonitor(clock, log, election_timeout_ms)
         self.reserve = DiskReserve(node, self.health, self.loads, self.is_peer_responsive)
         self.is_draining = False

@@ -207,6 +207,8 @@ class CpuLedger:
         """The longest round-trip time to a node in another region."""
         self.has_light_work = False
         """Set by all work that is not a heavy tenant's, and cleared by the scheduler."""
+        self.thread_job_count = 0
+        """How many jobs of tenants are running in a thread, or waiting for one."""
         self.on_activated: Callable[[], None] = lambda: None
         self._active: dict[Tenant, None] = {}
         self._tick_count = 0
@@ -365,7 +367,11 @@ def run_charged(tenant: Tenant | None, executor: Executor, work: Callable[[*Ts],
         finally:
             spent_ns = cpu_ns() - started_ns
 
-    future = loop.run_in_executor(executor, run_measured)
-    account = CURRENT_ACCOUNT.get()
-    future.add_done_callback(lambda _: _charge_with_user(tenant, account, spent_ns))
+    def on_done(_: object) -> None:
+        tenant.ledger.thread_job_count -= 1
+        _charge_with_user(tenant, account, spent_ns)
+
+    future, account = loop.run_in_executor(executor, run_measured), CURRENT_ACCOUNT.get()
+    tenant.ledger.thread_job_count += 1
+    future.add_done_callback(on_done)
     return future

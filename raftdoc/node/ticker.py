@@ -37,7 +37,9 @@ class Ticker:
     def _tick(self) -> None:
         node = self._node
         now_ns = node.clock.now_ns()
-        node.metrics.loop_lag.observe(max(0, now_ns - self._due_ns) / NS_PER_S)
+        lag_ns = max(0, now_ns - self._due_ns)
+        node.metrics.loop_lag.observe(lag_ns / NS_PER_S)
+        node.admission.tick(now_ns, lag_ns)
         self.start()
         node.tick()
         self._maintenance.tick()

@@ -39,11 +39,12 @@ from raftdoc.levels import Feature
 from raftdoc.limits import QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
-from raftdoc.node.tenants import PEER_CALL_COST_NS
+from raftdoc.node.tenants import PEER_CALL_COST_NS, Tenant
 from raftdoc.platform.threads import wait_despite_cancellation
 from raftdoc.routing.callers import CallerResolver
 from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.fast_path import maybe_await
 from raftdoc.routing.leaders import LeaderTracker
 from raftdoc.routing.placement import Placement, PlacementResolver
 from raftdoc.routing.requests import Request
@@ -99,7 +100,7 @@ class RpcDispatcher:
         self._callers = callers
         self._me = node.node
         self._beside = node.executors
-        self._tenants = node.tenants
+        self._tenants, self._admission = node.tenants, node.admission
         self._kinds: dict[str, RpcKind[Any]] = {}
         self._here: dict[str, Handler] = {}
         self._for_peers: dict[str, Handler] = {}
@@ -405,6 +406,7 @@ class RpcDispatcher:
                 is_patient=kind.is_patient,
                 user=request.user,
                 cancellation=request.cancellation,
+                departure=request.departure if kind.is_queued and kind.is_write else None,
             )
         try:
             return decode_response(kind, answer, request)
@@ -430,6 +432,19 @@ class RpcDispatcher:
         if call.kind.is_of_node:
             self._resolve_caller(call)
             return self._for_peers[call.kind.name](call.request, *call.kind.decode_arguments(call.arguments))
+        # A call to a shard may be one share of a request that has begun, and so is not queued.
+        is_queued = call.kind.is_queued and self._directory.database_replica(call.database) is not None
+        if is_queued and (due := self._admission.admit(call.request, call.kind.name, PEER_CALL_COST_NS)):
+            return self._run_peer_call_when_due(due, group, call, tenant)
+        return self._run_peer_call(group, call, tenant)
+
+    async def _run_peer_call_when_due(
+        self, due: Awaitable[None], group: GroupId, call: RpcCall, tenant: Tenant | None
+    ) -> Any:
+        await due
+        return await maybe_await(self._run_peer_call(group, call, tenant))
+
+    def _run_peer_call(self, group: GroupId, call: RpcCall, tenant: Tenant | None) -> Awaitable[Any] | Any:
         owner = self._directory.owning_database(group)
         is_served = owner is not None and owner.name == call.database and owner.state == "open"
         if owner is None or not is_served or self._directory.group_replica(group) is None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from operator import attrgetter
 from typing import Any, Final, Literal, NamedTuple
 
@@ -11,6 +12,7 @@ from raftdoc.access.caller import Caller
 from raftdoc.errors import NoLeader, NotFound
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index, NodeId
 from raftdoc.limits import MIB, NS_PER_MS, REQUEST_TIMEOUT_MS_PER_MIB
+from raftdoc.node.admission import RequestQueue
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.joined_reads import JoinedReads
 from raftdoc.routing.cancellation import Cancellation
@@ -142,6 +144,12 @@ class Request(ResponseMetadata):
     """The time that `extend_timeout_for_size` has granted."""
     span: Span | None = None
     """The parent for the spans of the request's steps. None if the request is not traced."""
+    departure: asyncio.Future[None] | None = None
+    """Done once the caller has left. The request is then dropped if it has not begun: see `node.admission`."""
+    queue: RequestQueue | None = field(default=None, kw_only=True)
+    """Set while the request has a slot or waits for one. `node.admission` owns this field and the next two."""
+    queued_ns: int = field(default=0, kw_only=True)
+    started_ns: int = field(default=0, kw_only=True)
 
     work: QueryBudget | None = None
     """The budget of the request's latest query on this node. Diagnostics read its costs."""
@@ -225,4 +233,4 @@ class Request(ResponseMetadata):
         return NO_SPAN
 
 
-_get_own_fields: Final = attrgetter(*[field.name for field in fields(Request) if not field.kw_only])
+_get_own_fields: Final = attrgetter(*[each.name for each in fields(Request) if not each.kw_only])

@@ -14,9 +14,10 @@ from dataclasses import replace
 from time import monotonic_ns, process_time_ns
 from typing import Final
 
-from raftdoc.limits import BLOCK_CACHE_BYTES, MIB
+from raftdoc.limits import BLOCK_CACHE_BYTES, HTTP_CONNECTIONS_MAX, KIB, MIB
 from raftdoc.platform.current import system
 from raftdoc.server.settings import Settings
+from raftdoc.transport.descriptors import count_client_descriptors
 
 POLL_INTERVAL_S: Final = 1.0
 IDLE_RELEASE_GROWTH_BYTES: Final = 32 * MIB
@@ -33,6 +34,8 @@ BUSY_CPU_FRACTION: Final = 0.1
 DEFAULT_GC_GENERATION: Final = 1
 """The oldest generation that is normally collected. Older objects are nearly always permanent."""
 OLDEST_GC_GENERATION: Final = 2
+MEMORY_BYTES_PER_CONNECTION: Final = 256 * KIB
+"""A connection takes a few KiB while it is idle, but over 100 KiB with TLS and full buffers."""
 BLOCK_CACHE_DIVISOR: Final = 8
 """The block cache gets this part of the memory. The system's page cache makes better use of the rest, because it holds
 the tables compressed. This also leaves enough for several nodes on one machine.
@@ -48,7 +51,16 @@ def with_memory_defaults(settings: Settings) -> Settings:
     """Return the settings with a value for each size that follows the machine's or the container's memory."""
     limit = default_memory_limit() if settings.memory_bytes_max is None else settings.memory_bytes_max
     cache_bytes = settings.block_cache_bytes or default_block_cache_bytes(limit or default_memory_limit())
-    return replace(settings, memory_bytes_max=limit, block_cache_bytes=cache_bytes)
+    connection_count = settings.http_connections_max or default_connections_max(limit or default_memory_limit())
+    return replace(
+        settings, memory_bytes_max=limit, block_cache_bytes=cache_bytes, http_connections_max=connection_count
+    )
+
+
+def default_connections_max(memory_bytes: int) -> int:
+    """Return how many connections each client port accepts."""
+    count = max(HTTP_CONNECTIONS_MAX, memory_bytes // MEMORY_BYTES_PER_CONNECTION)
+    return min(count, count_client_descriptors() or count)
 
 
 def default_block_cache_bytes(memory_bytes: int) -> int:

@@ -450,6 +450,7 @@ class Runtime:
             raise InvalidSettings(f"mongo is set, but {error.name} is missing: {format_extra_hint('mongo')}") from error
         settings = self._settings.build_layer_settings(
             GatewaySettings,
+            connections_max=with_memory_defaults(self._settings).http_connections_max,
             port=address.port,
             is_exposed=_is_exposed(address, self._settings),
             node_settings=self._settings.describe(),
@@ -661,7 +662,7 @@ def _is_exposed(address: Address, settings: Settings) -> bool:
 def _http_settings(settings: Settings) -> HttpSettings:
     return settings.build_layer_settings(
         HttpSettings,
-        connections_max=settings.http_connections_max,
+        connections_max=with_memory_defaults(settings).http_connections_max,
         advertised_name=parse_host_name(urlsplit(settings.http_advertise).netloc),
         advertised_prefix=urlsplit(settings.http_advertise).path,
         # A proxy on this machine exposes even a loopback address.

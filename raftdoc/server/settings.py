@@ -514,11 +514,12 @@ class Settings:
         MS,
         "for tests: shortest retention that the change log of a database may be given. The same on every node",
     )
-    http_connections_max: int = declare_setting(
-        values.count_parser(1, 100_000),
-        limits.HTTP_CONNECTIONS_MAX,
+    http_connections_max: int | None = declare_setting(
+        values.count_parser(1, 1_000_000),
+        None,
         "COUNT",
         "maximum number of open HTTP connections; the MongoDB port has a separate limit of the same size",
+        "one for each 256KiB of memory_bytes_max, but at least 4096, as far as the limit on open files allows",
     )
     slow_ms: int = declare_setting(
         values.milliseconds_parser(0, limits.REQUEST_TIMEOUT_MS_MAX),

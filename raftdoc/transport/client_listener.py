@@ -35,6 +35,10 @@ NO_USERS_YET: Final = (
 BACKLOG: Final = 1024
 ACCEPTS_PER_ITERATION_MAX: Final = 64
 """Connections accepted per loop iteration. A busy node has few iterations, so one each would starve clients."""
+HANDSHAKES_PER_ITERATION_MAX: Final = 8
+"""The first step of a TLS handshake takes up to 2 ms on the event loop. A thousand at once would cause an election."""
+GUESTS_MAX: Final = 64
+"""How many connections above the limit may wait for their request, which may be a health check."""
 
 
 @dataclass(slots=True)
@@ -84,6 +88,9 @@ class ClientListener(Generic[G]):
         self._acceptor = Acceptor(self._adopt, arriving_max=connections_max, at_once_max=ACCEPTS_PER_ITERATION_MAX)
         self.connections: set[G] = set()
         """The open connections. They register themselves by calling `on_opened` and `on_lost`."""
+        self._guests: dict[G, None] = {}
+        """The connections above the limit, oldest first."""
+        self._handshakes = asyncio.Semaphore(HANDSHAKES_PER_ITERATION_MAX)
         self._users: dict[G, str] = {}
         self._logins = SharedBudget()
         self._emptied = asyncio.Event()
@@ -125,13 +132,18 @@ class ClientListener(Generic[G]):
         self._acceptor.drop_pending(BACKLOG + 1)
 
     def on_opened(self, connection: G, *, has_users: bool = False) -> RaftdocError | None:
-        """Register a connection. Return an error if it must be rejected, else None.
+        """Register a connection. Return an error if it is above the limit, else None.
 
         If the cluster has users, the reserve is open too, and `on_login` decides who may stay in it.
         """
         self.connections.add(connection)
         if len(self.connections) <= (add_reserve(self._connections_max) if has_users else self._connections_max):
             return None
+        if len(self._guests) >= GUESTS_MAX:
+            oldest = next(iter(self._guests))
+            del self._guests[oldest]
+            oldest.close()
+        self._guests[connection] = None
         return OverBudget(f"this node is at its limit of {self._connections_max} connections (http_connections_max)")
 
     def on_login(self, connection: G, user: str) -> None:
@@ -140,7 +152,7 @@ class ClientListener(Generic[G]):
         Raises:
             TooManyConnections: the user has its share already. The connection should be closed.
         """
-        if connection not in self.connections or self._users.get(connection) == user:
+        if connection not in self.connections or connection in self._guests or self._users.get(connection) == user:
             return
         self._release_login(connection)
         limit = self._connections_max
@@ -157,6 +169,7 @@ class ClientListener(Generic[G]):
 
     def on_lost(self, connection: G) -> None:
         self.connections.discard(connection)
+        self._guests.pop(connection, None)
         self._release_login(connection)
         if not self.connections:
             self._emptied.set()
@@ -212,6 +225,8 @@ class ClientListener(Generic[G]):
         await self._acceptor.attach_protocol(lambda: self._make(refusal), connection)
 
     async def _tls_handshake(self, connection: socket.socket, address: str) -> None:
+        async with self._handshakes:
+            await asyncio.sleep(0)
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
                 lambda: self._make(None),

@@ -24,15 +24,30 @@ def count_table_descriptors() -> int:
     return max(STATE_OPEN_FILES_MAX, min(spare // 3, TABLE_DESCRIPTORS_MAX))
 
 
+def count_client_descriptors() -> int | None:
+    """Return how many clients of one port fit into the descriptor limit, or None if there is no limit.
+
+    This leaves descriptors for open tables, for the reserve of users with few connections, and for health checks.
+    """
+    limit = system.descriptor_limit()
+    if limit is None:
+        return None
+    usable = _first_reserved(limit)
+    return max(
+        min(HTTP_CONNECTIONS_MAX, usable - 2 * DESCRIPTORS_RESERVED), (usable - count_table_descriptors()) * 3 // 4
+    )
+
+
 def is_reserved(descriptor: int) -> bool:
     """Return whether a descriptor is in the reserved range at the top.
 
     The kernel always assigns the lowest free one.
     """
     limit = system.descriptor_limit()
-    if limit is None:
-        return False
+    return limit is not None and descriptor >= _first_reserved(limit)
+
+
+def _first_reserved(limit: int) -> int:
     # RocksDB opens most tables on their first read, and a failure stops the node. With a low limit, reserve fewer,
     # because the tables that are already open would otherwise leave none for clients.
-    for_tables = min(count_table_descriptors(), max(0, limit - DESCRIPTORS_MIN))
-    return descriptor >= limit - DESCRIPTORS_RESERVED - for_tables
+    return limit - DESCRIPTORS_RESERVED - min(count_table_descriptors(), max(0, limit - DESCRIPTORS_MIN))

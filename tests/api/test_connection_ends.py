@@ -12,6 +12,7 @@ import uvloop
 from raftdoc.api.connection import WRITE_BUFFER_BYTES_MAX, Connection
 from raftdoc.api.server import HttpServer, HttpSettings
 from raftdoc.telemetry.metrics import Registry
+from raftdoc.transport.client_listener import GUESTS_MAX
 
 from .conftest import SMALL, Api
 from .observed import ObservedDatabase
@@ -293,13 +294,25 @@ async def test_connection_over_the_limit_is_rejected_with_503(connect: Connect, 
     first, second = await connect(), await connect()
     await wait_until(lambda: server.connection_count == 2)
     third = await connect()
-    answer = await third.read_response()
+    answer = await third.call("GET", "/v1/dbs")
     assert (answer.status, answer.code, answer["Connection"]) == (503, "over_budget", "close")
     assert "2 connections (http_connections_max)" in answer.json()["detail"]
     for wire in (first, second):
         assert (await wire.call("GET", "/livez")).status == 200
     await third.close()
     await wait_until(lambda: server.connection_count == 2)
+
+
+@pytest.mark.parametrize("settings", [HttpSettings(connections_max=2)])
+@pytest.mark.parametrize("path", ["/livez", "/readyz", "/metrics", "/v1/cluster"])
+async def test_health_check_gets_through_however_many_connections_are_silent(
+    connect: Connect, server: HttpServer, path: str
+) -> None:
+    silent = [await connect() for _ in range(2 + GUESTS_MAX + 5)]
+    answer = await (await connect()).call("GET", path)
+    assert (answer.status, answer["Connection"]) == (200, "close")
+    await wait_until(lambda: server.connection_count <= 2 + GUESTS_MAX)
+    assert (await silent[0].call("GET", "/v1/dbs")).status == 200
 
 
 async def test_draining_server_completes_in_flight_requests_before_closing(

@@ -151,7 +151,7 @@ async def test_connections(locked: SendHttpRequest, world: InProcessCluster, pro
     server = (
         HttpServer(database, HttpSettings(connections_max=LIMIT), Registry(), on_fatal)
         if protocol == "http"
-        else GatewayServer(database, GatewaySettings(http_connections_max=LIMIT), Registry(), Random(1), on_fatal)
+        else GatewayServer(database, GatewaySettings(connections_max=LIMIT), Registry(), Random(1), on_fatal)
     )
     await server.start("127.0.0.1", 0)
 

@@ -127,6 +127,13 @@ def test_healthy_cluster_has_no_findings() -> None:
             "shop had a split that delayed writes without progress, and cancelled itself: it waits.",
         ),
         (
+            with_report(N1, rejected=[(SHOP, "update", 1200), (99, "find", 3)]),
+            "warning",
+            "node_overloaded",
+            "n1 gets more requests than it can serve, and has rejected 1,200 for update in shop, 3 for find in a "
+            "dropped database.",
+        ),
+        (
             with_report(N1, expiry_lags=[(SHOP, 600_000)]),
             "warning",
             "expiry_lags",

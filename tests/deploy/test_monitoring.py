@@ -138,6 +138,12 @@ def test_a_fault_stays_visible_while_its_node_cannot_be_scraped(tmp_path: Path, 
 
 
 @needs_promtool
+def test_only_a_lasting_overload_raises_the_alert(tmp_path: Path) -> None:
+    series = {f"raftdoc_requests_rejected_total{{{N1}}}": "0 50x19 60+10x19 250x10"}
+    check_values(tmp_path, series, 'count(ALERTS{alertstate="firing"})', {3: 0, 15: 0, 35: 1, 50: 0})
+
+
+@needs_promtool
 def test_only_a_lasting_expiry_lag_raises_the_alert(tmp_path: Path) -> None:
     series = {f"raftdoc_expiry_lag_seconds{{{N1}}}": "0 86400 0x8 700x20 0"}
     check_values(tmp_path, series, 'count(ALERTS{alertstate="firing"})', {1: 0, 20: 0, 30: 1, 32: 0})

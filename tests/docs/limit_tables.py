@@ -228,7 +228,7 @@ LIMITS: dict[str, list[tuple[str, ...]]] = {
     ],
     "the gateway": [
         HEAD,
-        ("Connections of a node (setting `http_connections_max`)", format_count(limits.HTTP_CONNECTIONS_MAX)),
+        ("Connections of a node (setting `http_connections_max`)", "follows the memory and the limit on open files"),
         ("Message, in either direction", f"{limits.MONGO_MESSAGE_BYTES_MAX:,} bytes"),
         ("Writes in one command", format_count(MONGO_WRITES_MAX)),
         (

@@ -18,12 +18,26 @@ STARVED_JOBS = InjectedBug(
     "if backlog.jobs or any(",
     level="nodes",
 )
+LEAKED_SLOT = InjectedBug(
+    "a request whose caller has left keeps its slot",
+    "raftdoc.node.lanes",
+    "self.running_count -= 1",
+    "self.running_count -= not is_wasted",
+    level="nodes",
+)
 
 
-def test_flood_seed_defers_work_and_is_deterministic() -> None:
+def test_check_after_overload_detects_a_leaked_slot() -> None:
+    caught = find_first_failing_seed(LEAKED_SLOT, SEEDS)
+    assert caught is not None
+    assert "requests of" in caught.verdict
+
+
+def test_flood_seed_defers_and_rejects_work_and_is_deterministic() -> None:
     result = run_seed(SEEDS[0])
     assert result.is_ok, result.verdict
     assert result.counters["waited_for_round"]
+    assert result.counters["overload_over_budget"]
     assert run_seed(SEEDS[0]).trace_hash == result.trace_hash
 
 

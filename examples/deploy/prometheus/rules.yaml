@@ -134,6 +134,14 @@ groups:
           summary: "{{ $labels.instance }} failed in {{ $labels.operation }}"
           description: This is a bug. The log has the cause under the request id of the answer. Please report it.
 
+      - alert: RaftdocOverloaded
+        expr: rate(raftdoc_requests_rejected_total[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} rejects requests: it gets more than it can serve"
+          description: "`raftdoc diagnostics health` names the databases and operations."
+
       - alert: RaftdocConnectionsRefused
         expr: increase(raftdoc_http_connections_refused_total[10m]) > 0
         labels: {severity: warning}

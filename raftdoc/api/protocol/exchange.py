@@ -13,6 +13,7 @@ from raftdoc.access.grants import Verb
 from raftdoc.api.operation import Audience, BodyKind
 from raftdoc.api.protocol.known_header import CachedHeader
 from raftdoc.api.protocol.targets import EMPTY_QUERY, split_target
+from raftdoc.errors import RaftdocError
 from raftdoc.http.bodies import BodyBuffer as Payload
 from raftdoc.http.fields import HeaderFields
 from raftdoc.http.proxies import Networks, find_forwarded_address
@@ -82,6 +83,12 @@ class Channel(Protocol):
     This is a cache, because a client sends the same value with each request.
     """
 
+    over_limit: RaftdocError | None
+    """Set if the connection is above the limit. It then serves one request, and only if that must always work."""
+
+    departure: asyncio.Future[None]
+    """Done once the client has certainly left."""
+
     @property
     def is_local(self) -> bool:
         """Whether the client is on this machine."""
@@ -143,6 +150,8 @@ class Route:
     """How many leading path parameters name the route's scope: 1 for a database, 2 for a collection."""
     collection: str = ""
     """See `Operation.collection`."""
+    lane: str = ""
+    """The operation under which `node.admission` queues the route's requests, or empty if they are never queued."""
 
 
 def _fail_unrouted_call(call: Call) -> Response:

@@ -113,6 +113,9 @@ class ClusterHealth:
             report["throttled"] = [(*tenant, count) for tenant, count in self.list_throttled()]
         if self._directory.cluster_version >= Feature.ERASURE:
             report["unerased"] = self.list_unerased_groups()
+        if self._directory.cluster_version >= Feature.OVERLOAD_REPORTS:
+            queues = self._node.admission.list_rejecting()
+            report["rejected"] = [(each.tenant.group, each.operation, each.rejected_count) for each in queues]
         if self._directory.cluster_version >= Feature.EXPIRY_LAG_REPORTS:
             report["expiry_lags"] = list_expiry_lags(self._node, self._directory)
         if self._directory.cluster_version >= Feature.RELAYS:

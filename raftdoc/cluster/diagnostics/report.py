@@ -108,6 +108,8 @@ class NodeReport(ProcessVitals):
     """Groups led by this node whose database is near or over its size quota, with that size and the quota."""
     throttled: Sequence[tuple[str, str, int]] = ()
     """The tenants that this node has recently throttled: `database` or `user`, the name, and the number of requests."""
+    rejected: Sequence[tuple[GroupId, str, int]] = ()
+    """The requests that this node has rejected in its current overload: database, operation and number, most first."""
     expiry_lags: Sequence[tuple[GroupId, int]] = ()
     """Groups led by this node that store expired documents, with the milliseconds since the oldest one expired."""
 

@@ -99,6 +99,7 @@ CHANGE_BY_FILTER: Final[RpcKind[FilterUpdateResult]] = RpcKind(
     _encode_update_result,
     _decode_update_result,
     is_write=True,
+    is_queued=True,
     encode_arguments=_encode_spec,
     decode_arguments=_decode_spec,
 )

@@ -38,7 +38,7 @@ class ServerStatusCommands:
         transactions: TransactionRegistry,
     ) -> None:
         self._database = database
-        self._connections_max = settings.http_connections_max
+        self._connections_max = settings.connections_max
         self._set = EmulatedReplicaSet(database, settings) if settings.mongo_replica_set else None
         self._usage = usage
         self._cursors = cursors

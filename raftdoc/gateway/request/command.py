@@ -6,6 +6,7 @@ fields that are known to be safe to ignore are listed in `gateway.options.ignore
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass, field
@@ -137,6 +138,8 @@ class ConnectionSession:
 
     The connection is then closed, because drivers log in only on a new connection.
     """
+    departure: asyncio.Future[None] | None = None
+    """Done once the connection is lost."""
     command: MongoCommand | None = None
     """The command that is currently running on the connection."""
     span: Span | None = None
@@ -165,6 +168,7 @@ class MongoCommand:
         "database",
         "has_denied_write",
         "idempotency_key",
+        "is_answered",
         "is_feed",
         "is_in_transaction",
         "is_of_account",
@@ -209,6 +213,8 @@ class MongoCommand:
         self.started_ns = now_ns
         self.limit_ns: int | None = None
         """When `maxTimeMS` expires, or None without it."""
+        self.is_answered = True
+        """False if the client expects no response."""
         self.is_feed = False
         """The command waits for changes, so a long duration is normal."""
         self.is_of_account = False

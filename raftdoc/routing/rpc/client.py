@@ -77,11 +77,12 @@ class RpcClient:
         is_patient: bool = False,
         user: str = "",
         cancellation: Cancellation | None = None,
+        departure: asyncio.Future[None] | None = None,
     ) -> bytes:
         """Send an operation to a peer, and return its response.
 
         Cancelling a read also cancels it on the peer. A write continues, unless `cancellation` stops it before its next
-        step.
+        step. Once `departure` is done, the peer drops a write that has not begun.
 
         Raises:
             Cancelled: `cancellation` has ended a read.
@@ -112,6 +113,9 @@ class RpcClient:
         notifying = (
             nullcontext() if cancellation is None else cancellation.call_on_cancel(partial(self._cancel, request_id))
         )
+        on_departure = partial(self._withdraw, request_id, waiting)
+        if departure is not None:
+            departure.add_done_callback(on_departure)
         try:
             with notifying:
                 async with asyncio.timeout(left_ns / NS_PER_S):
@@ -121,6 +125,8 @@ class RpcClient:
                 f"{peer} did not answer in time", outcome="unknown" if is_write else "not_applied"
             ) from None
         finally:
+            if departure is not None:
+                departure.remove_done_callback(on_departure)
             self._feeds.release(user, is_patient)
             self._sent_count.release(group, 1)
             self._sent_bytes.release(group, len(operation))
@@ -171,8 +177,11 @@ class RpcClient:
         self._byte_count -= waiting.reserved_bytes
         future = waiting.future
         if not future.done() or future.cancelled() or future.exception() is not None:
-            # Tell the peer that its work and its response for this RPC are no longer needed.
-            self._node.send(waiting.peer, waiting.group, ResponsePieceAck(request_id, 0, True))
+            self._withdraw(request_id, waiting)
+
+    def _withdraw(self, request_id: int, waiting: PendingRpc, _: object = None) -> None:
+        """Tell the peer that its work and its response for an RPC are no longer needed."""
+        self._node.send(waiting.peer, waiting.group, ResponsePieceAck(request_id, 0, True))
 
     def _on_response_piece(self, peer: NodeId, group: GroupId, message: ResponsePiece) -> None:
         waiting = self._waiting.get(message.request_id)

@@ -52,6 +52,8 @@ class RpcKind(Generic[Result]):
     """True if the RPC is about the called node itself, and not about a database."""
     is_patient: bool = False
     """True for a long poll, which may wait for an event."""
+    is_queued: bool = False
+    """True if the RPC can be a client's whole request, which needs a slot under overload: see `node.admission`."""
 
 
 def tuples_to_lists(value: MsgpackValue) -> MsgpackValue:

@@ -55,12 +55,12 @@ class RpcServer:
         return bool(self._tasks or self._ready) or any(outgoing.byte_count for outgoing in self._outgoing.values())
 
     def on_peer_unreachable(self, peer: NodeId) -> None:
-        """Cancel the reads of a peer whose link broke, and drop its unsent responses. Writes continue."""
+        """Cancel the reads of a peer whose link broke, and drop its unsent responses. Begun writes continue."""
         self._outgoing.pop(peer, None)
         self._ready = {name: ready for name, ready in self._ready.items() if name[0] != peer}
         for name, (task, call) in list(self._tasks.items()):
-            if name[0] == peer and not call.kind.is_write:
-                task.cancel()
+            if name[0] == peer:
+                _abandon(task, call)
 
     def on_peer_hung(self, peer: NodeId) -> None:
         """Do nothing, because the peer will still be waiting for its responses when it resumes."""
@@ -84,6 +84,8 @@ class RpcServer:
             return
         if call.parent and self._node.tracer is not None and (parent := self._node.tracer.resume(call.parent)):
             call.request.span = parent.start_child(f"rpc {call.kind.name}", {GROUP_ATTRIBUTE: group}, "server")
+        if call.kind.is_queued:
+            call.request.departure = asyncio.get_running_loop().create_future()
         name = peer, message.request_id
         result: Any
         try:
@@ -111,6 +113,8 @@ class RpcServer:
         self._task_count.release(group, 1)
         self._feeds.release(call.user, call.kind.is_patient)
         if task.cancelled():
+            if call.request.queue is not None:
+                self._node.admission.finish(call.request)
             if call.request.span is not None:
                 call.request.span.end("cancelled")
             return
@@ -134,6 +138,8 @@ class RpcServer:
     def _send_response(self, name: RpcId, group: GroupId, call: RpcCall, result: Any) -> int:
         """Start sending a response, and return its encoded size."""
         peer, request_id = name
+        if call.request.queue is not None:
+            self._node.admission.finish(call.request)
         if call.request.span is not None:
             call.request.span.end(error_type_of(result))
         if isinstance(result, BaseException):
@@ -173,9 +179,8 @@ class RpcServer:
             if outgoing is not None:
                 self._send(peer, group, outgoing.on_ack(message.request_id, message.piece_count))
             return
-        task, call = self._tasks.get((peer, message.request_id), (None, None))
-        if task is not None and call is not None and not call.kind.is_write:
-            task.cancel()
+        if running := self._tasks.get((peer, message.request_id)):
+            _abandon(*running)
         self._drop(peer, group, message.request_id)
 
     def _on_cancel(self, peer: NodeId, _group: GroupId, message: CallCancelled) -> None:
@@ -193,3 +198,11 @@ class RpcServer:
     def _send(self, peer: NodeId, group: GroupId, pieces: list[ResponseChunk]) -> None:
         for piece in pieces:
             self._node.send(peer, group, ResponsePiece(*piece))
+
+
+def _abandon(task: asyncio.Future[Any], call: RpcCall) -> None:
+    """Stop an RPC whose caller has left. A write continues if it has begun."""
+    if call.request.departure is not None:
+        call.request.departure.cancel()
+    if not call.kind.is_write:
+        task.cancel()

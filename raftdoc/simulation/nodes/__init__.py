@@ -24,6 +24,7 @@
     splits       a database that is split, and its clients
     split_features  clients of that database that use indexes, TTL, drops and shared puts
     searches     clients that compare a search index with its documents; `copies` is that index's implementation
+    overload     writes that arrive faster than a node can serve them
     floods       clients that flood one database, and a quiet client of another
     readers      change feed readers, and the operator that changes the retention of the change log
     shards       clients of a sharded database

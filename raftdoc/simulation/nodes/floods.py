@@ -63,10 +63,10 @@ class QuietTenantClient(DatabaseSetupClient):
     async def _begin_request(self, process: SimulatedProcess) -> Request:
         """Charge a request and wait for its round, as the HTTP API and the gateway do."""
         request = self._build_request(process, None)
-        tenant = process.node.tenants.begin_request(self.tenant, self.request_cost_ns)
-        if tenant is not None and tenant.backlog is not None and not tenant.backlog.try_spend(self.request_cost_ns):
+        process.node.tenants.begin_request(self.tenant, self.request_cost_ns)
+        if due := process.node.admission.admit(request, "", self.request_cost_ns):
             self._world.increment_counter("waited_for_round")
-            await tenant.backlog.wait(self.request_cost_ns)
+            await due
         return request
 
     async def _write_ids(self, ids: list[str], padding_bytes: int, process: SimulatedProcess) -> bool:

@@ -136,6 +136,8 @@ class NodeRunPlan:
     has_filtered_writes_in_shards: bool = False
     flood_client_count: int = 0
     """The number of additional clients that flood a database. If non-zero, a quiet client uses another database."""
+    has_overload: bool = False
+    """Whether one node gets more writes than it can serve while the faults last."""
     floods_main_database: bool = False
     """Whether the flood hits the database of the ordinary clients, instead of its neighbour."""
     neighbour_shard_count: int = 1
@@ -346,7 +348,7 @@ def random_search_plan(random: Random) -> NodeRunPlan:
 
 
 def random_flood_plan(random: Random) -> NodeRunPlan:
-    """Return a plan in which one of two databases is flooded."""
+    """Return a plan in which one of two databases is flooded, and one node is overloaded."""
     return NodeRunPlan(
         node_count=random.choice((1, 3, 3, 4)),
         duration_ns=4_000 * MS,
@@ -360,6 +362,7 @@ def random_flood_plan(random: Random) -> NodeRunPlan:
         neighbour_shard_count=random.choice((1, 2)),
         fault_interval_ns=random.choice((500, 1_200)) * MS,
         faults=tuple(random.sample(FAULTS, 6)),
+        has_overload=True,
     )
 
 

@@ -57,6 +57,7 @@ from raftdoc.simulation.nodes.nemesis import Nemesis
 from raftdoc.simulation.nodes.network import Network
 from raftdoc.simulation.nodes.operator import UpgradeOperator
 from raftdoc.simulation.nodes.outputs import OutStageClient
+from raftdoc.simulation.nodes.overload import OverloadClient
 from raftdoc.simulation.nodes.placement_operator import PlacementOperator
 from raftdoc.simulation.nodes.plan import MS, NodeRunPlan, plan_for_seed
 from raftdoc.simulation.nodes.probes import AvailabilityProbe
@@ -168,6 +169,7 @@ class World:
         quiet = self._add_clients(QuietTenantClient, 1 if plan.flood_client_count else 0, random)
         self._keepers += quiet
         self._tenant_clients = [*quiet, *self._add_clients(FloodClient, plan.flood_client_count, random)]
+        self._keepers += self._add_clients(OverloadClient, int(plan.has_overload), random)
 
     def _add_split_clients(self, random: Random) -> None:
         self._keepers += self._add_clients(ShardSplitOperator, 1, random)

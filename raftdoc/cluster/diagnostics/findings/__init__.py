@@ -11,7 +11,7 @@ the same thresholds.
     links     cut and slow links between running nodes
     machines  clocks, disks, CPU and background work
     search    search indexes and columns
-    tenants   quotas, idempotency keys, expiry and starvation
+    tenants   quotas, idempotency keys, expiry, overload and starvation
     security  open clusters, certificates and the cluster's secret
     backups   late and missing backups
 """

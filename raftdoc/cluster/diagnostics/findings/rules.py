@@ -58,6 +58,7 @@ from raftdoc.cluster.diagnostics.findings.security import (
 from raftdoc.cluster.diagnostics.findings.tenants import (
     check_expiry_lag,
     check_idempotency_capacity,
+    check_overloaded_nodes,
     check_size_quotas,
     check_starving_tenants,
     check_throttled_tenants,
@@ -111,6 +112,7 @@ RULES: Final[tuple[HealthRule, ...]] = (
     check_invalid_vectors,
     check_columnar_libraries,
     check_slow_disks,
+    check_overloaded_nodes,
     check_event_loop_lag,
     check_starving_tenants,
     check_group_count,

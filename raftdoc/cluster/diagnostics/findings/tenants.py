@@ -30,6 +30,24 @@ EXPIRY_LAG_MS_MIN: Final = 10 * 60 * 1000
 """Expiry normally takes less than a second, but it waits for index builds, and for a burst in another collection."""
 
 
+def check_overloaded_nodes(cluster: ClusterFacts) -> Iterator[Finding]:
+    names = {group.id: group.name for group in cluster.groups}
+    for node, report in cluster.reports.items():
+        if report.rejected:
+            heaviest = ", ".join(
+                f"{count:,} for {operation} in {names.get(group, 'a dropped database')}"
+                for group, operation, count in report.rejected
+            )
+            yield Finding(
+                "warning",
+                "node_overloaded",
+                f"{node} gets more requests than it can serve, and has rejected {heaviest}.",
+                "Make these operations cheaper (`raftdoc diagnostics slow`), give their database a rate quota, or "
+                "spread it over more shards and cores.",
+                node=node,
+            )
+
+
 def check_expiry_lag(cluster: ClusterFacts) -> Iterator[Finding]:
     lags_ms = {group: lag_ms for report in cluster.reports.values() for group, lag_ms in report.expiry_lags}
     for group in cluster.groups:

@@ -1,0 +1,142 @@
+"""What HTTP clients and drivers see while their requests wait for a slot, also on a node that only forwards them."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack, contextmanager
+from random import Random
+
+import pytest
+import pytest_asyncio
+
+from raftdoc.api.server import HttpServer
+from raftdoc.api.settings import HttpSettings
+from raftdoc.database.store import get_document_or_none
+from raftdoc.gateway.protocol.framing import MORE_TO_COME
+from raftdoc.gateway.server import GatewayServer
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.node import admission
+from raftdoc.node.lanes import USUAL_LIMIT
+from raftdoc.routing.requests import Request
+from raftdoc.telemetry.metrics import Registry
+from tests.database.world import InProcessCluster
+from tests.gateway.wire import WireClient, body_section, op_msg
+
+from .requests import wait_until
+from .wire import Wire, request_bytes
+
+UPDATE_PATH = "/v1/dbs/shop/collections/orders/update"
+UPDATE_BODY = b'{"filter": {"_id": 1}, "update": {"$inc": {"n": 1}}, "upsert": true}'
+UPDATE = {"update": "orders", "updates": [{"q": {"_id": 1}, "u": {"$inc": {"n": 1}}, "upsert": True}]}
+
+
+class Overload:
+    """The servers of one node, and the node that queues their updates."""
+
+    def __init__(self, world, exits, via, host):
+        self.world, self.exits, self.via, self.node = world, exits, via, world.node(host)
+        database, fatal = world.database(via), world.members[via].fatal.append
+        self.http = HttpServer(database, HttpSettings(), Registry(), fatal)
+        self.gateway = GatewayServer(database, GatewaySettings(), Registry(), Random(1), fatal)
+
+    async def connect(self, kind):
+        wire = await (Wire.open(self.http.port) if kind == "http" else WireClient.open(self.gateway.port))
+        self.exits.push_async_callback(wire.close)
+        return wire
+
+    async def send_update(self, kind):
+        wire = await self.connect(kind)
+        http = request_bytes("POST", UPDATE_PATH, UPDATE_BODY, Content_Type="application/json")
+        await wire.send(http if kind == "http" else op_msg(body_section({**UPDATE, "$db": "shop"})))
+        await wait_until(lambda: self.node.admission.count_requests() == 3 * USUAL_LIMIT + 1)
+        return wire
+
+    @contextmanager
+    def full_lanes(self):
+        """Occupy all slots for updates, on a node that counts as saturated."""
+        node, operations = self.node, ["update_documents", "update", "change"] * USUAL_LIMIT
+        node.tenants.thread_job_count += 1
+        node.admission.tick(node.clock.now_ns(), 0)
+        node.tenants.begin_request("shop", 0)
+        requests = [Request(1 << 62) for _ in operations]
+        assert not any(node.admission.admit(*each, 0) for each in zip(requests, operations, strict=True))
+        yield
+        node.tenants.thread_job_count -= 1
+        for request in requests:
+            node.admission.finish(request)
+
+    async def is_applied(self):
+        await wait_until(lambda: not self.node.admission.count_requests())
+        database = self.world.database(self.via)
+        return await get_document_or_none(database, self.world.request(), "shop", "orders", 1) is not None
+
+
+@pytest_asyncio.fixture(params=["local", "forwarded"])
+async def overload(request, monkeypatch):
+    monkeypatch.setattr(admission, "PROBE_INTERVAL_NS", 1 << 62)
+    async with InProcessCluster(1 if request.param == "local" else 4) as world, AsyncExitStack() as exits:
+        await world.database("n1").create_database(world.request(), "shop", {})
+        await world.wait_until("the catalog", lambda: all(world.database(id).record_of("shop") for id in world.ids))
+        replicas = world.database("n1").record_of("shop").replicas
+        via = next((id for id in world.ids if id not in replicas), "n1")
+        # A write tells the forwarding node which node leads.
+        await world.database(via).create_collection(creating := world.request(), "shop", "orders", {})
+        host = creating.leader
+        overload = Overload(world, exits, via, host)
+        for server in (overload.http, overload.gateway):
+            await server.start("127.0.0.1", 0)
+            exits.push_async_callback(server.close)
+        yield overload
+
+
+@pytest.mark.parametrize("kind", ["http", "driver"])
+async def test_queued_write_runs_once_a_slot_is_free(overload, kind):
+    with overload.full_lanes():
+        wire = await overload.send_update(kind)
+        assert (await (await overload.connect("http")).call("GET", "/livez")).status == 200
+    response = await wire.read_response()
+    assert response.status == 200 if kind == "http" else response["n"] == 1
+    assert await overload.is_applied()
+
+
+@pytest.mark.parametrize("kind", ["http", "driver"])
+async def test_queued_write_is_dropped_when_its_client_leaves(overload, kind):
+    with overload.full_lanes():
+        await (await overload.send_update(kind)).close()
+        await wait_until(lambda: overload.node.metrics.abandoned_requests.value == 1)
+    assert not await overload.is_applied()
+
+
+async def test_queued_write_of_a_half_closed_client_is_answered(overload):
+    with overload.full_lanes():
+        wire = await overload.send_update("http")
+        wire.half_close()
+        first = await wire.read_exactly(1)
+    assert (first + await wire.read_until_closed()).startswith(b"HTTP/1.1 200")
+    assert await overload.is_applied()
+
+
+async def test_write_that_cannot_meet_its_deadline_is_rejected_as_retryable(overload):
+    http, driver = await overload.connect("http"), await overload.connect("driver")
+    with overload.full_lanes():
+        answer = await http.call(
+            "POST", UPDATE_PATH, UPDATE_BODY, Content_Type="application/json", Raftdoc_Timeout="1s"
+        )
+        response = await driver.command(**UPDATE, maxTimeMS=1000)
+    assert (answer.status, answer.code, answer.json()["outcome"]) == (503, "over_budget", "not_applied")
+    assert answer["Retry-After"]
+    assert (response["code"], response["errorLabels"]) == (462, ["SystemOverloadedError", "RetryableError"])
+    assert not await overload.is_applied()
+    report = await overload.world.database(overload.via).diagnostics.health.evaluate(overload.world.request())
+    assert [finding.node for finding in report.findings if finding.code == "node_overloaded"] == [overload.node.node]
+
+
+async def test_unacknowledged_write_is_applied_although_its_client_has_left(overload):
+    with overload.full_lanes():
+        wire = await overload.connect("driver")
+        await wire.send(op_msg(body_section({**UPDATE, "writeConcern": {"w": 0}, "$db": "shop"}), flags=MORE_TO_COME))
+        await wire.close()
+        is_forwarded = overload.via != overload.node.node
+        written = overload.node.metrics.documents_written
+        await wait_until(lambda: overload.node.admission.count_requests() > 3 * USUAL_LIMIT or written.value > 0)
+        assert bool(written.value) != is_forwarded
+    assert await overload.is_applied()

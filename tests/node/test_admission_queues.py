@@ -1,0 +1,197 @@
+"""Admission under overload, against a model of a node whose one CPU is shared by all requests in progress."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, deque
+from random import Random
+
+import pytest
+
+from raftdoc.errors import OverBudget, Unavailable
+from raftdoc.ids import GroupId
+from raftdoc.limits import NS_PER_MS, NS_PER_S, TICK_INTERVAL_MS
+from raftdoc.node.admission import STARTS_PER_ITERATION_MAX, RequestAdmission
+from raftdoc.node.lanes import USUAL_LIMIT
+from raftdoc.node.metrics import NodeMetrics
+from raftdoc.node.tenants import CpuLedger
+from raftdoc.routing.requests import Request
+from raftdoc.simulation.nodes.event_loop import VirtualLoop
+from raftdoc.telemetry.metrics import Registry
+
+SLICE_S = 0.002
+DEFAULT_TIMEOUT_S = 10
+
+
+class ModelNode:
+    """Like a write, a request that has begun uses its CPU time even if its caller leaves."""
+
+    def __init__(self):
+        self.loop = asyncio.get_running_loop()
+        self.ledger = CpuLedger(lambda: 0)
+        self.ledger.add_database("shop", GroupId(1), [GroupId(1)], None)
+        self.metrics = NodeMetrics(Registry())
+        self.admission = RequestAdmission(self.ledger, self.now_ns, self.metrics)
+        self.counts = Counter()
+        self.tasks = set()
+        self._runnable = deque()
+        self._tick()
+
+    def now_ns(self):
+        return NS_PER_S + self.loop.now_ns
+
+    def _tick(self):
+        self.admission.tick(self.now_ns(), 0)
+        self.loop.call_later(TICK_INTERVAL_MS / 1000, self._tick)
+
+    def _run_slice(self):
+        left_s, done = self._runnable.popleft()
+        if left_s > SLICE_S * 1.5:
+            self._runnable.append((left_s - SLICE_S, done))
+        else:
+            done.set_result(None)
+        self.ledger.thread_job_count = len(self._runnable)
+        if self._runnable:
+            self.loop.call_later(SLICE_S, self._run_slice)
+
+    async def _serve(self, request, operation, cpu_s, wait_s):
+        self.ledger.begin_request("shop", 0)
+        try:
+            if due := self.admission.admit(request, operation, 0):
+                await due
+            self.counts["begun"] += 1
+            await asyncio.sleep(wait_s)
+            if cpu_s:
+                self._runnable.append((cpu_s, done := self.loop.create_future()))
+                if len(self._runnable) == 1:
+                    self.loop.call_later(SLICE_S, self._run_slice)
+                await done
+        except OverBudget:
+            return "rejected"
+        except Unavailable:
+            return "dropped"
+        finally:
+            self.admission.finish(request)
+        return "completed"
+
+    async def call(self, cpu_s, *, operation="update", wait_s=0, timeout_s=DEFAULT_TIMEOUT_S, states_timeout=False):
+        """Send one request, and return how it ended for its caller."""
+        deadline_s = timeout_s if states_timeout else max(timeout_s, DEFAULT_TIMEOUT_S)
+        request = Request(self.now_ns() + int(deadline_s * NS_PER_S), departure=self.loop.create_future())
+        timer = self.loop.call_later(timeout_s, request.departure.cancel)
+        result = await self._serve(request, operation, cpu_s, wait_s)
+        timer.cancel()
+        result = "wasted" if result == "completed" and request.departure.done() else result
+        self.counts[result] += 1
+        return result
+
+    async def offer(self, rate, seconds, cpu_s, **options):
+        """Start requests at random times, whether or not the earlier ones have finished."""
+        random, until_s = Random(1), self.loop.time() + seconds
+        while self.loop.time() < until_s:
+            self.tasks.add(task := self.loop.create_task(self.call(cpu_s, **options)))
+            task.add_done_callback(self.tasks.discard)
+            await asyncio.sleep(random.expovariate(rate))
+
+    async def repeat(self, client_count, seconds, cpu_s, **options):
+        """Have each client send its next request when its last one has ended."""
+        until_s = self.loop.time() + seconds
+
+        async def run_client():
+            while self.loop.time() < until_s:
+                await self.call(cpu_s, **options)
+
+        await asyncio.gather(*(run_client() for _ in range(client_count)))
+
+
+def in_virtual_time(scenario):
+    with asyncio.Runner(loop_factory=lambda: ModelLoop(Random(0), is_shuffling=False)) as runner:
+        return runner.run(scenario())
+
+
+class ModelLoop(VirtualLoop):
+    create_task = asyncio.BaseEventLoop.create_task
+
+
+@pytest.mark.parametrize("states_timeout", [False, True])
+@pytest.mark.parametrize("factor", [2, 5])
+@pytest.mark.parametrize(
+    ("cpu_s", "timeout_s", "seconds"), [(0.004, 1, 4), (0.02, 1, 20), (0.2, 1, 240), (0.02, 5, 40)]
+)
+def test_overload_leaves_most_of_the_capacity_and_ends_quickly(cpu_s, timeout_s, seconds, factor, states_timeout):
+    async def scenario():
+        node = ModelNode()
+        await node.offer(factor / cpu_s, seconds, cpu_s, timeout_s=timeout_s, states_timeout=states_timeout)
+        counts, ended_s = Counter(node.counts), node.loop.time()
+        await asyncio.gather(*node.tasks)
+        assert counts["completed"] * cpu_s / seconds > 0.8
+        assert counts["wasted"] < 0.15 * counts["completed"]
+        assert node.loop.time() - ended_s < min(3, 1.5 * timeout_s)
+        assert node.metrics.rejected_requests.value == node.counts["rejected"] > 0
+        assert [(queue.tenant.name, queue.operation) for queue in node.admission.list_rejecting()] == [
+            ("shop", "update")
+        ]
+
+    in_virtual_time(scenario)
+
+
+@pytest.mark.parametrize(
+    "load",
+    [
+        pytest.param(lambda node: node.offer(125, 10, 0.004, timeout_s=1), id="half of the capacity"),
+        pytest.param(lambda node: node.repeat(1000, 0.001, 0.004), id="a burst of 4 s of work"),
+        pytest.param(lambda node: node.repeat(400, 10, 0.004), id="400 clients that wait"),
+        pytest.param(lambda node: node.repeat(60, 100, 1, timeout_s=600), id="60 long scans"),
+        pytest.param(lambda node: node.offer(2000, 3, 0, wait_s=1, timeout_s=2), id="a distant leader"),
+    ],
+)
+def test_load_that_a_node_can_serve_in_time_is_not_rejected(load):
+    async def scenario():
+        node = ModelNode()
+        await load(node)
+        await asyncio.gather(*node.tasks)
+        assert node.counts.keys() == {"begun", "completed"}
+
+    in_virtual_time(scenario)
+
+
+@pytest.mark.parametrize("operation", ["insert", "update"])
+def test_short_requests_get_through_beside_long_ones(operation):
+    async def scenario():
+        node = ModelNode()
+        scans = asyncio.create_task(node.repeat(USUAL_LIMIT + 4, 1, 5, timeout_s=600))
+        await asyncio.sleep(1)
+        assert {await node.call(0.002, operation=operation, timeout_s=0.5) for _ in range(20)} == {"completed"}
+        await scans
+
+    in_virtual_time(scenario)
+
+
+def test_request_whose_caller_leaves_the_queue_never_begins():
+    async def scenario():
+        node = ModelNode()
+        running = asyncio.create_task(node.repeat(USUAL_LIMIT, 0.001, 0.1))
+        await asyncio.sleep(0.05)
+        assert await node.call(0.1, timeout_s=0.01) == "dropped"
+        await running
+        assert (node.counts["begun"], node.metrics.abandoned_requests.value) == (USUAL_LIMIT, 1)
+
+    in_virtual_time(scenario)
+
+
+def test_lagging_event_loop_starts_a_bounded_number_of_requests_per_iteration():
+    async def scenario():
+        node = ModelNode()
+        await node.repeat(500, 0.5, 0, wait_s=0.1)
+        node.loop.advance_time(200 * NS_PER_MS)
+        node.ledger.begin_request("shop", 0)
+        requests = [Request(node.now_ns() + NS_PER_S) for _ in range(3 * STARTS_PER_ITERATION_MAX)]
+        waits = [node.admission.admit(request, "update", 0) for request in requests]
+        started_counts = []
+        for _ in range(4):
+            started_counts.append(sum(bool(request.started_ns) for request in requests) // STARTS_PER_ITERATION_MAX)
+            await asyncio.sleep(0)
+        assert started_counts == [0, 1, 2, 3]
+        await asyncio.gather(*waits)
+
+    in_virtual_time(scenario)
