@@ -32,7 +32,9 @@ class _Reads:
 
     async def read(self, key: str) -> Reply:
         if self._is_frozen:
-            return await self._query(key, {}, at=self.at)
+            answer = await self._query(key, {}, at=self.at)
+            # A split ends a snapshot, and the client would run the transaction again.
+            return answer._replace(error="transaction_conflict") if answer.error == "compacted" else answer
         read = self._client.random.choice((self._get, self._query))
         answer = await read(key, {"Prefer": f'read-set, snapshot="{self.at}"' if self.at else "read-set, snapshot"})
         verdict = answer.headers.get(SNAPSHOT_HEADER)
