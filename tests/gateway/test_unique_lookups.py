@@ -10,11 +10,12 @@ from typing import Any
 import pytest
 from bson import Decimal128, Int64, ObjectId, Regex
 from pymongo import AsyncMongoClient
-from pymongo.errors import DuplicateKeyError
+from pymongo.errors import DuplicateKeyError, OperationFailure
 
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.routing.directory import database_machine
+from raftdoc.statemachine.draft import Draft
 from tests.database.world import InProcessCluster
 
 from .users import PASSWORD, add_user
@@ -130,3 +131,29 @@ async def test_transaction_by_unique_values_runs_no_query_and_still_conflicts(
     replica = world.database("n1").components.directory.database_replica("shop")
     assert replica is not None
     assert database_machine(replica).change_log is None
+
+
+async def test_write_needs_a_trial_only_if_an_index_could_reject_it(
+    client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await orders.create_index("email", unique=True)
+    await orders.create_index([("state", 1), ("tags", 1)])
+    await orders.insert_many([{"_id": id, "email": id, "state": "new"} for id in range(3)])
+    trials, apply = [], Draft.apply_command
+
+    def count_trial(draft: Draft, command: bytes) -> Any:
+        trials.append(command)
+        return apply(draft, command)
+
+    monkeypatch.setattr(Draft, "apply_command", count_trial)
+    async with client.start_session() as session, await session.start_transaction():
+        await orders.update_one({"_id": 0}, {"$set": {"state": "paid"}}, session=session)
+        await orders.delete_one({"_id": 1}, session=session)
+        assert not trials
+        await orders.update_one({"_id": 0}, {"$set": {"email": 1}}, session=session)
+    for fields, code in (({"email": 2}, 11000), ({"state": [1, 2], "tags": [1, 2]}, 171)):
+        async with client.start_session() as session:
+            await session.start_transaction()
+            with pytest.raises(OperationFailure) as rejected:
+                await orders.update_one({"_id": 0}, {"$set": fields}, session=session)
+            assert rejected.value.code == code

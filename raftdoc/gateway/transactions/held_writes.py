@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from enum import Enum, auto
 from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeVar
@@ -22,6 +23,7 @@ from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.updates.results import FilterUpdateResult
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import encode_json, id_key, with_id
+from raftdoc.document.path import is_object
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import timestamp_from_ms
 from raftdoc.document.value import id_from_stored_value
@@ -274,15 +276,17 @@ class TransactionWriteBuffer:
         if written is None:
             written = transaction.written[collection] = WriteSet(collection)
             transaction.keeps_order.setdefault(collection, is_ordered_by_default(command, collection))
-        if len(writes) == 1 and self._can_skip_trial(transaction, command, collection, writes[0]):
-            await self._take_intents(transaction, command, collection, writes, [])
-            await self._check_first_writes(transaction, command, written, writes)
-            self._transactions.make_writes_visible(transaction, written, writes, [EMPTY_UNIQUE_DELTA])
-            return None
-        written.unique = written.unique or await fetch_unique_indexes(self._database, command, collection)
-        moves = await self._compute_unique_value_moves(command, written.unique, writes)
+        effect = self._find_effect(transaction, command, collection, writes[0]) if len(writes) == 1 else _Effect.ANY
+        moves = [EMPTY_UNIQUE_DELTA]
+        if effect != _Effect.NO_KEYS:
+            written.unique = written.unique or await fetch_unique_indexes(self._database, command, collection)
+            moves = await self._compute_unique_value_moves(command, written.unique, writes)
         await self._take_intents(transaction, command, collection, writes, moves)
         await self._check_first_writes(transaction, command, written, writes)
+        if effect != _Effect.ANY and not moves[0].taken:
+            # Nothing can reject the write, so it needs no trial.
+            self._transactions.make_writes_visible(transaction, written, writes, moves)
+            return None
         refused = await self._run_trial(transaction, command, written, writes, moves)
         if refused is not None and isinstance(refused.error, DuplicateKey) and written.documents:
             # The unique index may be new. In that case the trial may have omitted the earlier write that releases the
@@ -338,21 +342,25 @@ class TransactionWriteBuffer:
         detail = f"another client has written the same id or unique value in {written.collection} since the snapshot"
         raise write_conflict_error(Conflict(detail))
 
-    def _can_skip_trial(
+    def _find_effect(
         self, transaction: OpenTransaction, command: MongoCommand, collection: str, write: BufferedWrite
-    ) -> bool:
-        """Return whether a write updates only fields that no schema, index or grant refers to."""
+    ) -> _Effect:
         caller, (item, before, after) = command.request.caller, write
-        if before is None or after is None or write.byte_count > LARGE_DOCUMENT_BYTES:
-            return False
-        if caller is not None and caller.rights.has_filters:
-            return False
+        if before is None or write.byte_count > LARGE_DOCUMENT_BYTES or (caller and caller.rights.has_filters):
+            return _Effect.ANY
         request = command.build_step_request()
         names = self._database.precommit_checks.constrained_fields(request, command.database, collection, item.id)
-        if names is None or (names and _encode_fields(before, names) != _encode_fields(after, names)):
-            return False
+        if names is None:
+            return _Effect.ANY
         _record_read_indexes(transaction, request)
-        return True
+        if not names:
+            return _Effect.NO_KEYS
+        fields = {} if after is None else _select_fields(after, names)
+        # Compare JSON, which distinguishes 1 from true.
+        if after is not None and orjson.dumps(fields) == orjson.dumps(_select_fields(before, names)):
+            return _Effect.NO_KEYS
+        is_plain = not any(isinstance(value, list) or is_object(value) for value in fields.values())
+        return _Effect.PLAIN_KEYS if is_plain and self._database.level >= Feature.LARGE_INDEX_KEYS else _Effect.ANY
 
     async def _take_intents(
         self,
@@ -420,6 +428,16 @@ class TransactionWriteBuffer:
         return None
 
 
+class _Effect(Enum):
+    """What a write changes, as far as that decides whether it can be rejected."""
+
+    NO_KEYS = auto()
+    """It changes or deletes a small document, and no schema, grant or index is affected."""
+    PLAIN_KEYS = auto()
+    """It also removes index keys, or adds keys of scalars. So it can only fail as a duplicate."""
+    ANY = auto()
+
+
 class _RejectedWrite(NamedTuple):
     position: int
     """The position of the failed write among the writes that are being added."""
@@ -431,10 +449,9 @@ def _record_read_indexes(transaction: OpenTransaction, request: Request) -> None
         transaction.unchecked.reached.update(request.indexes)
 
 
-def _encode_fields(text: bytes, names: Iterable[str]) -> bytes:
-    """Return some fields of a document as JSON, so that a comparison distinguishes 1 from true."""
+def _select_fields(text: bytes, names: Iterable[str]) -> dict[str, Any]:
     document = decode_json(text)
-    return orjson.dumps({name: document[name] for name in names if name in document})
+    return {name: document[name] for name in names if name in document}
 
 
 def _matches(plan: UpdatePlan, text: bytes) -> bool:
