@@ -15,9 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from raftdoc.cli import dev as dev_command
 from raftdoc.cli.dev import PEER_PORT_OFFSET
-from raftdoc.cli.main import build_parser
+from raftdoc.cli.main import main
 from raftdoc.client.control import call
 from tests.cli.dev_process import READY_TIMEOUT_S, DevProcess, is_alive, reserve_ports, wait_until
 from tests.long import long_case
@@ -248,7 +247,6 @@ def test_regions_label_the_nodes_and_delay_their_links() -> None:
 def test_invalid_regions_are_reported_before_the_directory_is_created(
     arguments: list[str], message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    parsed = build_parser().parse_args(["dev", "--data", str(tmp_path / "data"), *arguments])
-    assert dev_command.run(parsed) == 1
+    assert main(["dev", "--data", str(tmp_path / "data"), *arguments]) == 1
     assert message in capsys.readouterr().err
     assert not (tmp_path / "data").exists()
