@@ -86,10 +86,11 @@ class CatalogMachine:
         self._requests = IdempotencyRecords(engine, keys, request_bounds)
         self._cluster = load_cluster(engine, keys)
         self._nodes = load_nodes(engine, keys)
-        self.databases: Mapping[str, DatabaseRecord] = load_databases(engine, keys)
-        """The databases by name, including those that are not open."""
+        self._databases = load_databases(engine, keys)
+        self.databases: Mapping[str, DatabaseRecord] = MappingProxyType(self._databases)
+        """The databases by name, including those that are not open. Not a property, because every request reads it."""
         self._shards = load_shards(engine, keys)
-        self._groups = _merge_group_records(self.databases, self._shards)
+        self._groups = _merge_group_records(self._databases, self._shards)
         self._next_group = GroupId(load_number(engine, keys, NEXT_GROUP_META_NAME, FIRST_GROUP))
         self._rebalancing = load_rebalancing(engine, keys)
         self._access = load_access(engine, keys)
@@ -254,7 +255,7 @@ class CatalogMachine:
             StagedWrites(self._engine, self._keys, self._progress),
             self._cluster,
             self._nodes,
-            self.databases,
+            self._databases,
             self._shards,
             self._next_group,
             self._rebalancing,
@@ -278,10 +279,10 @@ class CatalogMachine:
         self._requests.commit(target.staged)
         self._cluster = target.cluster
         self._nodes = target.nodes
-        self.databases = target.databases
+        self._databases, self.databases = target.databases, MappingProxyType(target.databases)
         self._shards = target.shards
         if target.changed_groups:
-            self._groups = _merge_group_records(self.databases, self._shards)
+            self._groups = _merge_group_records(self._databases, self._shards)
             self._changed_groups |= target.changed_groups
         self._next_group = target.next_group
         self._rebalancing = target.rebalancing
