@@ -26,7 +26,7 @@ Half a second exceeds a TCP retransmission. A change of path fails the requests 
 RETURN_ROUNDS: Final = 20
 """How long the direct link must be usable before it replaces a working relay. This damps a flapping link."""
 RECENT_ROUNDS: Final = 10
-"""The health report describes what has arrived on the direct link within this many rounds."""
+"""A probe, an echo or an envelope describes the current state of a link for this many rounds."""
 
 
 class LinkStatus(NamedTuple):
@@ -44,9 +44,9 @@ class Detour:
     def __init__(self, peer: NodeId) -> None:
         self.peer = peer
         self.hop: NodeId | None = peer
-        """The path in use. None after its relay has failed, until the next path is chosen."""
+        """The path in use. None after it has lost messages, until the next path is chosen and the peer is reset."""
         self.clock_offset_ns = 0
-        """A lower bound on how far the peer's clock is ahead of this node's clock."""
+        """How far the peer's clock is ahead of this node's clock, to within a round trip."""
         self._echoed: dict[NodeId, int] = {}
         """For each path, the latest round whose probe was echoed."""
         self._age_rounds = 0
@@ -54,6 +54,8 @@ class Detour:
         """For how many consecutive rounds another path has been preferable to `hop`."""
         self._heard_round = self._measured_round = -RECENT_ROUNDS
         self._round_trip_ns = 0
+        self._envelope_round: int | None = None
+        """When the latest message from the peer arrived through a relay."""
 
     def select_probed_hops(self, relays: Sequence[NodeId]) -> list[NodeId]:
         """Return the paths to probe in this round: direct, current, best, and the next of `relays` in rotation."""
@@ -64,11 +66,22 @@ class Detour:
     def record_direct_probe(self, this_round: int) -> None:
         self._heard_round = this_round
 
+    def record_envelope(self, this_round: int) -> None:
+        self._envelope_round = this_round
+
+    def on_direct_link_down(self) -> None:
+        """Abandon the direct link if the peer may be using a relay, where it cannot notice that responses are lost."""
+        if self.hop == self.peer and self._envelope_round is not None:
+            self.hop = None
+
     def record_echo(self, hop: NodeId, echo: LinkProbe, this_round: int, now_ns: int) -> None:
         if hop == self.peer:
             self._measured_round, self._round_trip_ns = this_round, now_ns - echo.sent_ns
         if echo.echoed_ns is not None and echo.round >= max(self._echoed.values(), default=0):
-            self.clock_offset_ns = echo.echoed_ns - now_ns
+            # Keep an offset that fits this echo. A delayed echo has wide bounds, and would make later requests expire.
+            lowest_ns, highest_ns = echo.echoed_ns - now_ns, echo.echoed_ns - echo.sent_ns
+            if not lowest_ns <= self.clock_offset_ns <= highest_ns:
+                self.clock_offset_ns = lowest_ns
         self._echoed[hop] = max(echo.round, self._echoed.get(hop, 0))
 
     def forget_path(self, hop: NodeId) -> None:
@@ -87,8 +100,10 @@ class Detour:
         return wanted
 
     def is_finished(self, this_round: int) -> bool:
-        """Return whether the direct link is in use and responds promptly, so that it needs no more probes."""
-        return self.hop == self.peer and self._echoed.get(self.peer, -inf) >= this_round - LAG_ROUNDS
+        """Return whether both ends use the direct link and it responds promptly, so that it needs no more probes."""
+        is_prompt = self._echoed.get(self.peer, -inf) >= this_round - LAG_ROUNDS
+        is_peer_relaying = self._envelope_round is not None and this_round - self._envelope_round < RECENT_ROUNDS
+        return self.hop == self.peer and is_prompt and not is_peer_relaying
 
     def status(self, this_round: int) -> LinkStatus:
         is_heard = this_round - self._heard_round < RECENT_ROUNDS

@@ -8,7 +8,8 @@ RPCs and snapshots work unchanged, including their checks of rights, and the con
 - Only between current epochs: a probe presents the identity of its sender, which must pass the same admission as in a
   handshake. An envelope names the boot ids of both ends. A peer that has refused this node gets no relay.
 - A loss is reported: a relay notifies the sources when it loses a target (`RelayFailed`). A node that abandons a path
-  fails its own requests in flight, and makes the peer do the same (`LinkReset`).
+  fails its own requests in flight, and makes the peer do the same (`LinkReset`). The two ends choose their paths
+  independently, so a request can take a relay while its response takes the direct link.
 
 A paused relay can hold a message for any time. So an envelope has its send time on the target's clock, and the target
 deducts the time in transit from the timeout of a request. Leases need no such care: they count from the send time of a
@@ -35,6 +36,7 @@ from raftdoc.wire.messages import (
     DatabaseCall,
     Envelope,
     ForwardRequest,
+    GroupCall,
     LinkProbe,
     LinkReset,
     RelayFailed,
@@ -128,9 +130,8 @@ class Relays:
             self._send(source, CATALOG_GROUP, RelayFailed(peer))
         if peer not in self.routes:
             self._on_unreachable(peer)
-        elif self._detours[peer].is_usable(peer):
-            # The link had recovered, so the peer may already have returned to it.
-            self._reset(peer)
+        if peer in self._detours:
+            self._detours[peer].on_direct_link_down()
         for detour in self._detours.values():
             self._forget_path(detour, peer)
 
@@ -138,9 +139,10 @@ class Relays:
         if message.target in self._detours:
             self._forget_path(self._detours[message.target], relay)
 
-    def _start_detour(self, peer: NodeId) -> None:
+    def _start_detour(self, peer: NodeId) -> Detour:
         if peer not in self._detours:
             self._detours[peer] = Detour(peer)
+        return self._detours[peer]
 
     def _update_path(self, detour: Detour) -> None:
         peer, hop = detour.peer, detour.choose_hop()
@@ -215,7 +217,10 @@ class Relays:
                 self._send(hop, CATALOG_GROUP, RelayFailed(envelope.target))
         elif envelope.target_boot_id == self._me.boot_id and self._is_admitted(source, envelope.source_boot_id):
             # Relayed Pongs would hide the fault from this node, so make it probe the link too.
-            self._start_detour(source)
+            detour = self._start_detour(source)
+            detour.record_envelope(self._round)
+            if not self._transport.connected(source):
+                detour.on_direct_link_down()
             self._receive(source, self._unwrap(envelope))
 
     def _forward(self, sender: NodeId, message: LinkProbe | Envelope) -> bool:
@@ -242,11 +247,8 @@ class Relays:
         return refusal is not None and refusal.code not in (TOO_SLOW, TOO_MANY)
 
     def _unwrap(self, envelope: Envelope) -> list[Item]:
-        """Return the messages of an envelope, without those that have expired in transit."""
+        """Return the messages of an envelope, without the requests that have expired in transit."""
         transit_ms = max(0, self._now_ns() - envelope.sent_ns) // NS_PER_MS
-        # Only bulk data can take this long without a stall, and every request in that lane has its own timeout.
-        if not envelope.is_bulk and transit_ms > PEER_SILENCE_MS_MAX:
-            return []
         try:
             items = decode_messages(envelope.body, self._transport.wire_version(envelope.source) or 0)
         except WireError as error:
@@ -264,4 +266,6 @@ def _deduct_transit_time(message: Any, transit_ms: int) -> Any:
     if type(message) in (ForwardRequest, DatabaseCall):
         left_ms = message.timeout_ms - transit_ms
         return message._replace(timeout_ms=left_ms) if left_ms > 0 else None
+    if type(message) is GroupCall and transit_ms > PEER_SILENCE_MS_MAX:
+        return None  # This request carries no timeout, and a late one could undo a newer change of members.
     return message

@@ -375,7 +375,7 @@ class Envelope(NamedTuple):
     source_boot_id: BootId
     target_boot_id: BootId
     sent_ns: int
-    """A lower bound on the send time, on the target's clock."""
+    """The send time on the target's clock, as estimated from the echoes of probes."""
     is_bulk: bool
     """Whether both hops use the bulk lane."""
     body: bytes

@@ -18,11 +18,13 @@ from raftdoc.transport.memory import MemoryHub
 from raftdoc.transport.transport import Refusal
 from raftdoc.wire.codec import Item, encode_messages
 from raftdoc.wire.messages import (
+    CallCancelled,
     DatabaseCall,
     Envelope,
     ForwardRequest,
     GroupCall,
     LinkReset,
+    ResponsePieceAck,
     TracedForwardRequest,
 )
 
@@ -39,10 +41,11 @@ class Member:
         self.unreachable: list[NodeId] = []
         self.held: list[tuple[NodeId, list[Item]]] | None = None
         """The frames that wait while the member is paused."""
+        self.clock_offset_ns = NODES.index(id) * 3600 * NS_PER_S
         self.transport = network.hub.transport(id, BootId(boot_id))
         self.relays = Relays(
             self.transport,
-            lambda: network.now_ns + NODES.index(id) * 3600 * NS_PER_S,
+            lambda: network.now_ns + self.clock_offset_ns,
             send=self.send,
             receive=self.receive,
             on_unreachable=self.unreachable.append,
@@ -141,6 +144,29 @@ def test_request_without_a_timeout_expires_in_a_paused_relay(network: Network) -
     assert network.b.received == []
 
 
+@pytest.mark.parametrize("message", [ResponsePieceAck(1, 4, False), CallCancelled(1)])
+def test_message_that_is_never_resent_survives_a_paused_relay(network: Network, message: Any) -> None:
+    network.hold_in_relay(message, 4000)
+    assert network.b.received == [message]
+
+
+def test_pause_of_the_source_does_not_shorten_later_timeouts(network: Network) -> None:
+    network.a.held = []
+    network.run_rounds(1)
+    network.now_ns += 4 * NS_PER_S
+    network.a.resume()
+    network.hold_in_relay(CALL, 0)
+    assert network.b.received == [CALL]
+
+
+@pytest.mark.parametrize("step_s", [-60, 60])
+def test_transit_time_is_correct_after_a_jump_of_the_targets_clock(network: Network, step_s: int) -> None:
+    network.b.clock_offset_ns += step_s * NS_PER_S
+    network.run_rounds(1)
+    network.hold_in_relay(CALL, 300)
+    assert network.b.received == [CALL._replace(timeout_ms=700)]
+
+
 @pytest.mark.parametrize("restarted", ["a", "b"])
 def test_message_does_not_cross_a_restart_of_either_end(network: Network, restarted: str) -> None:
     def restart() -> None:
@@ -203,6 +229,37 @@ def test_return_to_the_direct_link_fails_no_request(network: Network) -> None:
     assert network.a.relays.routes
     network.run_rounds(3)
     assert (network.a.relays.routes, network.a.unreachable, network.b.received) == ({}, [], [])
+
+
+def test_flapping_link_fails_no_relayed_request(network: Network) -> None:
+    for _ in range(5):
+        network.hub.heal()
+        network.run_rounds(RETURN_ROUNDS // 2)
+        network.hub.cut(A, B)
+        network.run_rounds(1)
+    assert network.a.unreachable == network.b.unreachable == []
+
+
+@pytest.mark.parametrize("is_call_first", [True, False])
+def test_source_is_reset_if_the_direct_response_to_its_relayed_call_may_be_lost(
+    network: Network, is_call_first: bool
+) -> None:
+    network.hub.heal()
+    for _ in range(RETURN_ROUNDS + 2):
+        network.b.relays.run_round(network.b.peers, set(), {})
+        network.settle()
+    assert (network.a.relays.routes, network.b.relays.routes) == ({B: RELAY}, {})
+    if is_call_first:
+        network.hold_in_relay(CALL, 0)
+        network.run_rounds(3)
+    network.hub.cut(A, B)
+    network.settle()
+    if not is_call_first:
+        network.a.unreachable.clear()
+        network.hold_in_relay(CALL, 0)
+    network.hub.heal()
+    network.run_rounds()
+    assert B in network.a.unreachable or LinkReset() in network.a.received
 
 
 def test_paused_peer_keeps_its_relay(network: Network) -> None:
