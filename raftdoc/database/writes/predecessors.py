@@ -86,7 +86,8 @@ class PreSplitKeyLookup:
         key = request.idempotency
         if key is None or request.layout is not None:
             return await act(None)
-        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+        record = self._directory.database_record(database)
+        record = record or await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
         earlier = await self._find_earlier_attempt(request, record, key) if record.resharding.layouts else None
         request.layout = record.layout
         try:

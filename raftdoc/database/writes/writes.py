@@ -293,7 +293,8 @@ class CommandWriter:
         database, collection, document, items, refusal, is_sent_whole = names
         if refusal is not None and not outcome.is_ok:
             raise refusal(outcome)
-        outcome = redact_outcome(request, database, collection, outcome, is_sent_whole=is_sent_whole)
+        if request.caller is not None:
+            outcome = redact_outcome(request, database, collection, outcome, is_sent_whole=is_sent_whole)
         if outcome.is_ok:
             if outcome.replayed:
                 reject_claim_only_replay(outcome)
