@@ -113,6 +113,7 @@ RESPONSE_HEADERS: Final[dict[str, tuple[str, Schema]]] = {
         {"type": "string", "pattern": "^[0-9]+:[0-9]+(,[0-9]+:[0-9]+)*$"},
     ),
     "Raftdoc-Leader": ("The leader of the group that answered.", {"type": "string"}),
+    "Raftdoc-Snapshot": ("With `Prefer: snapshot`: a snapshot in which the result holds.", {"type": "string"}),
     "Raftdoc-Staleness": ("The maximum age of the state of a stale read.", {"type": "string"}),
     "Raftdoc-Violation": (
         "Documents were written although they break the schema of their collection: the violation of the first one.",
@@ -142,7 +143,7 @@ RESPONSE_HEADERS: Final[dict[str, tuple[str, Schema]]] = {
 }
 
 _COMMON_RESPONSE_HEADERS: Final = ("Raftdoc-Node", "X-Request-Id", "Cache-Control")
-_STATE_HEADERS: Final = ("Raftdoc-Index", "Raftdoc-Leader")
+_STATE_HEADERS: Final = ("Raftdoc-Index", "Raftdoc-Leader", "Raftdoc-Snapshot")
 _REQUEST_HEADERS_BY_ACCESS: Final = {
     AccessKind.LOCAL: ("Raftdoc-Timeout", "Raftdoc-Page", "X-Request-Id"),
     AccessKind.READ: (

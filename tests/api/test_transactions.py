@@ -194,3 +194,19 @@ async def test_a_read_check_keeps_the_part_of_its_filter_that_apply_can_evaluate
 async def test_checks_of_the_wrong_type_are_rejected_not_ignored(stock: Api, checks: object) -> None:
     answer = await stock("POST", TXN, {"checks": checks, "writes": [TAKE]})
     assert (answer.status, await quantity(stock)) == (400, 5)
+
+
+async def test_a_snapshot_moves_forward_only_while_the_checks_hold(stock: Api) -> None:
+    first = await stock("GET", f"{STOCK}/ink", prefer="snapshot")
+    at, read = first["Raftdoc-Snapshot"], {"collection": "stock", "id": "ink", "etag": first["ETag"]}
+    await stock("PUT", f"{STOCK}/pen", {"qty": 1})
+    later = [await stock("GET", f"{STOCK}/{id}", prefer=f'snapshot="{at}"') for id in ("ink", "nib", "pen")]
+    assert [each["Raftdoc-Snapshot"] for each in later] == [at, at, "changed"]
+    assert (await stock("POST", "/v1/dbs/shop/snapshots", {"checks": [read]})).json() == {
+        "at": later[2]["Raftdoc-Index"]
+    }
+    await stock("PUT", f"{STOCK}/ink", {"qty": 0})
+    for checks, status in (([read], 409), ([{"collection": "stock"}], 422), (1, 422)):
+        assert (await stock("POST", "/v1/dbs/shop/snapshots", {"checks": checks})).status == status
+    for token in ("1:99999", "99:1", "1:1,2:2"):
+        assert (await stock("GET", f"{STOCK}/pen", prefer=f'snapshot="{token}"'))["Raftdoc-Snapshot"] == "changed"

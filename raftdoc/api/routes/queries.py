@@ -88,7 +88,7 @@ from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindResult, ReadStats, ValuesResult
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.paging import NO_LIMIT, Paging
-from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.prepared import PreparedRead, needs_default_collation
 from raftdoc.query.reads.requests import AggregateQuery, ReadRequest
 from raftdoc.query.reads.selection import Selection
 from raftdoc.read_sets.dependencies import derive_read_set, uses_synonyms
@@ -766,7 +766,11 @@ class QueryRoutes:
         )
         if tells_read_set:
             run = partial(self._run_with_read_set, call, request, run)
-        return run() if preference is None or request.at else self._run_and_compare(call, request, run, preference[1])
+        # Safety: a default collation could match more documents than the filter that is compared.
+        is_comparable = is_of_transaction or not needs_default_collation(request.kind, request.body)
+        if preference is None or request.at or not is_comparable:
+            return run()
+        return self._run_and_compare(call, request, run, preference[1])
 
     async def _run_and_compare(
         self, call: Call, request: ReadRequest[Any], run: Callable[[], Awaitable[T]], snapshot: bytes | None

@@ -347,7 +347,8 @@ class CommitCommands:
         Raises:
             CommandRefused: the reads are no longer valid, so the driver should retry the transaction.
         """
-        if transaction.reads and not transaction.has_read_one_state:
+        # An error in a frozen snapshot is consistent with all earlier reads.
+        if transaction.reads and not (transaction.read_phase and transaction.read_phase.is_frozen):
             try:
                 await self._commit(command.build_step_request(), transaction, [])
             except TransactionConflict as error:
