@@ -37,7 +37,7 @@ def test_writes_apply_once_and_the_feed_has_no_gaps_across_splits_under_faults()
     result = run_seed(1, plan=SMALL)
     assert result.is_ok, result.verdict
     assert result.counters["splits_done"] > 1
-    wanted = ("shared_puts", "split_index_compared", "finished_split", "finished_expiry", "ok_take")
+    wanted = ("shared_puts", "split_index_compared", "finished_split", "finished_expiry", "ok_take", "turns_taken")
     assert [name for name in wanted if not result.counters.get(name)] == []
 
 

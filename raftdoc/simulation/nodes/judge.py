@@ -27,6 +27,7 @@ from raftdoc.simulation.nodes.outputs import REPORT_COLLECTION, OutStageClient
 from raftdoc.simulation.nodes.searches import SearchClient
 from raftdoc.simulation.nodes.shards import PRIVATE_HISTORY_KEY
 from raftdoc.simulation.nodes.swaps import SHARED_NAME, DatabaseSetupClient, SwapClient
+from raftdoc.simulation.nodes.turns import TurnClient
 from raftdoc.simulation.nodes.unique import UNIQUE_COLLECTION, UniqueClient
 from raftdoc.simulation.nodes.world import World
 from raftdoc.statemachine.idempotency.records import DERIVED_KEY_SEPARATOR
@@ -97,7 +98,13 @@ def _effects_to_resolve(world: World) -> dict[str, list[RaftPosition]]:
         for client in world.clients
         if isinstance(
             client,
-            OutStageClient | SwapClient | DatabaseSetupClient | SearchClient | UniqueClient | FilteredWriteClient,
+            OutStageClient
+            | SwapClient
+            | DatabaseSetupClient
+            | SearchClient
+            | UniqueClient
+            | FilteredWriteClient
+            | TurnClient,
         )
     ]
     sent = {key for client in senders for key in client.idempotency_keys}

@@ -125,6 +125,8 @@ class NodeRunPlan:
     """Whether the `$out` clients add to the documents with `$merge` instead."""
     swapped_shard_counts: tuple[int, ...] = ()
     """The shard count of each database that takes turns holding a shared name. Additional clients use that name."""
+    turn_client_count: int = 0
+    """The number of additional clients that compete for one counter of the database that is split."""
     split_counts: tuple[int, ...] = ()
     """The initial shard count of a database that is split, followed by the counts that it cycles through."""
     search_client_count: int = 0
@@ -416,6 +418,7 @@ def random_split_plan(random: Random) -> NodeRunPlan:
         delay_tail_ns=random.choice((0, 0, 100)) * MS,
         client_count=1,
         split_counts=random.choice(((1, 2, 3), (1, 3, 2), (2, 4, 2), (2, 3, 2))),
+        turn_client_count=3,
         think_ns=100 * MS,
         timeout_ns=3_500 * MS,
         deadline_ms=3_000,

@@ -69,6 +69,7 @@ from raftdoc.simulation.nodes.shards import SHARDED_DATABASE, ShardClient, Shard
 from raftdoc.simulation.nodes.split_features import BatchClient, ExpiryClient, SchemaClient, SplitUniqueClient
 from raftdoc.simulation.nodes.splits import ShardSplitOperator, SplitClient
 from raftdoc.simulation.nodes.swaps import DatabaseSetupClient, NameSwapper, SwapClient
+from raftdoc.simulation.nodes.turns import TurnClient
 from raftdoc.simulation.nodes.unique import UniqueClient
 from raftdoc.simulation.nodes.watch import InvariantMonitor
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
@@ -178,6 +179,9 @@ class World:
         self._unique_clients += self._add_clients(SplitUniqueClient, SPLIT_UNIQUE_CLIENT_COUNT, random)
         self._expiry_clients += self._add_clients(ExpiryClient, 1, random)
         self._keepers += [*self._expiry_clients, *self._add_clients(SchemaClient, 1, random)]
+        drawn = set[int]()
+        for client in self._add_clients(TurnClient, self.plan.turn_client_count, random):
+            client.drawn = drawn
 
     def _add_clients(self, kind: type[AnyClient], count: int, random: Random) -> list[AnyClient]:
         added = [kind(self, len(self.clients) + number, Random(random.getrandbits(62))) for number in range(count)]
