@@ -95,6 +95,22 @@ async def test_after_a_conflict_the_function_runs_again_under_another_key() -> N
     assert [request.method for request in shop.server.received] == ["GET", "POST", "GET", "POST"]
 
 
+@pytest.mark.parametrize("rerun", ["commits", "raises", "writes nothing"])
+async def test_a_rerun_returns_the_ticket_of_its_turn_however_it_ends(rerun: str) -> None:
+    async def buy(txn: AsyncTransaction) -> None:
+        if not shop.commit_requests or rerun == "commits":
+            await take_stock(txn)
+        elif rerun == "raises":
+            raise LookupError
+
+    problem = b'{"code":"transaction_conflict","outcome":"not_applied","turn":"ab12"}'
+    shop = ScriptedCommitNode(http_response(409, problem, media="application/problem+json"), DONE)
+    async with run_servers(shop.server) as urls, AsyncClient(urls) as client:
+        with pytest.raises(LookupError) if rerun == "raises" else nullcontext():
+            await client["shop"].transaction(buy)
+    assert [request.fields["prefer"] for request in shop.commit_requests] == ["turn", "turn=ab12"]
+
+
 async def test_conflict_retries_stop_at_the_call_timeout() -> None:
     shop = ScriptedCommitNode(*[problem_response(409, "transaction_conflict")] * 1000)
     async with run_servers(shop.server) as urls, AsyncClient(urls, call_options=CallOptions(timeout_s=0.3)) as client:

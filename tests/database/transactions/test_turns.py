@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from itertools import count
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import orjson
@@ -22,6 +23,7 @@ from raftdoc.database.transactions import turns
 from raftdoc.database.updates.holds import HOLD_NS_MAX
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.document_holds import DocumentHold
 from raftdoc.telemetry.metrics import Registry
@@ -43,7 +45,7 @@ class Driver:
     def __init__(self, gateway: GatewayServer, number: int) -> None:
         self._transport = loopback.LoopbackTransport(loopback.GatewayConnection(gateway, number))
         self._session, self._run = {"id": Binary(number.to_bytes(16), 4)}, 0
-        self._is_first = False
+        self.gateway, self._is_first = gateway, False
 
     def begin(self) -> None:
         self._run, self._is_first = self._run + 1, True
@@ -352,3 +354,20 @@ async def test_planted_bug_is_caught(shop: Shop, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(*PLANTED_BUGS[bug])
     with pytest.raises(AssertionError):
         await run_scenario()
+
+
+async def test_conflict_below_the_cluster_version_of_turns_is_delayed_instead(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with InProcessCluster(3, old=["n3"], old_level=Feature.TRANSACTION_TURNS - 1) as world:
+        await world.create()
+        shop, bounds = Shop(world), []
+        owner, other = shop.connect(), shop.connect()
+        await owner.send(insert="stock", documents=[{"_id": "a", "n": 0}])
+        await owner.write("a", 1)
+        random = SimpleNamespace(uniform=lambda _, most: bounds.append(most) or 0)
+        monkeypatch.setattr(other.gateway._dispatcher, "_random", random)
+        for _ in range(9):
+            other.begin()
+            with pytest.raises(Conflict):
+                await other.write("a", 2)
+        assert bounds == [0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.28, 2.56, 4]
+        await owner.commit()
