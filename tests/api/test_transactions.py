@@ -206,7 +206,7 @@ async def test_a_snapshot_moves_forward_only_while_the_checks_hold(stock: Api) -
         "at": later[2]["Raftdoc-Index"]
     }
     await stock("PUT", f"{STOCK}/ink", {"qty": 0})
-    for checks, status in (([read], 409), ([{"collection": "stock"}], 422), (1, 422)):
+    for checks, status in (([read], 409), ([{"collection": "stock"}], 400), (1, 400)):
         assert (await stock("POST", "/v1/dbs/shop/snapshots", {"checks": checks})).status == status
     for token in ("1:99999", "99:1", "1:1,2:2"):
         assert (await stock("GET", f"{STOCK}/pen", prefer=f'snapshot="{token}"'))["Raftdoc-Snapshot"] == "changed"
