@@ -8,6 +8,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from rocksdict import Options
 
 from raftdoc.errors import StateCorrupt
 from raftdoc.ids import GroupId, Incarnation
@@ -80,6 +81,25 @@ def test_reads_within_and_across_collections_match_the_memory_engine(
                 assert READS[name](snapshot, start, stop) == READS[name](model, start, stop), (name, start, stop)
                 assert scan_both_ways(rocks, start, stop) == scan_both_ways(memory, start, stop), (start, stop)
     rocks.close()
+
+
+def test_reads_find_the_keys_in_files_that_were_written_without_a_prefix_extractor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The bloom filters that releases up to 0.4.0 wrote have no prefixes, so a seek must not consult them."""
+    prefixes = [KEYS.document_prefix(id) for id in range(1, 20)]
+    with monkeypatch.context() as patch:
+        patch.setattr(rocksdb, "_build_options", lambda *_: Options(raw_mode=True))
+        engine = open_small_rocks(tmp_path)
+    engine.write({prefix + b"old": b"value" for prefix in prefixes})
+    engine.close()
+    engine = open_small_rocks(tmp_path)
+    engine.write({prefix + b"new": b"value" for prefix in prefixes})
+    engine.flush()
+    with engine.snapshot() as snapshot:
+        for prefix, (name, read) in product(prefixes, READS.items()):
+            assert read(snapshot, prefix, prefix_stop(prefix)) == [prefix + b"new", prefix + b"old"], name
+    engine.close()
 
 
 def scan_both_ways(engine: Engine, start: bytes, stop: bytes) -> list[list[tuple[bytes, bytes]]]:
