@@ -197,9 +197,12 @@ class StorageMaintenance:
         return self._log.free_bytes >= min(2 * state_bytes, COMPACTION_FREE_BYTES_MIN)
 
     async def _compact_shrunk_ranges(self) -> None:
-        # Use the thread for compactions, because flushes must continue meanwhile.
-        if not self._node.is_closed and (ranges := self._engine.shrunk_ranges.take_due()):
-            await self._node.executors.run_compaction(partial(self._engine.compact, ranges))
+        """Compact one range at a time, because a node that stops has to wait for the running compaction."""
+        for key_range in self._engine.shrunk_ranges.take_due():
+            if self._node.is_closed:
+                return
+            # Use the thread for compactions, because flushes must continue meanwhile.
+            await self._node.executors.run_compaction(partial(self._engine.compact, [key_range]))
 
     def _should_compact_deletions(self) -> bool:
         """Return whether many deleted bytes are slowing down scans, and the node can afford to compact them now."""

@@ -297,6 +297,23 @@ async def test_quiet_node_compacts_a_range_once_after_it_has_lost_much_data(
         )
 
 
+async def test_stopping_node_does_not_wait_for_the_compactions_of_the_remaining_ranges(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with InProcessCluster(1) as world:
+        engine, node, compacted = world.members[world.ids[0]].engine, world.node("n1"), []
+
+        def compact(ranges: list[tuple[bytes, bytes]]) -> None:
+            compacted.extend(ranges)
+            node.is_closed = True
+
+        monkeypatch.setattr(engine, "compact", compact)
+        for prefix in (b"a", b"b", b"c"):
+            engine.shrunk_ranges.record(prefix, freed_bytes=MIB, remaining_bytes=0)
+        await world.wait_until("a compaction has begun", lambda: compacted)
+    assert compacted == [(b"a", b"b")]
+
+
 async def test_flush_that_hits_a_full_disk_is_retried_after_another_flush_keys_writes() -> None:
     async with InProcessCluster(1) as world:
         process, engine = world.processes[world.ids[0]], FullEngine()
