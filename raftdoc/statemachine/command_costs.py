@@ -49,7 +49,8 @@ def estimate_weight(state: DatabaseState, command: bytes) -> int:
 
     A small update to a large document costs time in proportion to the document. So does replacing or deleting it, if
     the change log keeps old documents. Bulk commands, index build steps and long transactions each get their own entry.
-    A FINISH is weighed by the writes of its PREPARE, which it performs.
+    A FINISH is weighed by the writes of its PREPARE, which it performs, and an EXPIRE by the documents that it may
+    delete.
     """
     op, size = command[OP_OFFSET], len(command)
     if op in WRAPPING_OPS:
@@ -71,6 +72,10 @@ def estimate_weight(state: DatabaseState, command: bytes) -> int:
             # A new leader of a shard may not have applied the PREPARE yet, which can have any size.
             return ENTRY_BYTES_MAX
         return max(_FINISH_WEIGHT_MIN, 0 if locked is None else locked.byte_count)
+    if op == Op.EXPIRE:
+        expire = decode(command)
+        expiring = state.collections.get(expire.collection)
+        return size if expiring is None else size + expire.documents_max * expiring.mean_document_bytes
     if op == Op.PUT_MANY and state.log is not None and state.log.first_old is not None:
         return ENTRY_BYTES_MAX
     if op != Op.MODIFY and not (op in _OVERWRITE_ONE_OPS and state.log is not None and state.log.first_old is not None):

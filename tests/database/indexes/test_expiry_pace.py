@@ -14,7 +14,11 @@ from raftdoc.database.indexes.driver import IndexDriver
 from raftdoc.database.indexes.expiry_pace import ExpiryPacer
 from raftdoc.limits import EXPIRE_BYTES_MAX, EXPIRE_DOCUMENTS_MAX, KIB
 from raftdoc.routing.directory import database_machine
+from raftdoc.statemachine.documents import writes
+from raftdoc.statemachine.documents.update_steps import ChangeKind
 from raftdoc.statemachine.indexes import handlers
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.refusal import RetryableConflict
 from tests.database.world import DayOffsetClock, InProcessCluster
 
 DB = "shop"
@@ -53,6 +57,45 @@ async def test_expiry_keeps_up_with_concurrent_bulk_writers(
         await asyncio.gather(*(write(names[number % len(names)]) for number in range(writer_count)))
         machine = database_machine(world.processes["n1"].directory.database_replica(DB))
         assert sum(info.document_count for info in machine.collections()) < next(ids) * 0.3
+
+
+async def test_large_expiry_steps_do_not_use_up_the_entry_budget_of_concurrent_updates(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # Scale the limits down in proportion, so that the test needs few bytes.
+    for module in (handlers, expiry_pace):
+        monkeypatch.setattr(module, "EXPIRE_BYTES_MAX", EXPIRE_BYTES_MAX // 64)
+    monkeypatch.setattr(writes, "ENTRY_WORK_BYTES_MAX", writes.ENTRY_WORK_BYTES_MAX // 64)
+    conflicts: list[Outcome] = []
+
+    def record_conflict(outcome: Outcome) -> RetryableConflict:
+        conflicts.append(outcome)
+        return RetryableConflict(outcome)
+
+    monkeypatch.setattr(writes, "RetryableConflict", record_conflict)
+    clock = DayOffsetClock()
+    async with InProcessCluster(1, clock=clock) as world:
+        await world.create()
+        database, ids = world.database("n1"), count()
+        await database.create_index(world.request(), DB, "a", {"fields": {"t": 1}, "expire_after_s": DAY_S})
+        await insert(world, "counters", [0])
+        for _ in range(10):
+            await insert(world, "a", islice(ids, 200), 4 * KIB)
+        machine = database_machine(world.processes["n1"].directory.database_replica(DB))
+
+        async def write() -> None:
+            while machine.collection("a").document_count:
+                await insert(world, "b", islice(ids, 50))
+
+        async def update() -> None:
+            terms: Any = {"kind": ChangeKind.UPDATE, "body": {"$inc": {"n": 1}}, "if_match": None, "bytes_max": KIB}
+            while machine.collection("a").document_count:
+                await database.patch_document(world.request(), DB, "counters", 0, **terms)
+
+        clock.days = 2
+        await world.wait_until("expiry has begun", lambda: machine.collection("a").document_count < 2000)
+        await asyncio.gather(write(), update())
+    assert conflicts == []
 
 
 def test_steps_are_small_unless_writers_add_documents_and_are_always_bounded() -> None:
