@@ -95,8 +95,8 @@ class TransactionSnapshots:
         if phase.needs_snapshot and not phase.read_count:
             await self.enable_change_log(request, database)
             self.forecasts.record_mistake(first)
-        is_due = phase.wants_snapshot and not phase.snapshot and not self._local_replica(database)
-        if is_due and not self.forecasts.expects_write(first, phase.read_count):
+        is_due = phase.wants_snapshot and not phase.snapshot
+        if is_due and not self.forecasts.expects_write(first, phase.read_count) and not self._local_replica(database):
             phase.snapshot = await self.refresh(request, database, [each.check for each in earlier])
             phase.is_frozen, phase.wants_snapshot = bool(phase.snapshot), False
             if not (phase.snapshot or earlier):

@@ -183,7 +183,8 @@ class TransactionWriteBuffer:
         self, transaction: OpenTransaction, request: Request, collection: str, plan: UpdatePlan
     ) -> list[bytes] | None:
         """Return the target document if the filter names its id, or None if a query is needed."""
-        id = plan.spec.single_target_id if plan.filter.text is None else None
+        is_meant = isinstance(plan.spec.filter, dict) and plan.spec.filter.keys() == {"_id"}
+        id = plan.spec.single_target_id if is_meant or plan.filter.text is None else None
         got = (
             None
             if id is None or not plan.is_filter_cheap
@@ -191,7 +192,6 @@ class TransactionWriteBuffer:
         )
         if id is None or got is None:
             return None
-        is_meant = isinstance(plan.spec.filter, dict) and plan.spec.filter.keys() == {"_id"}
         if got.text is not None and not is_meant:
             is_meant = await self._database.aside_if_large(len(got.text), _matches, plan, got.text)
         if got.revision is not None:
