@@ -307,7 +307,9 @@ class Feature:
     DRIVER_ADDRESSES: Final = 5
     """The catalog stores the address at which MongoDB's drivers reach each node."""
     VALIDATION_LOGS: Final = 5
-    """The change log retains what only transactions need for minutes, and stops recording it after the last one."""
+    """The change log retains what only transactions need for minutes, and stops recording it after the last one. A
+    query that no command has followed is valid without the log.
+    """
     SESSION_RECORDS: Final = 5
     """The writes of a driver's session share an idempotency record, which keeps only the latest result."""
     ADMIN_KEYS: Final = 5

@@ -24,6 +24,7 @@ from raftdoc.statemachine.changes.log import (
 )
 from raftdoc.statemachine.changes.retention import (
     CHANGES_META_NAME,
+    DISCARDED_META_NAME,
     ChangeLog,
     ChangeLogLimits,
     close_segment,
@@ -320,12 +321,16 @@ class DatabaseSlice:
         """
         log, progress = self.log, self.staged.progress
         assert log is not None
+        first_old, last_change = log.first_old if log.validated_ms else None, progress.change_position
         if log.validated_ms and (log := end_validation(log, progress)) is not self.log:
             self.set_change_log(log)
         if log is not None and should_close_segment(log, progress, self.change_bounds):
             log = close_segment(log, progress)
             log = trim_expired(log, progress.log_time_ms, self._document_bytes(), self.change_bounds)
             self.set_change_log(log)
+        if first_old is not None and (log is None or log.first_old != first_old):
+            discarded = last_change if log is None or log.first_old is None else log.first_old
+            self.staged.put_meta(self.staged.keys.meta_key(DISCARDED_META_NAME), b"%d" % discarded)
         self.writer = None if log is None else WRITER if log.first_old is None else WRITER_WITH_OLD
 
     def set_change_log(self, log: ChangeLog | None) -> None:

@@ -6,7 +6,7 @@ from typing import Final
 
 from raftdoc.levels import Feature
 from raftdoc.limits import CHANGES_KEEP_MS, CHANGES_UNREAD_MS_MAX, VALIDATION_KEEP_MS
-from raftdoc.statemachine.changes.retention import ChangeLog, entry_end_position
+from raftdoc.statemachine.changes.retention import DISCARDED_META_NAME, ChangeLog, entry_end_position
 from raftdoc.statemachine.commands import ChangesAction
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import FIRST_COLLECTION_ID, DatabaseSlice
@@ -18,12 +18,18 @@ VALIDATION_RENEWAL_MS: Final = VALIDATION_KEEP_MS // 15
 """How often validation renews its registration: as a reader below cluster version 5, and from that version on."""
 
 
-def register_validation(target: DatabaseSlice) -> None:
-    """Make sure that the change log records old documents for transactions, from the next entry on."""
+def register_validation(target: DatabaseSlice, uncovered: int | None) -> None:
+    """Make sure that the change log records old documents for transactions, from the next entry on.
+
+    `uncovered` is the position of the transaction's oldest read that the log does not reach back to, if there is one.
+    """
     log, staged = target.log, target.staged
     if staged.progress.feature_level < Feature.VALIDATION_LOGS:
         if log is None or log.first_old is None or staged.time_ms - log.read_ms >= READER_RENEWAL_MS:
             configure_log(target, ChangesAction.FOLLOW, True, 0)
+    elif uncovered is not None and uncovered < int(staged.get(staged.keys.meta_key(DISCARDED_META_NAME)) or 0):
+        # The transaction has outlasted VALIDATION_KEEP_MS, and so would each of its reruns.
+        configure_log(target, ChangesAction.FOLLOW, True, 0)
     elif log is None or log.first_old is None:
         begin = entry_end_position(staged.index)
         log = log or ChangeLog(begin, None, staged.time_ms, 0, VALIDATION_KEEP_MS, first_time=staged.operation_time)

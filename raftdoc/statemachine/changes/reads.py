@@ -51,4 +51,6 @@ class ChangeLogReads:
         if log is None:
             return ChangesInfo(is_on=False)
         byte_count = log.closed_segment_bytes + state.progress.change_bytes
-        return ChangesInfo(True, log.keep_ms, log.first_old is not None, log.is_kept, byte_count)
+        # A restore makes the settings of a kept log permanent, so they omit what only transactions need.
+        has_old = log.keeps_old_for_readers if log.is_kept else log.first_old is not None
+        return ChangesInfo(True, log.keep_ms, has_old, log.is_kept, byte_count)

@@ -8,6 +8,7 @@ time and stored data, so every replica trims the same changes at the same entry.
 The log has two kinds of user. *Readers* (feeds, snapshots, backups and splits) may return with an old position, so they
 get the full retention. Transactions validate their queries against recent changes only. If transactions alone need the
 log, or its old documents, these are recorded only until the first change that is VALIDATION_KEEP_MS after a validation.
+A transaction that turns out to need a discarded change becomes a reader, so that its next attempt can commit.
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ from raftdoc.storage.keyspace import GroupKeys
 
 CHANGES_META_NAME: Final = "changes"
 """The name of the META record, which exists only while the log is enabled."""
+DISCARDED_META_NAME: Final = "changes_discarded"
+"""The name of the META record with the position up to which the changes recorded for transactions were discarded."""
 
 SEGMENT_COUNT: Final = 32
 """The approximate number of segments into which the retention time, and the retained bytes, are divided."""

@@ -3,7 +3,7 @@
 Each query is tested against the old and the new version of every document that has changed since the query ran.
 
 This detects both added and removed documents, and ignores writes that the query does not cover. Validation fails if the
-log was enabled too late or has too many changes to examine. That costs the caller a retry, but never causes a wrong
+log has missed a write or has too many changes to examine. That costs the caller a retry, but never causes a wrong
 commit. The first validation enables the log, with old documents.
 
 All queries of a transaction are validated in one pass over the changes, because there may be thousands of queries and
@@ -21,6 +21,7 @@ from raftdoc.document import id_key
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import InvalidRequest
 from raftdoc.ids import Index
+from raftdoc.levels import Feature
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.filters.named import extract_legacy_filter_id
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
@@ -96,16 +97,20 @@ def find_outdated_queries(
     documents, each a collection and an id key.
     """
     log, staged = target.log, target.staged
-    register_validation(target)
-    told = [
-        query
-        for query in queries
-        if log is not None
-        and query.after < entry_end_position(staged.index)
-        and _covers_changes_after(log, query.after, with_old=bool(query.filter or query.projection))
-    ]
-    untold = {query.number for query in queries} - {query.number for query in told}
-    return untold | find_affected_queries(staged, told, written)
+    # If no command was applied after a query, it is valid even without the log.
+    latest = entry_end_position(Index(staged.index - 1))
+    needs_no_log = staged.is_alone and staged.progress.feature_level >= Feature.VALIDATION_LOGS
+    covered, uncovered = [], []
+    for query in queries:
+        has_log = log is not None and _covers_changes_after(
+            log, query.after, with_old=bool(query.filter or query.projection)
+        )
+        if has_log and query.after <= latest:
+            covered.append(query)
+        elif not (needs_no_log and query.after == latest):
+            uncovered.append(query)
+    register_validation(target, min([query.after for query in uncovered if query.after != NO_POSITION], default=None))
+    return {query.number for query in uncovered} | find_affected_queries(staged, covered, written)
 
 
 def find_affected_queries(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from raftdoc.document import id_key
@@ -223,9 +225,17 @@ def test_change_log_continues_after_a_restart() -> None:
     assert _read_changes(again)[-1].old == document("a", 1)
 
 
+def _build_query_check(runner: MachineRunner, filter: Any = None) -> bytes:
+    """Return a transaction that checks a query of the current state."""
+    check = unchanged_check(filter or {"absent": 1}, [(KEYS.group, runner.machine.applied_index)])
+    return commands.transaction([("c", check)], [])
+
+
 def _validate_query(runner: MachineRunner, time_ms: int) -> bool:
-    check = unchanged_check({"n": 1}, [(KEYS.group, runner.machine.applied_index)])
-    return runner.run_one(commands.transaction([("c", check)], []), time_ms).is_ok
+    """Validate a query after another entry, which changes nothing."""
+    command = _build_query_check(runner)
+    runner.run_one(commands.transaction([], []), time_ms)
+    return runner.run_one(command, time_ms).is_ok
 
 
 def _write_twice(runner: MachineRunner, time_ms: int) -> None:
@@ -257,6 +267,59 @@ def test_log_of_transactions_retains_only_recent_changes() -> None:
         runner.machine = DatabaseMachine(runner.engine, KEYS)
         assert _validate_query(runner, time_ms)
     assert _read_changes(runner)[0].time_ms == 31 * step_ms
+
+
+@pytest.mark.parametrize("level", [Feature.VALIDATION_LOGS - 1, Feature.VALIDATION_LOGS])
+def test_hourly_transaction_of_the_only_writer_commits_without_the_log(level: int) -> None:
+    runner, are_ok = MachineRunner(level=level), []
+    for time_ms in range(DAY_MS, DAY_MS + DAY_MS // 8, DAY_MS // 24):
+        _write_twice(runner, time_ms)
+        are_ok.append(runner.run_one(_build_query_check(runner), time_ms).is_ok)
+    assert are_ok == [level >= Feature.VALIDATION_LOGS, True, True]
+
+
+@pytest.mark.parametrize("is_same_entry", [False, True])
+def test_query_conflicts_with_an_insert_while_the_log_is_disabled(is_same_entry: bool) -> None:
+    runner = MachineRunner()
+    _write_twice(runner, 1000)
+    sent = [commands.put("c", "b", document("b", 1)), _build_query_check(runner, {"_id": "b"})]
+    assert not (runner.run(*sent)[-1] if is_same_entry else [*map(runner.run_one, sent)][-1]).is_ok
+
+
+@pytest.mark.parametrize("has_feed", [False, True])
+@pytest.mark.parametrize("has_short_transactions", [False, True])
+def test_transaction_that_outlasts_the_retention_commits_when_it_is_rerun(
+    has_feed: bool, has_short_transactions: bool
+) -> None:
+    runner, time_ms, are_ok = MachineRunner(), 1000, []
+    runner.run(*[FOLLOW] * has_feed)
+    for _ in range(4):
+        command = _build_query_check(runner)
+        for _ in range(6):
+            time_ms += VALIDATION_KEEP_MS // 3
+            _write_twice(runner, time_ms)
+            if has_short_transactions:
+                _validate_query(runner, time_ms)
+        runner.machine = DatabaseMachine(runner.engine, KEYS)
+        are_ok.append(runner.run_one(command, time_ms).is_ok)
+    assert are_ok[2:] == [True, True]
+    assert runner.machine.digest() == recompute_digest(runner.engine, KEYS)
+
+
+def test_short_transaction_after_the_log_was_disabled_is_not_a_reader() -> None:
+    runner = MachineRunner()
+    for time_ms in (DAY_MS, 2 * DAY_MS):
+        _write_twice(runner, time_ms)
+        assert not _validate_query(runner, time_ms)
+    assert runner.machine.change_log.is_for_validation
+
+
+def test_settings_of_a_kept_log_omit_the_old_documents_that_only_transactions_need() -> None:
+    """A backup stores these settings, and its restore makes them permanent."""
+    runner = MachineRunner()
+    runner.run(commands.set_changes(ChangesAction.KEEP))
+    _validate_query(runner, 1000)
+    assert not runner.machine.changes.changes_info().old
 
 
 @pytest.mark.parametrize("is_reader_first", [False, True])

@@ -330,10 +330,10 @@ def check_unchanged_since(runner: MachineRunner, index: int, filter: Any = None,
 
 
 def test_unchanged_check_conflicts_without_a_change_log_and_enables_it(runner: MachineRunner) -> None:
-    index = runner.machine.applied_index
+    index = runner.machine.applied_index - 1
     assert check_unchanged_since(runner, index) == "transaction_conflict"
     assert check_unchanged_since(runner, index) == "transaction_conflict"
-    assert check_unchanged_since(runner, runner.machine.applied_index, {"qty": 5}) == "ok"
+    assert check_unchanged_since(runner, runner.machine.applied_index - 1, {"qty": 5}) == "ok"
 
 
 def test_unchanged_check_enables_the_change_log_even_with_restricted_write_access(runner: MachineRunner) -> None:
@@ -341,6 +341,7 @@ def test_unchanged_check_enables_the_change_log_even_with_restricted_write_acces
     codes = []
     for _ in range(2):
         nothing_new = "stock", checks.unchanged_check(None, [(KEYS.group, runner.machine.applied_index)])
+        runner.run_one(commands.transaction([], []))
         command = commands.transaction([nothing_new], BUY[1:])
         codes.append(runner.run_one(commands.wrap_with_guards(command, lambda _: b'{"sku":"ink"}')).code)
     assert codes == ["transaction_conflict", "ok"]
