@@ -298,7 +298,8 @@ class Connection(asyncio.Protocol):
         return self._transport is not None
 
     def on_login(self, user: str) -> None:
-        self._host.on_login(self, user)
+        if self.over_limit is None:
+            self._host.on_login(self, user)
 
     def has_client_closed(self) -> bool:
         return has_peer_closed(self._transport)

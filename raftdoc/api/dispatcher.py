@@ -431,13 +431,14 @@ class Dispatcher:
         if caller is None:
             self._origin_checks.check(call)
         else:
+            call.request.caller = caller
             try:
                 call.channel.on_login(caller.name)
             except TooManyConnections:
                 call.message = call.message._replace(is_last=True)
-                raise
+                if not must_always_work(call):
+                    raise
             call.channel.admitted = call.fields.get(b"authorization"), caller
-            call.request.caller = caller
             check_rights(caller, call.route, call.parameters)
         return self._accept_request(call)
 

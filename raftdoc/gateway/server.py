@@ -168,7 +168,9 @@ class GatewayServer:
         self._usage.connection_count += 1
         connection.session.departure = asyncio.get_running_loop().create_future()
         connection.session.on_login = partial(self._listener.on_login, connection)
-        return self._listener.on_opened(connection, has_users=not self._gate.is_open)
+        over_limit = self._listener.on_opened(connection, has_users=not self._gate.is_open)
+        # In a cluster with users, the login decides: the client may be an administrator.
+        return over_limit if self._gate.is_open else None
 
     def on_connection_lost(self, connection: GatewayConnection) -> None:
         self._listener.on_lost(connection)

@@ -38,7 +38,9 @@ ACCEPTS_PER_ITERATION_MAX: Final = 64
 HANDSHAKES_PER_ITERATION_MAX: Final = 8
 """The first step of a TLS handshake takes up to 2 ms on the event loop. A thousand at once would cause an election."""
 GUESTS_MAX: Final = 64
-"""How many connections above the limit may wait for their request, which may be a health check."""
+"""How many connections above the limit may wait for their request, which may be a health check or a login."""
+ADMINISTRATOR_CONNECTIONS: Final = 4
+"""How many connections an administrator gets however full the port is. A shell or a GUI opens a few."""
 
 
 @dataclass(slots=True)
@@ -146,20 +148,22 @@ class ClientListener(Generic[G]):
         self._guests[connection] = None
         return OverBudget(f"this node is at its limit of {self._connections_max} connections (http_connections_max)")
 
-    def on_login(self, connection: G, user: str) -> None:
+    def on_login(self, connection: G, user: str, is_administrator: bool = False) -> None:
         """Count a connection toward the share of a user.
 
         Raises:
             TooManyConnections: the user has its share already. The connection should be closed.
         """
-        if connection not in self.connections or connection in self._guests or self._users.get(connection) == user:
+        if connection not in self.connections or self._users.get(connection) == user:
             return
         self._release_login(connection)
-        limit = self._connections_max
-        if not is_within_share(held=self._logins.held_by(user) + 1, used=len(self.connections), limit=limit):
+        limit, held = self._connections_max, self._logins.held_by(user) + 1
+        is_exempt = is_administrator and held <= ADMINISTRATOR_CONNECTIONS
+        if not (is_exempt or is_within_share(held=held, used=len(self.connections), limit=limit)):
             raise TooManyConnections(
                 f"this node is at its limit of {limit} connections (http_connections_max), and {user} has its share"
             )
+        self._guests.pop(connection, None)
         self._users[connection] = user
         self._logins.take(user, 1)
 

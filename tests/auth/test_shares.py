@@ -28,6 +28,7 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import TransactionRegistry
 from raftdoc.ids import NodeId
 from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
+from raftdoc.primitives.shared_budget import add_reserve
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.reads.paging import RemainingRows
 from raftdoc.query.spool import Spool
@@ -35,6 +36,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine.idempotency.records import IdempotencyLimits
 from raftdoc.storage.spill import DiskSpillStore
 from raftdoc.telemetry.metrics import Registry
+from raftdoc.transport.client_listener import ADMINISTRATOR_CONNECTIONS, GUESTS_MAX
 from tests.api.wire import Wire
 from tests.database.world import InProcessCluster
 from tests.gateway.users import add_user, admin_request
@@ -171,6 +173,56 @@ async def test_connections(locked: SendHttpRequest, world: InProcessCluster, pro
         stack.push_async_callback(server.close, drain_s=1)
         assert [await log_in("bob") for _ in range(LIMIT + 1)] == [True] * LIMIT + [False]
         assert await log_in("ada")
+
+
+async def test_administrator_logs_in_with_a_driver_although_the_reserve_is_full(
+    locked: SendHttpRequest, world: InProcessCluster
+) -> None:
+    await locked("PUT", "/v1/users/bob", {"password": PASSWORD, "roles": ["read"]}, by="ada")
+    settings, on_fatal = GatewaySettings(connections_max=4), world.members["n1"].fatal.append
+    server = GatewayServer(world.database("n1"), settings, Registry(), Random(1), on_fatal)
+    await server.start("127.0.0.1", 0)
+
+    async def connect() -> WireClient:
+        wire = await WireClient.open(server.port)
+        stack.push_async_callback(wire.close)
+        assert (await wire.command("admin", ping=1))["ok"]
+        return wire
+
+    async def log_in(wire: WireClient, user: str) -> bool:
+        payload = f"\0{user}\0{PASSWORD}".encode()
+        return bool((await wire.command("admin", saslStart=1, mechanism="PLAIN", payload=payload))["ok"])
+
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(server.close, drain_s=1)
+        for _ in range(add_reserve(4)):
+            await connect()
+        assert await log_in(first := await connect(), "ada")
+        assert not await log_in(await connect(), "bob")
+        more = [await log_in(await connect(), "ada") for _ in range(ADMINISTRATOR_CONNECTIONS)]
+        assert more == [True] * (ADMINISTRATOR_CONNECTIONS - 1) + [False]
+        for _ in range(GUESTS_MAX):
+            await connect()
+        assert (await first.command(find="orders"))["ok"]
+
+
+async def test_operator_gets_through_over_http_although_the_same_user_has_all_connections(
+    locked: SendHttpRequest, world: InProcessCluster
+) -> None:
+    settings, on_fatal = HttpSettings(connections_max=4), world.members["n1"].fatal.append
+    server = HttpServer(world.database("n1"), settings, Registry(), on_fatal)
+    await server.start("127.0.0.1", 0)
+
+    async def get(path: str) -> int:
+        wire = await Wire.open(server.port)
+        stack.push_async_callback(wire.close)
+        return (await wire.call("GET", path, None, Authorization=encode_basic_auth("ada", PASSWORD))).status
+
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(server.close, drain_s=1)
+        assert [await get("/v1/dbs") for _ in range(4)] == [200] * 4
+        assert [await get(path) for path in ("/metrics", "/v1/cluster", "/v1/me")] == [200] * 3
+        assert await get("/v1/dbs") in (429, 503)
 
 
 @pytest.mark.parametrize("path", ["collections/orders/docs/{}", "files/{}"])

@@ -10,7 +10,7 @@ import secrets
 from collections.abc import Mapping
 from typing import Final
 
-from raftdoc.access.caller import Caller
+from raftdoc.access.caller import Caller, is_administrator
 from raftdoc.access.passwords import MECHANISM
 from raftdoc.access.scram import ScramExchange, parse_client_first
 from raftdoc.access.tokens import API_TOKEN_PREFIX
@@ -184,7 +184,7 @@ class LoginCommands:
         if caller is not None and not session.is_gone:
             try:
                 if session.on_login is not None:
-                    session.on_login(caller.name)
+                    session.on_login(caller.name, is_administrator(caller))
                 self._traffic.add_connection(session.id, caller)
             except TooManyConnections as error:
                 raise CommandRefused(error.detail, OPERATION_FAILED) from None

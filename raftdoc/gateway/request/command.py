@@ -131,7 +131,7 @@ class ConnectionSession:
     caller: Caller | None = None
     """The authenticated caller, or None if the client has not logged in."""
     login: PendingLogin | None = None
-    on_login: Callable[[str], None] | None = None
+    on_login: Callable[[str, bool], None] | None = None
     """Counts the connection for a user, or raises TooManyConnections."""
     lockout: str | None = None
     """The reason why the login is no longer valid, if any.
