@@ -340,6 +340,8 @@ class Feature:
     """`$out` checks that its target is unchanged, and a large one switches the target to a staging collection."""
     OVERLOAD_REPORTS: Final = 5
     """Nodes report to each other which requests they reject because of overload."""
+    QUEUED_CALLS: Final = 5
+    """An RPC says whether it begins a client's request. Under overload, the receiver queues only those that do."""
     EXPIRY_LAG_REPORTS: Final = 5
     """Nodes report to each other how far the deletion of expired documents is behind."""
     TRANSACTION_TURNS: Final = 5

@@ -457,7 +457,7 @@ class Dispatcher:
         if self._audit is not None:
             self._audit.check_log_writable(route)
         if tenant is not None and (route.lane or tenant.backlog is not None):
-            call.request.departure = call.channel.departure
+            call.request.departure = call.channel.departure if route.lane else None
             cost_ns = WRITE_COST_NS if route.is_write else HTTP_REQUEST_COST_NS
             if due := self._admission.admit(call.request, route.lane, cost_ns):
                 return self._accept_request_when_due(call, route, due)
@@ -467,6 +467,10 @@ class Dispatcher:
 
     async def _accept_request_when_due(self, call: Call, route: Route, due: Awaitable[None]) -> Reply:
         await due
+        # Safety: the rights may have changed during the wait.
+        call.request.caller = caller = self._authenticator.renew_caller(call.request.caller)
+        if caller is not None:
+            check_rights(caller, route, call.parameters)
         proceed = self._run_pre_body_checks if call.payload.is_awaiting_data else self._check_body_and_handle
         return await maybe_await(proceed(call, route))
 

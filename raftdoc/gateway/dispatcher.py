@@ -375,6 +375,8 @@ class CommandDispatcher:
 
     async def _handle_after(self, due: Awaitable[None], command: MongoCommand, row: CommandSpec) -> Body:
         await due
+        # Safety: the rights may have changed during the wait.
+        self._check_rights(command, row)
         return await maybe_await(row.handle(command))
 
     async def _end_transaction(self, command: MongoCommand, row: CommandSpec) -> Body:

@@ -392,7 +392,12 @@ class RpcDispatcher:
         )
         parent = span.pack() if span and self._directory.cluster_version >= Feature.TRACING else b""
         is_divided = self._is_routed_to_split_shard(request, database)
-        operation = encode_call(kind, database, arguments, request, is_divided=is_divided, parent=parent)
+        is_queued = (
+            kind.is_queued and request.departure is not None and self._directory.cluster_version >= Feature.QUEUED_CALLS
+        )
+        operation = encode_call(
+            kind, database, arguments, request, is_divided=is_divided, parent=parent, is_queued=is_queued
+        )
         if self._directory.cluster_version < Feature.EXTENDED_TYPES and has_extended_operands(operation):
             # Safety: the peer may run an earlier release, whose filters would treat such a value as a plain object.
             raise UpgradeUnfinished(Feature.EXTENDED_TYPES, self._directory.cluster_version)
@@ -406,7 +411,7 @@ class RpcDispatcher:
                 is_patient=kind.is_patient,
                 user=request.user,
                 cancellation=request.cancellation,
-                departure=request.departure if kind.is_queued and kind.is_write else None,
+                departure=request.departure if is_queued and kind.is_write else None,
             )
         try:
             return decode_response(kind, answer, request)
@@ -433,7 +438,7 @@ class RpcDispatcher:
             self._resolve_caller(call)
             return self._for_peers[call.kind.name](call.request, *call.kind.decode_arguments(call.arguments))
         # A call to a shard may be one share of a request that has begun, and so is not queued.
-        is_queued = call.kind.is_queued and self._directory.database_replica(call.database) is not None
+        is_queued = call.is_queued and self._directory.database_replica(call.database) is not None
         if is_queued and (due := self._admission.admit(call.request, call.kind.name, PEER_CALL_COST_NS)):
             return self._run_peer_call_when_due(due, group, call, tenant)
         return self._run_peer_call(group, call, tenant)

@@ -145,7 +145,7 @@ class Request(ResponseMetadata):
     span: Span | None = None
     """The parent for the spans of the request's steps. None if the request is not traced."""
     departure: asyncio.Future[None] | None = None
-    """Done once the caller has left. The request is then dropped if it has not begun: see `node.admission`."""
+    """Done once the caller has left. Only a request that has one may be queued or dropped: see `node.admission`."""
     queue: RequestQueue | None = field(default=None, kw_only=True)
     """Set while the request has a slot or waits for one. `node.admission` owns this field and the next two."""
     queued_ns: int = field(default=0, kw_only=True)

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from contextlib import AsyncExitStack, contextmanager
 from random import Random
+from uuid import UUID
 
 import pytest
 import pytest_asyncio
+from aiohttp import encode_basic_auth
+from bson import Binary, Int64
 
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
+from raftdoc.database.rpcs import QUERY
 from raftdoc.database.store import get_document_or_none
 from raftdoc.gateway.protocol.framing import MORE_TO_COME
 from raftdoc.gateway.server import GatewayServer
@@ -19,6 +23,7 @@ from raftdoc.node.lanes import USUAL_LIMIT
 from raftdoc.routing.requests import Request
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
+from tests.gateway.users import PASSWORD, add_user
 from tests.gateway.wire import WireClient, body_section, op_msg
 
 from .requests import wait_until
@@ -27,6 +32,11 @@ from .wire import Wire, request_bytes
 UPDATE_PATH = "/v1/dbs/shop/collections/orders/update"
 UPDATE_BODY = b'{"filter": {"_id": 1}, "update": {"$inc": {"n": 1}}, "upsert": true}'
 UPDATE = {"update": "orders", "updates": [{"q": {"_id": 1}, "u": {"$inc": {"n": 1}}, "upsert": True}]}
+
+
+def build_update(kind):
+    http = request_bytes("POST", UPDATE_PATH, UPDATE_BODY, Content_Type="application/json")
+    return http if kind == "http" else op_msg(body_section({**UPDATE, "$db": "shop"}))
 
 
 class Overload:
@@ -45,15 +55,14 @@ class Overload:
 
     async def send_update(self, kind):
         wire = await self.connect(kind)
-        http = request_bytes("POST", UPDATE_PATH, UPDATE_BODY, Content_Type="application/json")
-        await wire.send(http if kind == "http" else op_msg(body_section({**UPDATE, "$db": "shop"})))
+        await wire.send(build_update(kind))
         await wait_until(lambda: self.node.admission.count_requests() == 3 * USUAL_LIMIT + 1)
         return wire
 
     @contextmanager
-    def full_lanes(self):
-        """Occupy all slots for updates, on a node that counts as saturated."""
-        node, operations = self.node, ["update_documents", "update", "change"] * USUAL_LIMIT
+    def full_lanes(self, *names):
+        """Occupy all slots of some lanes, by default those for updates, on a node that counts as saturated."""
+        node, operations = self.node, (names or ("update_documents", "update", "change")) * USUAL_LIMIT
         node.tenants.thread_job_count += 1
         node.admission.tick(node.clock.now_ns(), 0)
         node.tenants.begin_request("shop", 0)
@@ -135,8 +144,41 @@ async def test_unacknowledged_write_is_applied_although_its_client_has_left(over
         wire = await overload.connect("driver")
         await wire.send(op_msg(body_section({**UPDATE, "writeConcern": {"w": 0}, "$db": "shop"}), flags=MORE_TO_COME))
         await wire.close()
-        is_forwarded = overload.via != overload.node.node
-        written = overload.node.metrics.documents_written
-        await wait_until(lambda: overload.node.admission.count_requests() > 3 * USUAL_LIMIT or written.value > 0)
-        assert bool(written.value) != is_forwarded
+        await wait_until(lambda: overload.node.metrics.documents_written.value > 0)
     assert await overload.is_applied()
+
+
+async def test_work_that_has_begun_needs_no_slot(overload):
+    driver = await overload.connect("driver")
+    await driver.command(insert="orders", documents=[{"_id": id} for id in (2, 3, 4)])
+    cursor = (await driver.command(find="orders", batchSize=1))["cursor"]
+    transaction = {"lsid": {"id": Binary.from_uuid(UUID(int=1))}, "txnNumber": Int64(1), "autocommit": False}
+    assert (await driver.command(find="orders", startTransaction=True, **transaction))["ok"]
+    with overload.full_lanes("find", QUERY.name):
+        response = await driver.command(find="orders", filter={"n": None}, maxTimeMS=2000, **transaction)
+        assert len(response["cursor"]["firstBatch"]) == 3
+        response = await driver.command(getMore=cursor["id"], collection="orders")
+        assert len(response["cursor"]["nextBatch"]) == 2
+
+
+@pytest.mark.parametrize("overload", ["local"], indirect=True)
+@pytest.mark.parametrize("kind", ["http", "driver"])
+async def test_queued_read_is_denied_if_its_user_loses_the_right_meanwhile(overload, kind):
+    world, wire = overload.world, await overload.connect(kind)
+    await wire.send(build_update(kind))
+    await wire.read_response()
+    await add_user(world, "ada", "root")
+    await add_user(world, "bob", "read")
+    if kind == "http":
+        read = request_bytes(
+            "GET", "/v1/dbs/shop/collections/orders/docs", Authorization=encode_basic_auth("bob", PASSWORD)
+        )
+    else:
+        await wire.command("admin", saslStart=1, mechanism="PLAIN", payload=f"\0bob\0{PASSWORD}".encode())
+        read = op_msg(body_section({"find": "orders", "$db": "shop"}))
+    with overload.full_lanes("find", "list_documents"):
+        await wire.send(read)
+        await wait_until(lambda: overload.node.admission.count_requests() == 2 * USUAL_LIMIT + 1)
+        await add_user(world, "bob", password=None)
+    response = await wire.read_response()
+    assert response.status in (401, 403) if kind == "http" else not response["ok"]

@@ -53,7 +53,7 @@ class RpcKind(Generic[Result]):
     is_patient: bool = False
     """True for a long poll, which may wait for an event."""
     is_queued: bool = False
-    """True if the RPC can be a client's whole request, which needs a slot under overload: see `node.admission`."""
+    """True if the RPC can be the beginning of a client's request: see `RpcCall.is_queued`."""
 
 
 def tuples_to_lists(value: MsgpackValue) -> MsgpackValue:
@@ -63,6 +63,10 @@ def tuples_to_lists(value: MsgpackValue) -> MsgpackValue:
     if isinstance(value, dict):
         return {name: tuples_to_lists(item) for name, item in value.items()}
     return value
+
+
+_OMITTED_TERMS: Final[tuple[Any, ...]] = (False, b"", None, False)
+"""The values of the last four terms of a call, if its sender has omitted them."""
 
 
 class RpcCall(NamedTuple):
@@ -82,6 +86,8 @@ class RpcCall(NamedTuple):
     """True if the database started as one group, and the sender knows its shards."""
     parent: bytes = b""
     """The sender's packed span, or empty if the RPC is not traced."""
+    is_queued: bool = False
+    """True if the RPC begins a client's request, and so needs a slot under overload: see `node.admission`."""
 
     @property
     def user(self) -> str:
@@ -96,6 +102,7 @@ def encode_call(
     *,
     is_divided: bool = False,
     parent: bytes = b"",
+    is_queued: bool = False,
 ) -> bytes:
     """Encode an operation together with its request's requirements: consistency, tokens and idempotency key."""
     caller = request.caller
@@ -109,7 +116,9 @@ def encode_call(
     asks = request.joined_reads is not None, not request.validates, request.written is not None, request.at
     later: tuple[object, ...]
     later = (*asks, is_divided, parent) if parent else (*asks, True) if is_divided else asks if any(asks) else ()
-    if request.required_collection is not None:
+    if is_queued:
+        later = (*asks, is_divided, parent, request.required_collection, True)
+    elif request.required_collection is not None:
         later = (*asks, is_divided, parent, request.required_collection)
     arguments = kind.encode_arguments(arguments)
     return _pack((kind.name, database, arguments, (*terms, request.attempt, request.now_ms, *later)))
@@ -131,7 +140,7 @@ def _decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: in
     name, database, arguments, terms = msgpack.unpackb(data, strict_map_key=False)
     consistency, max_staleness_ms, min_index, idempotency, sender, pin, attempt, now_ms, *later = terms
     notes_joins, is_unvalidated, notes_time, at, *rest = later or (False, False, False, ())
-    is_divided, parent, *required = rest if len(rest) > 1 else (bool(rest), b"")
+    is_divided, parent, required_collection, is_queued = tuple(rest) + _OMITTED_TERMS[len(rest) :]
     kind = kinds[name]
     request = Request(
         deadline_ns,
@@ -141,7 +150,7 @@ def _decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: in
         idempotency=None if idempotency is None else Idempotency(*idempotency),
         is_forwarded=True,
         attempt=attempt,
-        required_collection=required[0] if required else None,
+        required_collection=required_collection,
         now_ms=now_ms,
         joined_reads=JoinedReads() if notes_joins else None,
         validates=not is_unvalidated,
@@ -151,7 +160,8 @@ def _decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: in
         cancellation=Cancellation() if kind.is_write else None,
     )
     sender = None if sender is None else (Identity(*sender[0]), sender[1])
-    return RpcCall(kind, database, arguments, request, len(data), sender, is_divided, memoryview(parent).tobytes())
+    parent = memoryview(parent).tobytes()
+    return RpcCall(kind, database, arguments, request, len(data), sender, is_divided, parent, is_queued)
 
 
 def encode_response(kind: RpcKind[Any], request: Request, result: object) -> bytes:

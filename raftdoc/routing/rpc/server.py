@@ -84,7 +84,7 @@ class RpcServer:
             return
         if call.parent and self._node.tracer is not None and (parent := self._node.tracer.resume(call.parent)):
             call.request.span = parent.start_child(f"rpc {call.kind.name}", {GROUP_ATTRIBUTE: group}, "server")
-        if call.kind.is_queued:
+        if call.is_queued:
             call.request.departure = asyncio.get_running_loop().create_future()
         name = peer, message.request_id
         result: Any
