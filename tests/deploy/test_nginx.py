@@ -31,12 +31,9 @@ pytestmark = [
 
 
 @contextmanager
-def run_nginx(nodes: Sequence[str], folder: Path) -> Iterator[int]:
-    """Run nginx with the example config in front of `nodes`, with its files in `folder`. Yield its port.
-
-    The nodes have no `ready_port`, so nginx falls back to their usual ports.
-    """
-    with reserve_port() as outer, reserve_port() as inner, reserve_port() as closed:
+def run_nginx(nodes: Sequence[str], ready_addresses: Sequence[str], folder: Path) -> Iterator[int]:
+    """Run nginx with the example config in front of `nodes`, with its files in `folder`. Yield its port."""
+    with reserve_port() as outer, reserve_port() as inner:
         port = outer.getsockname()[1]
         kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
         replacements = {
@@ -45,7 +42,7 @@ def run_nginx(nodes: Sequence[str], folder: Path) -> Iterator[int]:
             "127.0.0.1:8100": f"127.0.0.1:{inner.getsockname()[1]}",
             "\nhttp {": "\nhttp { access_log off; " + "".join(f"{kind}_temp_path {folder};" for kind in kinds),
         } | {f"10.0.0.{number}:8101": node for number, node in enumerate(nodes, 1)}
-        replacements |= {f"10.0.0.{number}:8180": f"127.0.0.1:{closed.getsockname()[1]}" for number in (1, 2, 3)}
+        replacements |= {f"10.0.0.{number}:8180": address for number, address in enumerate(ready_addresses, 1)}
         config = (DEPLOY / "nginx" / "nginx.conf").read_text()
         for old, new in replacements.items():
             assert old in config
@@ -64,14 +61,29 @@ def run_nginx(nodes: Sequence[str], folder: Path) -> Iterator[int]:
                 process.kill()
 
 
+class ClusterWithReadyPorts(LocalCluster):
+    def __init__(self, ready_ports: Sequence[int]) -> None:
+        super().__init__(len(ready_ports), settings={"election-timeout-ms": "3000"})
+        self._ready_ports = dict(zip(self.nodes, ready_ports, strict=True))
+
+    def _build_command(self, node: str) -> list[str]:
+        return [*super()._build_command(node), "--ready-port", str(self._ready_ports[node])]
+
+
 def request_status_code(port: int, method: str, path: str) -> int:
     with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
         connection.request(method, path, b"{}" if method == "PUT" else None, {"Content-Type": "application/json"})
         return connection.getresponse().status
 
 
-def test_a_rolling_restart_gives_no_502(tmp_path: Path) -> None:
-    is_done = threading.Event()
+@pytest.fixture
+def ready_ports() -> Iterator[list[int]]:
+    with reserve_port() as first, reserve_port() as second, reserve_port() as third:
+        yield [each.getsockname()[1] for each in (first, second, third)]
+
+
+def test_a_rolling_restart_gives_no_502(tmp_path: Path, ready_ports: list[int]) -> None:
+    is_done, ready_addresses = threading.Event(), [f"127.0.0.1:{each}" for each in ready_ports]
 
     def send_until_done(method: str) -> Counter[int]:
         statuses: Counter[int] = Counter()
@@ -80,8 +92,8 @@ def test_a_rolling_restart_gives_no_502(tmp_path: Path) -> None:
         return statuses
 
     with (
-        LocalCluster(3, settings={"election-timeout-ms": "3000"}) as cluster,
-        run_nginx([url.removeprefix("http://") for url in cluster.urls], tmp_path) as port,
+        ClusterWithReadyPorts(ready_ports) as cluster,
+        run_nginx([url.removeprefix("http://") for url in cluster.urls], ready_addresses, tmp_path) as port,
         ThreadPoolExecutor() as pool,
     ):
         assert [request_status_code(port, "PUT", path) for path in ("/v1/dbs/shop", DOCUMENT)] == [201, 201]
@@ -101,7 +113,8 @@ def test_a_rolling_restart_gives_no_502(tmp_path: Path) -> None:
 def test_a_write_whose_response_is_lost_is_not_resent_to_another_node(tmp_path: Path, method: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as node, ThreadPoolExecutor() as pool:
         node.settimeout(60)
-        with run_nginx([f"127.0.0.1:{node.getsockname()[1]}"] * 3, tmp_path) as port:
+        addresses = [f"127.0.0.1:{node.getsockname()[1]}"] * 3
+        with run_nginx(addresses, addresses, tmp_path) as port:
             status = pool.submit(request_status_code, port, method, DOCUMENT)
             with node.accept()[0] as connection:
                 assert connection.recv(65536).startswith(method.encode())
