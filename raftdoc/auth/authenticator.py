@@ -186,8 +186,10 @@ class Authenticator:
             NoLeader: this node's access state may be stale.
         """
         if not self.is_access_state_fresh():
+            # Safety: read the clock first, or a suspend during the barrier would lengthen the grace period.
+            asked_ns = self._now_ns()
             await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
-            self._node.staleness.catalog_confirmed_ns = self._now_ns()
+            self._node.staleness.catalog_confirmed_ns = asked_ns
 
     async def refresh_for_request(self, request: Request) -> None:
         """Call `refresh_access_state` for a long-running request, which must not outlast this node's grace period.

@@ -161,6 +161,23 @@ async def test_steps_of_the_clocks_neither_end_nor_lengthen_the_grace_period(
         assert access.is_access_state_fresh() == is_admitted
 
 
+async def test_a_suspend_during_a_read_barrier_does_not_lengthen_the_grace_period(
+    locked: SendHttpRequest, world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def confirm_and_suspend(*_: object) -> None:
+        clock.lease_step_s = 3600
+
+    alone, clock = NodeId(find_follower(world)), SteppingClock()
+    await world.stop(alone)
+    await world.start(alone, clock)
+    access = world.database(alone).access
+    with monkeypatch.context() as patch:
+        patch.setattr(Router, "read_barrier", confirm_and_suspend)
+        await access.refresh_access_state(world.request().deadline_ns)
+    assert clock.lease_step_s
+    assert not access.is_access_state_fresh()
+
+
 async def test_an_isolated_node_does_not_report_a_new_token_as_invalid(
     locked: SendHttpRequest, world: InProcessCluster
 ) -> None:
