@@ -31,7 +31,7 @@ class Reconciler:
         directory: ClusterDirectory,
         factory: ReplicaFactory,
         set_peers: Callable[[dict[NodeId, str]], None],
-        on_removed: Callable[[GroupId], None],
+        on_removed: Callable[[list[GroupId]], None],
     ) -> None:
         self._node = node
         self._directory = directory
@@ -69,6 +69,7 @@ class Reconciler:
     def _reconcile_groups(self, catalog: CatalogMachine, groups: list[GroupId]) -> None:
         """Create or remove the replicas of these groups."""
         node, records = self._node, catalog.groups
+        hosted = [group for group in groups if group in node.replicas]
         for group in groups:
             record, is_hosted = records.get(group), group in node.replicas
             if record is None:
@@ -82,6 +83,8 @@ class Reconciler:
                 node.set_read_replicas(node.replicas[group], frozenset(record.read_replicas).difference(record.wanted))
             elif is_hosted and self._directory.is_current:
                 self._drop_replica(group, NotHosted(group, record.replicas), is_gone=False)
+        if removed := [group for group in hosted if group not in node.replicas]:
+            self._on_removed(removed)
         if not all(group in records for group in groups):
             for group in self._factory.removed_groups:
                 if group not in records and group < catalog.next_group:
@@ -111,5 +114,4 @@ class Reconciler:
         replica = self._node.replicas[group]
         self._node.remove_replica(group, error, is_gone=is_gone)
         self._factory.incarnations.drop(GroupKeys(group, replica.incarnation))
-        self._on_removed(group)
         log.info("group dropped group=%d", group)

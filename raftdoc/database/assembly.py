@@ -94,7 +94,7 @@ class NodeAssembly:
             make_machine=partial(_load_machine_reporting_corruption, platform),
         )
         self.reconciler = Reconciler(
-            self.node, self.directory, self._factory, transport.set_peers, self._on_replica_removed
+            self.node, self.directory, self._factory, transport.set_peers, self._on_replicas_removed
         )
         self.snapshots = SnapshotManager(
             self.node,
@@ -248,10 +248,11 @@ class NodeAssembly:
             if machine.has_collection(UPKEEP):
                 self._chunk_collector.on_applied(replica)
 
-    def _on_replica_removed(self, group: GroupId) -> None:
-        self._derived.on_replica_removed(group)
-        self._eraser.on_replica_removed(group)
-        self._size_quotas.on_replica_removed(group)
+    def _on_replicas_removed(self, groups: list[GroupId]) -> None:
+        self._eraser.on_replicas_removed(groups)
+        for group in groups:
+            self._derived.on_replica_removed(group)
+            self._size_quotas.on_replica_removed(group)
 
 
 def _load_machine_reporting_corruption(platform: Platform, engine: Engine, keys: GroupKeys) -> StateMachine:

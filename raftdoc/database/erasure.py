@@ -56,17 +56,13 @@ class Eraser:
         self._queued = set(platform.unerased_groups)
         self._running: set[GroupId] = set()
         self._has_work = asyncio.Event()
-        self._is_save_due = False
 
-    def on_replica_removed(self, group: GroupId) -> None:
-        if self._node.level < Feature.ERASURE or not any(node.region for node in self._directory.nodes().values()):
-            return
-        self._queued.add(group)
-        self._has_work.set()
-        # One catalog entry can remove many replicas.
-        if not self._is_save_due:
-            self._is_save_due = True
-            asyncio.get_running_loop().call_soon(self._save)
+    def on_replicas_removed(self, groups: Collection[GroupId]) -> None:
+        if self._node.level >= Feature.ERASURE and any(node.region for node in self._directory.nodes().values()):
+            self._queued.update(groups)
+            self._has_work.set()
+            # Safety: save before the next turn writes the tombstones. After those, a restart finds no replica to erase.
+            self._save()
 
     def list_unerased_groups(self) -> list[GroupId]:
         """Return the groups whose data is not erased yet, and those whose replica must still leave this region."""
@@ -108,16 +104,9 @@ class Eraser:
         log.info("the data of removed replicas is erased groups=%s", ",".join(map(str, groups)))
 
     def _is_excluded(self, group: GroupId) -> bool:
-        """Return whether the placement of a group keeps its data out of this node's region."""
-        catalog = self._directory.catalog
-        record, me = catalog.groups.get(group), catalog.nodes.get(self._node.node)
-        if record is None or me is None:
-            return False
-        policy = catalog.policy_of(record)
-        return not (policy.allows_voter_in(me.region) or policy.read_replica_counts.get(me.region))
+        return self._directory.catalog.is_excluded(group, self._node.node)
 
     def _save(self) -> None:
-        self._is_save_due = False
         try:
             self._platform.save_unerased_groups(self._queued | self._running)
         except OSError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from raftdoc.database import erasure
 from raftdoc.ids import NodeId
 from raftdoc.placement import PlacementPolicy
+from raftdoc.storage.log.log import LogRecord, PendingWrite, SharedLog
 from raftdoc.query import spill
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.reads.paging import RemainingRows
@@ -92,3 +94,32 @@ async def test_cluster_without_regions_erases_nothing() -> None:
         await world.create("shop")
         await world.database("n1").drop_database(world.request(), "shop")
         assert world.database("n1").diagnostics.health.list_unerased_groups() == []
+
+
+async def test_data_is_reported_as_leaving_a_node_whose_catalog_lacks_the_new_placement() -> None:
+    async with InProcessCluster(4, localities=("eu", "us", "us", "us")) as world:
+        database = world.database("n2")
+        await database.create_database(world.request(), "shop", {}, PlacementPolicy(replicas=4))
+        catalog = world.processes[N1].directory.catalog
+        await world.wait_until("it has a replica", lambda: len(world.node(N1).replicas) == 2)
+        world.processes[N1].persister.is_stuck = True
+        await world.wait_until("it has handed over", lambda: database.catalog_leader()[0] not in (None, N1))
+        await database.change_placement(world.request(), "shop", {"regions": ("us",), "replicas": 3})
+        assert await list_leaving(world) == [(N1, "shop")]
+        assert not catalog.databases["shop"].policy.regions
+
+
+async def test_erasure_is_recorded_before_the_tombstone_is_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a crash in between would leave the data in the log, and no trace of the replica."""
+    append, recorded = SharedLog.append, []
+
+    def check_and_append(log: SharedLog, records: Sequence[LogRecord]) -> PendingWrite:
+        recorded.extend([each.group in world.members[N1].unerased_groups for each in records if each.tombstone])
+        return append(log, records)
+
+    async with InProcessCluster(3, localities=("eu", "us", "us")) as world:
+        await create_and_put(world, "shop", SECRET)
+        monkeypatch.setattr(SharedLog, "append", check_and_append)
+        await world.database(N1).change_placement(world.request(), "shop", {"regions": ("us",)})
+        await world.wait_until("it has left", lambda: recorded, 60)
+        assert recorded == [True]

@@ -113,6 +113,7 @@ class ClusterHealth:
             report["throttled"] = [(*tenant, count) for tenant, count in self.list_throttled()]
         if self._directory.cluster_version >= Feature.ERASURE:
             report["unerased"] = self.list_unerased_groups()
+            report["hosted"] = list(self._node.replicas)
         if self._directory.cluster_version >= Feature.OVERLOAD_REPORTS:
             queues = self._node.admission.list_rejecting()
             report["rejected"] = [(each.tenant.group, each.operation, each.rejected_count) for each in queues]
@@ -207,7 +208,10 @@ class ClusterHealth:
             return [groups.get(id) or GroupFacts(id, ()) for id in sorted(primaries)]
 
         away = defaultdict[str, list[GroupId]](list)
+        unerased = {}
         for node, report in reports.items():
+            # A node that was down or lags may not have applied a new placement yet.
+            unerased[node] = [*report.unerased, *(id for id in report.hosted if catalog.is_excluded(id, node))]
             for id in report.led_away:
                 # The other node's catalog may be older or newer than this one.
                 home = catalog.policy_of(catalog.groups[id]).leader_region if id in catalog.groups else ""
@@ -217,7 +221,7 @@ class ClusterHealth:
             [(exposure, databases_of(ids)) for exposure, ids in self._locality.find_exposures(reports).items()],
             [(reason, databases_of(ids)) for reason, ids in self._locality.find_unmet_policies().items()],
             [(home, databases_of(ids)) for home, ids in sorted(away.items())],
-            [(node, databases_of(report.unerased)) for node, report in sorted(reports.items()) if report.unerased],
+            [(node, databases_of(ids)) for node, ids in sorted(unerased.items()) if ids],
         )
 
     def _sum_invalid_vectors(

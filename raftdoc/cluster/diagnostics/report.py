@@ -102,6 +102,8 @@ class NodeReport(ProcessVitals):
     """Groups that this node has led for long, although it is not in their leader region."""
     unerased: Sequence[GroupId] = ()
     """Groups whose data is still in this node's files, although their replica has left or must leave."""
+    hosted: Sequence[GroupId] = ()
+    """Groups that have a replica on this node."""
     round_trips_ms: Sequence[tuple[NodeId, float]] = ()
     """The round-trip time to each connected peer."""
     nearly_full: Sequence[tuple[GroupId, int, int]] = ()

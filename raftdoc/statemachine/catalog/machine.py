@@ -168,6 +168,14 @@ class CatalogMachine:
         owner = record if isinstance(record, DatabaseRecord) else self.owner_of(record.primary)
         return self._default_policy if owner is None else owner.policy.with_defaults(self._default_policy)
 
+    def is_excluded(self, group: GroupId, node: NodeId) -> bool:
+        """Return whether the placement of a group keeps its data out of a node's region."""
+        record, member = self.groups.get(group), self.nodes.get(node)
+        if record is None or member is None:
+            return False
+        policy = self.policy_of(record)
+        return not (policy.allows_voter_in(member.region) or policy.read_replica_counts.get(member.region))
+
     def replica_count_of(self, record: GroupRecord) -> int:
         """Return the number of voters that a group should have."""
         return self.policy_of(record).replicas or record.replica_count
