@@ -11,12 +11,12 @@ import pytest
 from raftdoc.database import erasure
 from raftdoc.ids import NodeId
 from raftdoc.placement import PlacementPolicy
-from raftdoc.storage.log.log import LogRecord, PendingWrite, SharedLog
 from raftdoc.query import spill
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.reads.paging import RemainingRows
 from raftdoc.query.spool import Spool
 from raftdoc.routing.requests import Request
+from raftdoc.storage.log.log import LogRecord, PendingWrite, SharedLog
 from tests.database.world import InProcessCluster
 from tests.storage.log.damage import read_files
 

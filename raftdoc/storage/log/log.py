@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, Self
@@ -25,6 +26,11 @@ __all__ = ["LogRecord", "PendingWrite", "RecoveredGroup", "SharedLog"]
 
 RELOCATION_LIVE_DIVISOR: Final = 4
 """Segments are freed by relocation only if their live entries are at most their size divided by this."""
+RETIRED_ENTRIES_MAX: Final = 500
+"""The most entries that one call copies from retired segments, on the event loop.
+
+Each entry may cost the decoding of a frame that hundreds of groups share, so a limit in bytes is not enough.
+"""
 RESERVED_DESCRIPTORS: Final = 4
 """The writer, the release thread and a reader open one file each. The fourth covers one lost to another thread."""
 
@@ -194,7 +200,7 @@ class SharedLog:
 
         This happens only while the log is over its budget and those segments hold little live data, namely the entries
         that lagging groups left there. Groups that fill the segments themselves are not copied: see
-        `groups_over_budget`. Retired segments are freed regardless of that.
+        `groups_over_budget`. Retired segments are always freed.
 
         Returns:
             The argument for `write`, to be written in order with the appends, or None if there is nothing to do.
@@ -210,10 +216,12 @@ class SharedLog:
         share = surplus_bytes // RELOCATION_LIVE_DIVISOR
         if not held or (not is_retiring and sum(span.payload_bytes for _, span in held) > share):
             return None
-        records = []
+        records, count_max = [], RETIRED_ENTRIES_MAX if is_retiring else sys.maxsize
         for group, span in sorted(held, key=lambda item: item[1].segment):
-            if bytes_max > 0:
-                copied = self.reader(group).read(span.first, Index(span.stop - 1), bytes_max)
+            if bytes_max > 0 and count_max > 0:
+                last = Index(min(span.stop, span.first + count_max) - 1)
+                copied = self.reader(group).read(span.first, last, bytes_max)
+                count_max -= len(copied)
                 records.append(LogRecord(group, relocated=True, entries=tuple(copied)))
                 bytes_max -= sum(len(entry.payload) for entry in copied)
         return self.append(records)

@@ -347,3 +347,17 @@ def test_segment_in_which_a_group_has_only_lost_entries_is_not_pinned_by_its_lat
     for frame in frames:
         log.durable(frame)
     assert len(log.release_segments()) == 1
+
+
+def test_retiring_reads_a_limited_number_of_entries_per_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftdoc.storage.log.log.RETIRED_ENTRIES_MAX", 4)
+    log = open_log(MemoryFiles())
+    for index in (1, 2, 3):
+        commit(log, *[LogRecord(group, entries=entries(index, index, 1, b"")) for group in (IDLE, BUSY)])
+    assert log.retire_segments()
+    counts = []
+    while (pending := log.relocate(SEGMENT_BYTES)) is not None:
+        counts.append(sum(len(span.offsets) for _, old in pending.copied for span in old.spans))
+        log.write([pending])
+        log.durable(pending)
+    assert counts == [0, 4, 2]
