@@ -28,6 +28,8 @@ BACKOFF_S_MIN: Final = 0.02
 BACKOFF_S_MAX: Final = 1.0
 RETRY_BUDGET_MAX: Final = 32.0
 """The capacity of the retry budget: enough for a failover of a few seconds, but not for an outage of minutes."""
+BATCHED_RETRIES_MAX: Final = 1024.0
+"""Enough to retry four full batches."""
 TOO_STALE_CODE: Final = "staleness_not_met"
 THROTTLING_CODES: Final = frozenset({"rate_limited", "too_many_connections"})
 HOLD_MARGIN_S: Final = 0.05
@@ -35,22 +37,28 @@ HOLD_MARGIN_S: Final = 0.05
 
 
 class RetryBudget:
-    """A token bucket that limits retries: every call adds `rate` tokens, and every retry costs one."""
+    """A token bucket that limits retries: every call adds `rate` tokens, and every retry costs one.
 
-    __slots__ = ("_left", "_rate")
+    A second, larger bucket counts the retried calls, because one rejected batch can carry hundreds.
+    """
+
+    __slots__ = ("_batched_left", "_left", "_rate")
 
     def __init__(self, rate: float) -> None:
         self._rate = rate
         self._left = RETRY_BUDGET_MAX
+        self._batched_left = BATCHED_RETRIES_MAX
 
     def on_call(self) -> None:
         self._left = min(RETRY_BUDGET_MAX, self._left + self._rate)
+        self._batched_left = min(BATCHED_RETRIES_MAX, self._batched_left + self._rate)
 
     def try_take(self, count: int = 1) -> bool:
-        """Take retries from the budget; return False if too few are left."""
-        if self._left < count:
+        """Take the retry of a request with `count` calls from the budget; return False if too little is left."""
+        if self._left < 1 or self._batched_left < count:
             return False
-        self._left -= count
+        self._left -= 1
+        self._batched_left -= count
         return True
 
 

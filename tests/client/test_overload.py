@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from raftdoc.client.backoff import RETRY_BUDGET_MAX
+from raftdoc.client.backoff import BATCHED_RETRIES_MAX, RETRY_BUDGET_MAX
 from raftdoc.client.errors import RaftdocError
 from raftdoc.client.options import ClientOptions
 from tests.client.virtual import VirtualCluster
@@ -37,12 +37,25 @@ def offer(cluster, method, rate, count):
 @pytest.mark.parametrize("level", [1, 5], ids=["single calls", "batches"])
 @pytest.mark.parametrize("method", ["get", "put"])
 def test_attempts_at_overloaded_nodes_stay_within_the_retry_budget(node_count, level, method):
-    cluster, count = VirtualCluster(node_count, level=level), 1000
+    cluster, count = VirtualCluster(node_count, level=level), 1000 if level == 1 else 6000
     for node in cluster.nodes:
         node.is_overloaded, node.line_s = True, 0.01
     assert offer(cluster, method, 500, count) == {("Unavailable", "over_budget", "not_applied"): count}
     attempt_count = sum(len(node.asked) for node in cluster.nodes)
-    assert count < attempt_count <= count * (1 + ClientOptions().retry_rate_max) + RETRY_BUDGET_MAX
+    initial_budget = RETRY_BUDGET_MAX if level == 1 else BATCHED_RETRIES_MAX
+    assert count < attempt_count <= count * (1 + ClientOptions().retry_rate_max) + initial_budget
+
+
+def test_large_batch_that_one_node_rejects_is_retried_on_another():
+    cluster = VirtualCluster(3, level=5)
+    cluster.nodes[0].is_overloaded = True
+
+    async def use(client):
+        documents = client.database("d").collection("c")
+        await asyncio.gather(*[documents.put(f"a{number}", {}) for number in range(300)])
+
+    cluster.run(use)
+    assert len(cluster.done) == 300
 
 
 def test_calls_that_wait_for_a_connection_keep_enough_time_for_their_response():
