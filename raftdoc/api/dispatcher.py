@@ -252,8 +252,9 @@ class Dispatcher:
         return result
 
     def _respond(self, call: Call, reply: Reply) -> None:
-        if call.request.queue is not None:
-            self._admission.finish(call.request)
+        # The lines of a batch or bulk are executed while its response is streamed, so it keeps its slot until then.
+        if call.request.queue is not None and (type(reply) is Response or call.route.body is not BodyKind.LINES):
+            self._admission.finish(call.request, has_timed_out=reply.status == HTTPStatus.GATEWAY_TIMEOUT)
         length = reply.length if type(reply) is StreamedResponse else None
         if length is None:
             reply = self._apply_client_preferences(call, reply)
@@ -330,6 +331,7 @@ class Dispatcher:
 
     def _on_stream_done(self, call: Call, task: asyncio.Task[None]) -> None:
         del self.waiting[task]
+        self._admission.finish(call.request)
         if task.cancelled():
             call.channel.abort()
         elif isinstance(error := task.exception(), RaftdocError) and not isinstance(error, Fatal):

@@ -22,7 +22,7 @@ from raftdoc.gateway.dispatcher import CommandDispatcher
 from raftdoc.gateway.in_flight import InFlightCommands
 from raftdoc.gateway.monitoring.spans import end_command_span
 from raftdoc.gateway.protocol.compression import Compressor
-from raftdoc.gateway.protocol.failures import CommandRefused, build_error_response
+from raftdoc.gateway.protocol.failures import MAX_TIME_EXPIRED, CommandRefused, build_error_response
 from raftdoc.gateway.protocol.framing import (
     BadFrame,
     Body,
@@ -335,7 +335,7 @@ class GatewayServer:
         now_ns = self._now_ns()
         command = connection.session.command
         if command is not None and command.request.queue is not None:
-            self._database.admission.finish(command.request)
+            self._database.admission.finish(command.request, has_timed_out=body.get("code") == MAX_TIME_EXPIRED)
         if command is not None and command.account is None and body.get("ok"):
             tenants = self._database.tenants
             command.account = tenants.count_late_request(command.database, command.request.caller, command.size)

@@ -141,14 +141,14 @@ class RequestAdmission:
             with child_span(request.span, "fair_share"):
                 await tenant.backlog.wait(cost_ns)
 
-    def finish(self, request: AdmittedRequest) -> None:
+    def finish(self, request: AdmittedRequest, *, has_timed_out: bool = False) -> None:
         """Release the slot of a request, or its place in the queue. This does nothing if it has neither."""
         queue, now_ns = request.queue, self._now_ns()
         if queue is None:
             return
         request.queue = None
         has_left = request.departure is not None and request.departure.done()
-        is_wasted = has_left or now_ns > request.deadline_ns
+        is_wasted = has_left or has_timed_out
         if id(request) not in queue.waiters:
             took_ns = now_ns - request.started_ns
             queue.lane.on_finished(took_ns, is_wasted=is_wasted, is_saturated=self._saturated_ticks > 0)

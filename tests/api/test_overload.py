@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import AsyncExitStack, contextmanager
 from random import Random
 from uuid import UUID
@@ -137,6 +138,27 @@ async def test_write_that_cannot_meet_its_deadline_is_rejected_as_retryable(over
     assert not await overload.is_applied()
     report = await overload.world.database(overload.via).diagnostics.health.evaluate(overload.world.request())
     assert [finding.node for finding in report.findings if finding.code == "node_overloaded"] == [overload.node.node]
+
+
+async def test_batch_keeps_its_slot_until_its_lines_have_run(overload, monkeypatch):
+    database, gate = overload.world.database(overload.via), asyncio.Event()
+    put = database.put_document
+
+    async def put_after_gate(request, database, collection, id, *arguments, **options):
+        if id == 2:
+            await gate.wait()
+        return await put(request, database, collection, id, *arguments, **options)
+
+    monkeypatch.setattr(database, "put_document", put_after_gate)
+    wire, admission = await overload.connect("http"), overload.world.node(overload.via).admission
+    lines = b"\n".join(
+        [b'{"collection": "orders", "replace": {"_id": %d, "document": {}, "upsert": true}}' % id for id in (1, 2)]
+    )
+    await wire.send(request_bytes("POST", "/v1/dbs/shop/batch", lines, Content_Type="application/x-ndjson"))
+    assert (await wire.read_until(b"\r\n\r\n")).startswith(b"HTTP/1.1 200")
+    assert admission.count_requests() == 1
+    gate.set()
+    await wait_until(lambda: not admission.count_requests())
 
 
 async def test_unacknowledged_write_is_applied_although_its_client_has_left(overload):

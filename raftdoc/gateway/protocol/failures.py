@@ -71,6 +71,7 @@ ROLE_NOT_FOUND: Final = 31
 CURSOR_NOT_FOUND: Final = 43
 COMMAND_NOT_FOUND: Final = 59
 UNKNOWN_WRITE_CONCERN: Final = 79
+MAX_TIME_EXPIRED: Final = 50
 NETWORK_TIMEOUT: Final = 89
 SHUTDOWN_IN_PROGRESS: Final = 91
 OPERATION_FAILED: Final = 96
@@ -181,7 +182,7 @@ _CODES_BY_ERROR_CLASS: Final[tuple[tuple[type[RaftdocError], int], ...]] = (
     (LoginRequired, UNAUTHORIZED),
     (LoginSlowed, AUTHENTICATION_FAILED),
     (AccessDenied, UNAUTHORIZED),
-    (DeadlineExceeded, 50),
+    (DeadlineExceeded, MAX_TIME_EXPIRED),
     (Cancelled, 11601),
     (OutcomeUnknown, NETWORK_TIMEOUT),
     (QuotaExceeded, QUOTA_EXCEEDED),

@@ -9,7 +9,7 @@ from functools import partial
 from inspect import isawaitable
 from typing import Any, Final, TypeAlias
 
-from raftdoc.errors import Draining, Fatal, OutcomeKind, OverBudget, RaftdocError
+from raftdoc.errors import DeadlineExceeded, Draining, Fatal, OutcomeKind, OverBudget, RaftdocError
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import ANSWER_PIECE_BYTES, ANSWERS_BYTES_MAX, CALLS_MAX, MIB, NS_PER_MS, NS_PER_S, PATIENT_CALLS_MAX
 from raftdoc.node.node import Node
@@ -139,7 +139,7 @@ class RpcServer:
         """Start sending a response, and return its encoded size."""
         peer, request_id = name
         if call.request.queue is not None:
-            self._node.admission.finish(call.request)
+            self._node.admission.finish(call.request, has_timed_out=isinstance(result, DeadlineExceeded))
         if call.request.span is not None:
             call.request.span.end(error_type_of(result))
         if isinstance(result, BaseException):
