@@ -18,7 +18,7 @@ from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
-from raftdoc.errors import OutcomeUnknown
+from raftdoc.errors import ERROR_CLASSES_BY_CODE, OutcomeUnknown
 from raftdoc.ids import NodeId
 from raftdoc.limits import MIB
 from raftdoc.routing.requests import Request
@@ -57,6 +57,7 @@ HOLD_TIMES_S: Final = (0.0, 0.05, 0.3, 0.6)
 """The possible times for which a database holds the name."""
 RENAME_DEADLINE_MS: Final = 300
 RETRY_BACKOFF_S: Final = 0.05
+TRANSIENT_CODES: Final = frozenset(code for code, error in ERROR_CLASSES_BY_CODE.items() if error.retryable)
 
 ResultCodes: TypeAlias = list[str] | None
 """A request's result code for each of its documents, or None if all succeeded."""
@@ -148,14 +149,18 @@ class SwapClient(Client):
         ids = [id + mark * len(INITIAL_IDS) if creates else id for id in random.sample(INITIAL_IDS, count)]
         key = self._choose_idempotency(mark)
         invoked = self._record_invocation(ADD_MARK, SHARED_NAME, [kind, mark, ids])
-        answer = await self._write_once(
-            lambda process: write(process.database, self._build_request(process, key), mark, ids)
-        )
+        attempts: list[Request] = []
+
+        def send(process: SimulatedProcess) -> Awaitable[ResultCodes]:
+            attempts.append(self._build_request(process, key))
+            return write(process.database, attempts[-1], mark, ids)
+
+        answer = await self._write_once(send)
         if answer.is_decided:
-            statuses = {OK: "ok", OutcomeUnknown.code: "info"}
-            self._record_completion(
-                invoked, "ok", [statuses.get(code, "fail") for code in _unwrap_result(answer) or [OK] * count]
-            )
+            codes, statuses = _unwrap_result(answer) or [OK] * count, {OK: "ok", OutcomeUnknown.code: "info"}
+            # A transient error of a line describes only its own attempt. An earlier one may have applied the line.
+            rejected = "info" if len(attempts) > 1 and not TRANSIENT_CODES.isdisjoint(codes) else "fail"
+            self._record_completion(invoked, "ok", [statuses.get(code, rejected) for code in codes])
         else:
             self._record_completion(
                 invoked, "info" if answer.may_have_happened else "fail", None, error=error_code_of(answer)
