@@ -43,6 +43,7 @@ from raftdoc.document.key import decode_key
 from raftdoc.document.shard_hash import shard_hash_ranges
 from raftdoc.document.value import id_from_stored_value
 from raftdoc.errors import RaftdocError, Resharded
+from raftdoc.ids import GroupId
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.outcomes import COLLECTION_NOT_FOUND, earliest_time_ms, error_from_code, outcome_to_error
 from raftdoc.routing.placement import PlacementResolver
@@ -86,19 +87,29 @@ class SplitAwareUpdates:
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> Awaitable[FilterUpdateResult]:
         """Run an update or a deletion: see `UpdateService.change`."""
-        if spec.multi or not isinstance(spec.filter, dict) or "_id" in spec.filter:
-            return self._change_step(request, database, collection, spec)
-        return self._pins.change(self._change_step, request, database, collection, spec)
-
-    def _change_step(
-        self, request: Request, database: str, collection: str, spec: UpdateSpec
-    ) -> Awaitable[FilterUpdateResult]:
         request.is_deletion = spec.is_delete
-        send = partial(self._send_or_replay, request, database, collection, spec)
-        attempt = partial(self._predecessors.run_write, request, database, send)
+        attempt: Callable[[], Awaitable[FilterUpdateResult]]
+        attempt = partial(self._run_step, request, database, collection, spec)
         if spec.multi:
             return self._change_many(request, database, collection, spec, attempt)
+        if isinstance(spec.filter, dict) and "_id" not in spec.filter:
+            attempt = partial(self._pins.change, self._run_step, request, database, collection, spec)
+        # Safety: bind all steps to one database. A later one with this name would not have the pin.
         return self._retries.repeat(request, database, attempt, binds=True)
+
+    def _run_step(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec, is_retry: bool = False
+    ) -> Awaitable[FilterUpdateResult]:
+        send = partial(self._retry_step if is_retry else self._send_or_replay, request, database, collection, spec)
+        return self._predecessors.run_write(request, database, send)
+
+    async def _retry_step(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec, earlier: PreSplitAttempt | None
+    ) -> FilterUpdateResult:
+        """Replay a pinned update from any group, because a recreated collection may map the id to another one."""
+        if earlier is None and (found := await self._primary.find_outcomes(request, database)):
+            return await self._replay_earlier_result(request, database, collection, spec, next(iter(found)))
+        return await self._send_or_replay(request, database, collection, spec, earlier)
 
     async def _change_many(
         self,
@@ -133,8 +144,9 @@ class SplitAwareUpdates:
     ) -> Awaitable[FilterUpdateResult]:
         if earlier is None:
             return self._dispatcher.dispatch_once(CHANGE_BY_FILTER, request, database, collection, spec)
-        follow_up = self._continue_earlier_attempt if spec.multi else self._replay_earlier_result
-        return follow_up(request, database, collection, spec, earlier)
+        if spec.multi:
+            return self._continue_earlier_attempt(request, database, collection, spec, earlier)
+        return self._replay_earlier_result(request, database, collection, spec, earlier.group)
 
     async def _continue_earlier_attempt(
         self, request: Request, database: str, collection: str, spec: UpdateSpec, earlier: PreSplitAttempt
@@ -163,17 +175,14 @@ class SplitAwareUpdates:
         return self._placements.distribution(database, collection).is_whole
 
     async def _replay_earlier_result(
-        self, request: Request, database: str, collection: str, spec: UpdateSpec, earlier: PreSplitAttempt
+        self, request: Request, database: str, collection: str, spec: UpdateSpec, group: GroupId
     ) -> FilterUpdateResult:
         """Return the result of an earlier attempt's single-document change.
 
         This sends a command, because a large document is returned only through the log.
         """
         assert request.idempotency is not None
-        plan, step = (
-            await self._updates.build_plan(request, database, collection, spec),
-            request.for_shard(earlier.group),
-        )
+        plan, step = await self._updates.build_plan(request, database, collection, spec), request.for_shard(group)
         try:
             command = commands.look_up_outcome(request.idempotency)
             outcome = await self._writes.write(step, database, command, collection=collection, document=spec.named)

@@ -60,7 +60,7 @@ from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.sharded.targets import target_shards
 from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.outcomes import COLLECTION_NOT_FOUND, error_from_code
+from raftdoc.routing.outcomes import COLLECTION_NOT_FOUND, check_outcome, error_from_code
 from raftdoc.routing.placement import PlacementResolver, to_query_shards
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
@@ -82,15 +82,13 @@ UPSERT_RETRIES_MAX: Final = 2
 """How many times an upsert searches again after a duplicate key. The second retry covers a document that was deleted in
 the meantime.
 """
-
-
 SEARCH_AGAIN_CODES: Final = STALE_MATCH_CODES | {CONFLICT, LOCKED, BUSY}
 """The outcomes of an attempt that decide nothing. A search does not wait for locks, because it could starve."""
 
 
 @dataclass(slots=True)
 class _Attempts:
-    """What the attempts at one change have in common."""
+    """The state that the attempts at one change share."""
 
     reservation: DocumentReservation
     failed_count: int = 0
@@ -164,7 +162,8 @@ class ShardedSingleUpdates:
                 outcome = await self._attempt_until_decided(request, database, collection, plan, attempts)
                 if outcome is not None:
                     redacted = redact_outcome(request, database, collection, outcome)
-                    return await _outcome_to_result(self._queries, redacted, collection, plan)
+                    check_outcome(redacted, {"collection": collection})
+                    return await build_single_result(self._queries, redacted, plan)
 
     def _spans_shards(self, database: str, collection: str) -> bool:
         return len(self._placements.shard_placements(database, collection)) > 1
@@ -429,9 +428,8 @@ def _can_pin(request: Request, spec: UpdateSpec, plan: UpdatePlan) -> bool:
     """
     is_plain = isinstance(spec.filter, dict) and "_id" not in spec.filter and spec.collation is None
     is_guardable = is_plain and plan.can_be_guarded and plan.is_filter_cheap and not spec.is_delete
-    return (
-        is_guardable and plan.level >= Feature.PINNED_UPDATES and (request.idempotency is None or request.is_key_fresh)
-    )
+    has_callers_key = request.idempotency is not None and not request.is_key_fresh
+    return is_guardable and not has_callers_key and plan.level >= Feature.PINNED_UPDATES
 
 
 def _build_search_checks(collection: str, plan: UpdatePlan, match: ShardedMatch) -> list[TransactionCheck]:
@@ -467,18 +465,3 @@ def _build_responses(
         return answer, answer
     del kept["document"]
     return answer, INTERNAL_RESULT_PREFIX + encode_json({**kept, DOCUMENT_EVICTED_FIELD: True})
-
-
-async def _outcome_to_result(
-    queries: QueryRunner, outcome: Outcome, collection: str, plan: UpdatePlan
-) -> FilterUpdateResult:
-    """Convert an outcome, which may be from an earlier attempt, to the result of the change.
-
-    Raises:
-        RaftdocError: the change was rejected.
-    """
-    if not outcome.is_ok:
-        error = error_from_code(outcome.code, {"collection": collection}, outcome.data)
-        error.replayed = outcome.replayed
-        raise error
-    return await build_single_result(queries, outcome, plan)

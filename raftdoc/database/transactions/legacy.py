@@ -15,9 +15,7 @@ from raftdoc.database.updates.reservation import DocumentReservation
 from raftdoc.document import DocumentId, check_id, id_key
 from raftdoc.document.document import id_json
 from raftdoc.document.pieces import decode_json
-from raftdoc.errors import (
-    NotFound,
-)
+from raftdoc.errors import NotFound
 from raftdoc.query.reads.answers import make_find_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find

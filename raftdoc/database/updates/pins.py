@@ -22,6 +22,7 @@ from raftdoc.database.updates.results import FilterUpdateResult
 from raftdoc.document import DocumentId, encode_json, id_to_json_value
 from raftdoc.errors import TRANSIENT_ERRORS, NotFound
 from raftdoc.routing.requests import Request
+from raftdoc.routing.retries import ROUTING_ERRORS
 from raftdoc.statemachine.idempotency.records import DERIVED_KEY_SEPARATOR
 from raftdoc.statemachine.idempotency.sessions import find_session_slot
 
@@ -55,14 +56,17 @@ class DocumentPins:
 
     async def change(
         self,
-        change_step: Callable[[Request, str, str, UpdateSpec], Awaitable[FilterUpdateResult]],
+        change_step: Callable[[Request, str, str, UpdateSpec, bool], Awaitable[FilterUpdateResult]],
         request: Request,
         database: str,
         collection: str,
         spec: UpdateSpec,
     ) -> FilterUpdateResult:
-        """Run an update, and if its result is a pin, the remaining steps."""
-        changed = await change_step(request, database, collection, spec)
+        """Run an update, and if its result is a pin, the remaining steps.
+
+        The last argument of `change_step` is true for a write by id that an earlier attempt may have run.
+        """
+        changed = await change_step(request, database, collection, spec, False)
         key, number, is_retry = request.idempotency, 0, changed.replayed and request.idempotency is not None
 
         async def run_step(wanted: UpdateSpec) -> FilterUpdateResult:
@@ -70,9 +74,9 @@ class DocumentPins:
             number += 1
             step = replace(request, idempotency=key and key._replace(key=step_key(key.key, number)))
             try:
-                return await change_step(step, database, collection, wanted)
+                return await change_step(step, database, collection, wanted, is_retry and number % 2 == 1)
             except TRANSIENT_ERRORS as error:
-                if is_retry:
+                if is_retry and not isinstance(error, ROUTING_ERRORS):
                     error.outcome = "unknown"
                 raise
             finally:

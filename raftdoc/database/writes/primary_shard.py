@@ -413,11 +413,17 @@ class PrimaryShard:
         Raises:
             KeyExpired: one of those groups has executed the transaction.
         """
-        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
-        others = [other for other in (record.group, *record.parts) if other != group]
-        statuses = await fan_out(self._get_key_status(request, database, other) for other in others)
-        if any(map(has_succeeded, statuses)):
+        if any(map(has_succeeded, (await self.find_outcomes(request, database, skipped=group)).values())):
             raise KeyExpired(KEY_REUSED_MESSAGE)
+
+    async def find_outcomes(
+        self, request: Request, database: str, skipped: GroupId | None = None
+    ) -> dict[GroupId, RequestStatus]:
+        """Return the status of a request's key in each current group that has recorded more than a claim."""
+        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+        groups = [group for group in (record.group, *record.parts) if group != skipped]
+        found = zip(groups, await fan_out(self._get_key_status(request, database, at) for at in groups), strict=True)
+        return {group: status for group, status in found if status and not is_claim_outcome(status.outcome.data)}
 
     async def _create_collection(self, request: Request, database: str, collection: str) -> None:
         """Create a collection implicitly, for its first write."""

@@ -11,11 +11,13 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.database.store import find_first_page
+from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.updates import shard_search
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import FilterUpdateResult
 from raftdoc.database.updates.shard_search import ShardedSearch
 from raftdoc.statemachine.documents.update_steps import ReturnDocument
+from raftdoc.statemachine.outcome import Outcome
 from tests.database.world import InProcessCluster
 
 ADD = {"$inc": {"n": 1}}
@@ -47,7 +49,7 @@ async def change(world: InProcessCluster, key: str | None = None, on: str = "n1"
     return await world.database(on).change_documents(request, "shop", "pages", UpdateSpec(**{"update": ADD} | spec))
 
 
-async def put(world: InProcessCluster, id: int, name: str) -> None:
+async def put(world: InProcessCluster, id: Any, name: str) -> None:
     await change(world, filter={"_id": id}, update={"name": name, "n": 0}, upsert=True)
 
 
@@ -134,3 +136,61 @@ async def test_consecutive_claims_search_only_the_shards_that_have_changed(
     assert len(searched) == 4 + 7
     await change(world, on="n2", filter={"_id": 0}, update={"name": "new"}, upsert=True)
     assert [await claim() for _ in range(2)] == [0, 9]
+
+
+@pytest.mark.parametrize("key", ["key", DRIVER_KEY])
+@pytest.mark.parametrize(("before", "after"), [({}, {"whole": True}), ({}, {"near": "/"}), ({"near": "/"}, {})])
+async def test_retry_is_replayed_after_the_collection_was_recreated_with_another_distribution(
+    world: InProcessCluster, key: str, before: dict[str, Any], after: dict[str, Any]
+) -> None:
+    database, ids = world.database("n1"), [f"a/{number}" for number in range(3)]
+
+    async def create(options: dict[str, Any]) -> None:
+        await database.create_collection(world.request(), "shop", "pages", options)
+        for number, id in enumerate(ids):
+            await put(world, id, f"page{number}")
+
+    async def change_all(on: str) -> list[int]:
+        results = [await change(world, f"{key}{n}", on, filter={"name": f"page{n}"}) for n in range(len(ids))]
+        return [result.revision for result in results]
+
+    await create(before)
+    revisions = await change_all("n1")
+    await database.drop_collection(world.request(), "shop", "pages")
+    assert await change_all("n2") == revisions
+    await create(after)
+    assert await change_all("n1") == await change_all("n3") == revisions
+    assert not (await change(world, filter={"n": 1})).matched
+
+
+async def test_update_whose_database_is_replaced_after_its_pin_is_applied_once(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database, record_answer = world.database("n1"), CrossShardTransactions.record_answer
+
+    async def record_and_replace(*args: Any) -> Outcome:
+        outcome = await record_answer(*args)
+        await database.drop_database(world.request(), "shop")
+        await database.create_database(world.request(), "shop", {})
+        await put(world, 1, "home")
+        return outcome
+
+    await put(world, 1, "home")
+    monkeypatch.setattr(CrossShardTransactions, "record_answer", record_and_replace)
+    for _ in range(2):
+        await change(world, "key", filter={"name": "home"})
+    assert await counts(world) == {1: 1}
+
+
+@pytest.mark.parametrize("key", [None, "key", DRIVER_KEY])
+async def test_update_finishes_while_claims_take_each_document_that_it_finds(
+    world: InProcessCluster, key: str | None
+) -> None:
+    async def claim() -> None:
+        while not marking.done():
+            assert (await change(world, filter={"name": "new"}, update={"$set": {"name": "run"}})).modified
+
+    await asyncio.gather(*(put(world, id, "new") for id in range(40)))
+    marking = asyncio.ensure_future(change(world, key, "n2", filter={"name": "new"}))
+    await asyncio.gather(marking, *(claim() for _ in range(4)))
+    assert sum((await counts(world)).values()) == 1
