@@ -51,6 +51,7 @@ class TransactionRun:
         self.database = database
         self.options = options
         self._deadline_s = deadline_s
+        self._is_rerun = previous is not None
         self.snapshot: str | None = None
         """The snapshot that all reads use, or None for a serializable run, which reads the latest state."""
         self.checks: dict[bytes, JsonObject] = {}
@@ -137,7 +138,8 @@ class TransactionRun:
         """
         left_s = self._deadline_s - asyncio.get_running_loop().time()
         if left_s <= 0:
-            raise DeadlineExceeded("the deadline of the transaction passed in its function; nothing was done")
+            cause = ", which had to run again after a conflict" if self._is_rerun else ""
+            raise DeadlineExceeded(f"the deadline of the transaction passed in its function{cause}; nothing was done")
         return self.options.with_time_left(left_s)
 
     @property

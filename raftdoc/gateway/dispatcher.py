@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from random import Random
@@ -12,7 +12,6 @@ from typing import Final
 from raftdoc.access.grants import Verb
 from raftdoc.auth.audit import AuditLog
 from raftdoc.database.database import Database
-from raftdoc.database.transactions.spec import TransactionRead, TransactionWrite
 from raftdoc.errors import AccessDenied, Cancelled, DeadlineExceeded, LoginRequired, RaftdocError, StalenessNotMet
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.gateway.accounts.roles import RoleCommands
@@ -50,7 +49,6 @@ from raftdoc.gateway.protocol.failures import (
     NOT_SUPPORTED_IN_TRANSACTION,
     UNAUTHORIZED,
     UNSATISFIABLE_WRITE_CONCERN,
-    WRITE_CONFLICT,
     CommandRefused,
     code_name_of,
     is_transient,
@@ -74,7 +72,7 @@ from raftdoc.gateway.request.retries import check_retry_key
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.topology.sharded_cluster import SYSTEM_DATABASES, EmulatedShardedCluster
 from raftdoc.gateway.transactions.open_transactions import OpenTransaction, TransactionRegistry
-from raftdoc.gateway.transactions.reruns import begin_run, record_conflict
+from raftdoc.gateway.transactions.reruns import begin_run, record_failure
 from raftdoc.gateway.transactions.write_conflicts import check_conflicts
 from raftdoc.gateway.writes.inserts import InsertRunner
 from raftdoc.levels import Feature
@@ -389,7 +387,7 @@ class CommandDispatcher:
         try:
             return await maybe_await(row.handle(command))
         except RaftdocError as error:
-            await self._prepare_rerun(command, transaction, error, reads, writes)
+            await record_failure(self._database, transaction, command, error, reads, writes, self._random)
             raise
         finally:
             transaction.turn.release()
@@ -455,24 +453,11 @@ class CommandDispatcher:
             try:
                 return await self._run_or_abort(command, row, transaction)
             except RaftdocError as error:
-                await self._prepare_rerun(command, transaction, error, reads, writes)
+                await record_failure(self._database, transaction, command, error, reads, writes, self._random)
                 raise
         finally:
             transaction.idle_since_ns = self._database.now_ns()
             transaction.turn.release()
-
-    async def _prepare_rerun(
-        self,
-        command: MongoCommand,
-        transaction: OpenTransaction,
-        error: RaftdocError,
-        reads: Sequence[TransactionRead],
-        writes: Sequence[TransactionWrite],
-    ) -> None:
-        """Note an error that has ended a run. The transaction itself no longer has its `reads` and `writes`."""
-        transaction.will_rerun = is_transient(error)
-        if mongo_code_of(error) == WRITE_CONFLICT:
-            await record_conflict(self._database, transaction, command, reads, writes, self._random)
 
     async def _run_or_abort(self, command: MongoCommand, row: CommandSpec, transaction: OpenTransaction) -> Body:
         """Run a command, and abort its transaction if it fails.

@@ -119,6 +119,18 @@ async def test_conflict_retries_stop_at_the_call_timeout() -> None:
     assert ended.value.outcome == "not_applied"
 
 
+async def test_deadline_that_passes_in_a_rerun_names_the_conflict() -> None:
+    async def buy(txn: AsyncTransaction) -> None:
+        await take_stock(txn)
+        if shop.commit_requests:
+            txn.run._deadline_s = 0
+
+    shop = ScriptedCommitNode(problem_response(409, "transaction_conflict"))
+    async with run_servers(shop.server) as urls, AsyncClient(urls) as client:
+        with pytest.raises(errors.DeadlineExceeded, match="run again after a conflict"):
+            await client["shop"].transaction(buy)
+
+
 async def test_an_exception_in_the_function_aborts_without_sending_a_commit() -> None:
     async def write_then_raise(txn: AsyncTransaction) -> None:
         await take_stock(txn)

@@ -47,8 +47,8 @@ from raftdoc.statemachine.commands import ParticipantShare
 from raftdoc.statemachine.documents.update_steps import StepKind
 
 WAIT_NS_MAX: Final = NS_PER_S
-"""The longest wait in line. After it, a transaction tries its luck, and queues again with its age if it loses. So the
-places of dead clients are gone within this time, however many there are.
+"""The longest wait in line. After it, a transaction runs without a turn, and queues again with its age if it loses.
+So the places of dead clients are gone within this time, however many there are.
 """
 RESPONSE_NS_MAX: Final = 2 * WAIT_NS_MAX
 """The time for a call to the leader, which also has to acquire the holds."""
@@ -220,10 +220,7 @@ class TransactionTurns:
 
     def release(self, turn: Turn) -> None:
         """Give a turn to the next transaction."""
-        self._begin(self._send_release(turn))
-
-    async def _send_release(self, turn: Turn) -> None:
-        await self._send(RELEASE_TURN, turn, self._now_ns() + HOLD_NS_MAX)
+        self._begin(self._send(RELEASE_TURN, turn, self._now_ns() + HOLD_NS_MAX))
 
     async def _send(self, kind: RpcKind[Result], turn: Turn, deadline_ns: int, *arguments: Any) -> Result | None:
         """Call the node that has the queues of a turn's database. Return None if it does not respond."""

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, TypeAlias
 
+from raftdoc.database.wait_queues import wait_for_event
 from raftdoc.errors import DeadlineExceeded
 from raftdoc.ids import Index, NodeId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
@@ -69,7 +70,12 @@ class DocumentHolds:
         self._held[number] = held
         try:
             # Two overlapping holds would each block the other's command.
-            await self._wait_for_earlier_holds(earlier, request.deadline_ns)
+            for each in earlier:
+                if each.hold.is_turn and not is_turn and each.hold.on_block is not None and not each.ended.is_set():
+                    # A turn blocks a writer's reservation for no longer than it would block the write.
+                    each.hold.on_block(request.deadline_ns)
+                if not await wait_for_event(each.ended, request.deadline_ns - self._node.clock.now_ns()):
+                    raise DeadlineExceeded("other writers have reserved the document", outcome="not_applied")
             last = earlier[-1] if earlier else None
             if last and last.began_ns and last.hold.covers_collection and database_machine(replica).shard_role:
                 # A hold on a collection rejects PREPAREs instead of queueing them. Leave the shard free for as long as
@@ -109,14 +115,6 @@ class DocumentHolds:
                 held.timer.cancel()
             held.timer = asyncio.get_running_loop().call_later((end_ns - now_ns) / NS_PER_S, self._end_hold, number)
             held.end_ns = end_ns
-
-    async def _wait_for_earlier_holds(self, earlier: Sequence[_DocumentHold], deadline_ns: int) -> None:
-        try:
-            async with asyncio.timeout(max(0, deadline_ns - self._node.clock.now_ns()) / NS_PER_S):
-                for each in earlier:
-                    await each.ended.wait()
-        except TimeoutError:
-            raise DeadlineExceeded("other writers have reserved the document", outcome="not_applied") from None
 
     async def _wait_for_in_flight_writes(
         self, replica: Replica, collection: str, id_keys: Sequence[bytes], deadline_ns: int

@@ -17,7 +17,14 @@ from raftdoc.database.database import Database
 from raftdoc.database.transactions.spec import TransactionRead, TransactionWrite
 from raftdoc.database.transactions.turns import TURN_DOCUMENTS_MAX, Turn, select_documents
 from raftdoc.database.updates.holds import HOLD_NS_MAX
-from raftdoc.gateway.protocol.failures import ILLEGAL_OPERATION, CommandRefused
+from raftdoc.errors import RaftdocError
+from raftdoc.gateway.protocol.failures import (
+    ILLEGAL_OPERATION,
+    WRITE_CONFLICT,
+    CommandRefused,
+    is_transient,
+    mongo_code_of,
+)
 from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.gateway.transactions.open_transactions import LostRuns, OpenTransaction
 from raftdoc.levels import Feature
@@ -28,8 +35,8 @@ RERUN_WITHIN_NS: Final = 5 * NS_PER_S
 """A transaction that begins later than this after a conflict is a new one. Drivers back off for at most 0.5 s."""
 SELF_CONFLICTS_MAX: Final = 3
 SELF_CONFLICT_MESSAGE: Final = (
-    "the transaction keeps conflicting with a write that its own function makes outside the transaction, and each run "
-    "has applied that write: pass the session to every write in the function"
+    "the transaction keeps conflicting, apparently with a write that its own function makes outside the transaction "
+    "and that each run has applied: pass the session to every write in the function, or else make the function faster"
 )
 BACKOFF_S_MIN: Final = 0.02
 BACKOFF_S_MAX: Final = 4.0
@@ -58,19 +65,23 @@ async def begin_run(database: Database, transaction: OpenTransaction, command: M
     transaction.holding_turn = turn if lost.outdated_count else None
 
 
-async def record_conflict(
+async def record_failure(
     database: Database,
     transaction: OpenTransaction,
     command: MongoCommand,
+    error: RaftdocError,
     reads: Sequence[TransactionRead],
     writes: Sequence[TransactionWrite],
     random: Random,
 ) -> None:
-    """Record what the rerun of an aborted transaction has to wait for.
+    """Record what the rerun of an aborted transaction has to wait for. The abort has cleared its reads and writes.
 
     Raises:
         CommandRefused: every rerun would have the same conflict.
     """
+    transaction.will_rerun = is_transient(error)
+    if mongo_code_of(error) != WRITE_CONFLICT:
+        return
     lost = transaction.lost = transaction.lost or LostRuns(transaction.age)
     checks, rejected = [read.check for read in reads], transaction.rejected_keys
     lost.outdated_count += not rejected
@@ -92,13 +103,15 @@ async def record_conflict(
 
 
 def _count_self_conflicts(transaction: OpenTransaction, lost: LostRuns, step_count: int) -> int:
-    """Return how many consecutive runs appear to have lost to a write of their own function.
+    """Return how many more runs appear to have lost to a write of their own function than to other writes.
 
-    The hold of a turn delays such a write, and the function waits for it. So the run stalls until the hold expires, and
-    then loses at the same step as a run that did not stall. Other clients' writes do not make a function slower.
+    The hold of a turn delays such a write, and the function waits for it. So the run takes about one hold longer than a
+    run that lost at the same step without a hold. A function whose duration merely varies rarely does that every time.
     """
-    fastest_ns = lost.idle_ns_by_step_count.get(step_count, transaction.idle_ns_max)
-    lost.idle_ns_by_step_count[step_count] = min(fastest_ns, transaction.idle_ns_max)
-    has_stalled = transaction.holding_turn is not None and transaction.idle_ns_max - fastest_ns > HOLD_NS_MAX // 2
-    lost.self_conflict_count = lost.self_conflict_count + 1 if has_stalled else 0
+    fastest_ns = lost.idle_ns_by_step_count.get(step_count)
+    if fastest_ns is not None and transaction.holding_turn is not None:
+        has_stalled = 0.5 < (transaction.idle_ns_max - fastest_ns) / HOLD_NS_MAX < 1.25
+        lost.self_conflict_count += 1 if has_stalled else -1
+    if fastest_ns is None or transaction.idle_ns_max < fastest_ns:
+        lost.idle_ns_by_step_count[step_count] = transaction.idle_ns_max
     return lost.self_conflict_count

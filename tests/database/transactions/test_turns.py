@@ -12,7 +12,7 @@ from typing import Any
 import orjson
 import pytest
 import pytest_asyncio
-from bson import Binary, Int64
+from bson import Binary, Int64, ObjectId
 
 from raftdoc.api.connection import Connection
 from raftdoc.api.server import HttpServer
@@ -21,6 +21,7 @@ from raftdoc.cluster.diagnostics import contention
 from raftdoc.database import wait_queues
 from raftdoc.database.transactions import turns
 from raftdoc.database.updates.holds import HOLD_NS_MAX
+from raftdoc.document import id_key
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.levels import Feature
@@ -371,3 +372,41 @@ async def test_conflict_below_the_cluster_version_of_turns_is_delayed_instead(mo
                 await other.write("a", 2)
         assert bounds == [0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.28, 2.56, 4]
         await owner.commit()
+
+
+@pytest.mark.parametrize("shop", [1], indirect=True)
+@pytest.mark.parametrize("durations_s", [[0.6, 1.5, 1.4, 1.6], [0.6, 0.6, 0.6, 0.6, 1, 1, 1]])
+async def test_transaction_of_varying_duration_is_not_blamed_for_other_clients_writes(
+    shop: Shop, durations_s: list[float]
+) -> None:
+    viewer, views = shop.connect(), []
+
+    async def work_slowly() -> None:
+        if len(views) < len(durations_s):
+            views.append(asyncio.ensure_future(viewer.count_view()))
+            await let_pass(durations_s[len(views) - 1])
+
+    assert await increment(shop.connect(), meanwhile=work_slowly) == len(durations_s) + 1
+    await asyncio.gather(*views)
+
+
+@pytest.mark.parametrize("shop", [1], indirect=True)
+async def test_reservation_passes_an_abandoned_turn_before_its_deadline(shop: Shop) -> None:
+    await lose_to_plain_write(shop, shop.connect("http"))
+    database, request = shop.world.database("n1"), shop.world.request()
+    request.deadline_ns = database.now_ns() + HOLD_NS_MAX // 4
+    group = database.primary_shard_of("shop")
+    assert await database.components.hold_rpcs.acquire(request, "shop", group, "stock", [id_key("a")]) is not None
+
+
+@pytest.mark.parametrize("shop", [1], indirect=True)
+@pytest.mark.parametrize("id", [None, 1.5, Int64(2**60), "\0", {"a": 1}, Binary(b"\xff"), ObjectId(bytes(12)), False])
+async def test_hot_document_is_reported_with_any_type_of_id(shop: Shop, id: Any) -> None:
+    owner, other = shop.connect(), shop.connect()
+    await owner.run(insert="stock", documents=[{"_id": id}])
+    with pytest.raises(Conflict):
+        await other.run(insert="stock", documents=[{"_id": id}])
+    _, report = await shop.connect("http").send("GET", "diagnostics/contention")
+    await owner.commit()
+    _, found = await shop.connect("http").send("POST", "dbs/shop/collections/stock/query", {"filter": {"n": None}})
+    assert report["documents"][0]["document"] == found["documents"][0]["_id"]
