@@ -40,6 +40,8 @@ class RunSnapshot:
         self._is_supported: bool = previous is not None and previous._is_supported
         """Whether a node has sent a verdict. Nodes of earlier releases do not."""
         self._is_needed = self._is_supported
+        self._has_shards = False
+        """Whether a snapshot has to be taken in advance, and the change log is on or is needed anyway."""
         self.is_wanted = previous is None or not previous._has_written
         """False once a snapshot has been requested in vain, and in a run that needs none."""
         self._lock = asyncio.Lock()
@@ -64,14 +66,17 @@ class RunSnapshot:
     async def begin_read(self, read: FirstRead) -> None:
         """Take a frozen snapshot, if this is the time for it."""
         first = self._first = self._first or read
+        database, _, is_by_id = read
+        if not is_by_id and database in self._forecasts.sharded:
+            self._has_shards = self._is_supported = True
         async with self._lock:
             if self.at is not None or not self.is_wanted:
                 return
             if self._is_needed:
                 self._forecasts.record_mistake(first)
-            is_due = first[0] in self._forecasts.sharded and not self._forecasts.expects_write(first, self._read_count)
-            if is_due or self._is_needed:
-                self.is_frozen = self.is_wanted = await self._try_refresh(self._all_checks() if is_due else None)
+                self.is_frozen = self.is_wanted = await self._try_refresh(None)
+            elif self._has_shards and not self._forecasts.expects_write(first, self._read_count):
+                self.is_frozen = self.is_wanted = await self._try_refresh(self._all_checks())
 
     async def finish_read(self, verdict: str | None) -> bool:
         """Return whether a read of the present may stand. If not, repeat it. Its checks must have been recorded.
@@ -81,23 +86,18 @@ class RunSnapshot:
         assert self._first is not None
         self._is_supported |= verdict is not None
         async with self._lock:
-            if self.at is None:
-                if not self._read_count:
-                    await self._adopt(self._first, verdict)
+            if self.at is None and verdict == SHARDS_VERDICT:
+                self._has_shards = True
+                self._forecasts.sharded.add(self._first[0])
+                if not self._read_count and not self._forecasts.expects_write(self._first, 0):
+                    self.is_frozen = self.is_wanted = await self._try_refresh([])
+            elif self.at is None:
+                self.at = None if self._read_count or verdict == NO_SNAPSHOT_VERDICT else verdict
             elif not self.is_frozen and verdict != self.at and self._refreshed_count != len(self._checks):
                 self.is_frozen = not await self._try_refresh(self._all_checks())
                 self.is_outdated = self.is_frozen and not self.page_checks
             self._read_count += not self.is_frozen
             return not self.is_frozen
-
-    async def _adopt(self, first: FirstRead, verdict: str | None) -> None:
-        """Use the snapshot that the first read has reported. If it has found shards instead, take one."""
-        if verdict == SHARDS_VERDICT:
-            self._forecasts.sharded.add(first[0])
-            if not self._forecasts.expects_write(first, 0):
-                self.is_frozen = self.is_wanted = await self._try_refresh([])
-        elif verdict != NO_SNAPSHOT_VERDICT:
-            self.at = verdict
 
     def count_frozen_read(self) -> None:
         self._read_count += 1

@@ -208,6 +208,11 @@ class TransactionSnapshots:
             await self._committer.commit(request, database, checks, [], bytes_max=0)
         return snapshot.indexes
 
+    def has_change_log(self, request: Request) -> bool:
+        """Return whether a local replica that has just served a read records old documents."""
+        replicas = [self._directory.group_replica(group) for group, _ in request.indexes]
+        return any(replica and database_machine(replica).keeps_old_documents for replica in replicas)
+
     async def enable_change_log(self, request: Request, database: str) -> None:
         """Make sure that the change log of a local replica records old documents, before a query that needs them."""
         replica = self._local_replica(database)

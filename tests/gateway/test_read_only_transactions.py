@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from random import Random
 from typing import Any, TypeAlias
+from unittest.mock import AsyncMock
 
 import pytest
 import pytest_asyncio
@@ -13,7 +14,7 @@ import pytest_asyncio
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.client.client import AsyncClient
-from raftdoc.routing.directory import database_machine
+from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
 
@@ -41,32 +42,32 @@ async def own(world: InProcessCluster, parts: int) -> AsyncIterator[AsyncClient]
     await server.close(drain_s=5)
 
 
-@pytest.fixture(params=["client", "driver"])
-def transact(request: Any, own: AsyncClient, client: Any) -> Transact:
-    """Return a function that runs steps in a transaction, and returns the results of the calls in each run.
+async def run_steps(transaction: Callable[[Any], Awaitable[object]], steps: list[Step]) -> list[list[Any]]:
+    """Run steps in a transaction, and return the results of the calls in each run.
 
     A step that is not a `CollectionCall` is another client's work, and happens only in the first run.
     """
+    runs: list[list[Any]] = []
 
-    async def transact(steps: list[Step]) -> list[list[Any]]:
-        runs: list[list[Any]] = []
+    async def body(database: Any, **session: Any) -> None:
+        runs.append(seen := [])
+        for step in steps:
+            if isinstance(step, CollectionCall):
+                seen.append(await run_step(database, step, **session))
+            elif len(runs) == 1:
+                await step()
 
-        async def body(database: Any, **session: Any) -> None:
-            runs.append(seen := [])
-            for step in steps:
-                if isinstance(step, CollectionCall):
-                    seen.append(await run_step(database, step, **session))
-                elif len(runs) == 1:
-                    await step()
+    await transaction(body)
+    return runs
 
-        if request.param == "client":
-            await own["bank"].transaction(body)
-        else:
-            async with client.start_session() as session:
-                await session.with_transaction(lambda session: body(client.bank, session=session))
-        return runs
 
-    return transact
+@pytest.fixture(params=["client", "driver"])
+def transact(request: Any, own: AsyncClient, client: Any) -> Transact:
+    async def with_driver(body: Any) -> None:
+        async with client.start_session() as session:
+            await session.with_transaction(lambda session: body(client.bank, session=session))
+
+    return partial(run_steps, own["bank"].transaction if request.param == "client" else with_driver)
 
 
 def get(id: int) -> CollectionCall:
@@ -77,16 +78,15 @@ def add(id: int) -> CollectionCall:
     return CollectionCall("accounts", "update_one", [{"_id": id}, {"$inc": {"n": 1}}], {})
 
 
-def change(own: AsyncClient, *ids: int) -> Step:
+def change(own: AsyncClient, *ids: int) -> Callable[[], Awaitable[object]]:
     """Return another client's transaction, which adds 1 to some accounts and creates the missing ones."""
     updates = [{"_id": id, "update": {"$inc": {"n": 1}}, "upsert": True} for id in ids]
     return lambda: own["bank"].commit([{"collection": "accounts", "update": update} for update in updates])
 
 
 def has_change_log(world: InProcessCluster) -> bool:
-    replica = world.database("n1").components.directory.database_replica("bank")
-    assert replica is not None
-    return database_machine(replica).change_log is not None
+    machines = [replica.machine for replica in world.node("n1").replicas.values()]
+    return any(isinstance(machine, DatabaseMachine) and machine.change_log is not None for machine in machines)
 
 
 def random_read(random: Random) -> CollectionCall:
@@ -102,7 +102,12 @@ def random_read(random: Random) -> CollectionCall:
 
 
 @sharded_too
-async def test_read_only_transaction_sees_one_state_in_its_first_run(own: AsyncClient, transact: Transact) -> None:
+async def test_read_only_transaction_sees_one_state_in_its_first_run(
+    own: AsyncClient, transact: Transact, parts: int
+) -> None:
+    if parts > 1:
+        # With shards, the client's reads by id get a snapshot only while the change log is on.
+        await own["bank"].keep_changes(old=True)
     for seed in range(12):
         random, steps, states = Random(seed), list[Step](), []
         reads = [random_read(random) for _ in range(4)]
@@ -155,6 +160,34 @@ async def test_snapshot_moves_forward_while_the_reads_are_valid(
     assert not has_change_log(world)
 
 
+@pytest.mark.parametrize("parts", [3])
+async def test_client_reads_shards_by_id_without_the_change_log_until_a_reader_conflicts(
+    world: InProcessCluster, own: AsyncClient
+) -> None:
+    transact = partial(run_steps, own["bank"].transaction)
+    assert len(await transact([get(0), get(1)])) == len(await transact([get(0), get(1), add(0)])) == 1
+    assert not has_change_log(world)
+    audit = [get(0), change(own, 0, 1), get(1)]
+    assert [len(await transact(audit)) for _ in range(2)] == [2, 1]
+
+
+@pytest.mark.parametrize("parts", [3])
+async def test_client_reader_commits_in_its_second_run_although_a_snapshot_has_failed(
+    world: InProcessCluster, own: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    count, runs = CollectionCall("accounts", "count_documents", [{"n": 0}], {}), []
+    await run_steps(own["bank"].transaction, [count])
+    monkeypatch.setattr(world.database("n1").transaction_snapshots, "refresh", AsyncMock(return_value=()))
+
+    async def audit(txn: Any) -> None:
+        runs.append(await run_step(txn, count))
+        await change(own, len(runs))()
+        await run_step(txn, count)
+
+    await own["bank"].transaction(audit)
+    assert len(runs) == 2
+
+
 async def test_transaction_that_has_read_a_frozen_snapshot_cannot_write(
     world: InProcessCluster, own: AsyncClient, transact: Transact
 ) -> None:
@@ -168,6 +201,7 @@ async def test_transaction_that_has_read_a_frozen_snapshot_cannot_write(
 async def test_only_transactions_that_read_more_than_writers_take_a_snapshot_of_shards(
     own: AsyncClient, transact: Transact
 ) -> None:
+    await own["bank"].keep_changes(old=True)
     first, _ = await transact([get(0), change(own, 1), get(1), add(0)])
     assert first[1]["n"] == 0
     (second,) = await transact([get(0), change(own, 1), get(1), add(0)])

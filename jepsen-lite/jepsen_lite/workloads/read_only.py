@@ -40,7 +40,7 @@ class _Reads:
         verdict = answer.headers.get(SNAPSHOT_HEADER)
         if answer.outcome != "ok" or verdict == self.at or (self.at is None and len(self.checks) > 1):
             return answer
-        if self.at is None and verdict != "shards":
+        if self.at is None and verdict not in ("shards", "none"):
             self.at = verdict
             return answer
         is_sharded = self.at is None

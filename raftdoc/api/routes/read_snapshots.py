@@ -44,8 +44,11 @@ async def read_and_compare(
 
     def report(result: T | None) -> None:
         record = database.record_of(name)
-        if known is None:
-            verdict = "shards" if record and record.parts else format_snapshot(snapshots.adopt(call.request, name))
+        if known is None and record and record.parts:
+            # A snapshot of shards turns the change log on. A query needs the log anyway, but a read by id does not.
+            verdict = "shards" if call.message.method != "GET" or snapshots.has_change_log(call.request) else ""
+        elif known is None:
+            verdict = format_snapshot(snapshots.adopt(call.request, name))
         elif (checks := checks_of(result)) is not None and snapshots.holds_at(call.request, name, known, checks):
             verdict = format_snapshot(known)
         else:
