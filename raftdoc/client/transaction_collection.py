@@ -88,9 +88,8 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
                 return next(iter(await reader.get_many([id])), None)
             return None
         read = TransactionRead(run, sees_writes=False, is_checked=False)
-        found = await AsyncCollection[DocumentT](read, run.database, self.name, run.options, self._model).get_versioned(
-            id
-        )
+        stored = AsyncCollection[DocumentT](read, run.database, self.name, run.options, self._model)
+        found = await stored.get_versioned(id)
         if found is None:
             run.add_check(collection=self.name, id=id, absent=True)
         else:

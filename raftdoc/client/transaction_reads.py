@@ -171,7 +171,7 @@ class TransactionRead:
         sees_present = not snapshot.is_frozen and (is_first_page or snapshot.at is None)
         if sees_present and (response := await self._read_present(path, details, is_first_page=is_first_page)):
             return response
-        snapshot.count_frozen_read()
+        snapshot.read_count += 1
         body = orjson.dumps(orjson.loads(details["body"]) | {"at": snapshot.at})
         return await self._send_and_record(method, path, _ask_for_verdict(details, snapshot) | {"body": body})
 

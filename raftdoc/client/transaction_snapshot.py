@@ -46,7 +46,7 @@ class RunSnapshot:
         """False once a snapshot has been requested in vain, and in a run that needs none."""
         self._lock = asyncio.Lock()
         self._first: FirstRead | None = None
-        self._read_count = 0
+        self.read_count = 0
         """The number of reads whose results the function has got."""
         self._refreshed_count = 0
         """The number of checks that the last refresh has validated."""
@@ -75,7 +75,7 @@ class RunSnapshot:
             if self._is_needed:
                 self._forecasts.record_mistake(first)
                 self.is_frozen = self.is_wanted = await self._try_refresh(None)
-            elif self._has_shards and not self._forecasts.expects_write(first, self._read_count):
+            elif self._has_shards and not self._forecasts.expects_write(first, self.read_count):
                 self.is_frozen = self.is_wanted = await self._try_refresh(self._all_checks())
 
     async def finish_read(self, verdict: str | None) -> bool:
@@ -89,23 +89,20 @@ class RunSnapshot:
             if self.at is None and verdict == SHARDS_VERDICT:
                 self._has_shards = True
                 self._forecasts.sharded.add(self._first[0])
-                if not self._read_count and not self._forecasts.expects_write(self._first, 0):
+                if not self.read_count and not self._forecasts.expects_write(self._first, 0):
                     self.is_frozen = self.is_wanted = await self._try_refresh([])
             elif self.at is None:
-                self.at = None if self._read_count or verdict == NO_SNAPSHOT_VERDICT else verdict
+                self.at = None if self.read_count or verdict == NO_SNAPSHOT_VERDICT else verdict
             elif not self.is_frozen and verdict != self.at and self._refreshed_count != len(self._checks):
                 self.is_frozen = not await self._try_refresh(self._all_checks())
                 self.is_outdated = self.is_frozen and not self.page_checks
-            self._read_count += not self.is_frozen
+            self.read_count += not self.is_frozen
             return not self.is_frozen
-
-    def count_frozen_read(self) -> None:
-        self._read_count += 1
 
     def record_write(self) -> None:
         self._has_written = True
         if self._first is not None:
-            self._forecasts.record_write(self._first, max(1, self._read_count))
+            self._forecasts.record_write(self._first, max(1, self.read_count))
 
     def build_constant_check(self, unused_id: str, *, passes: bool) -> JsonObject:
         """Return a check that always passes or always fails, and needs no change log."""

@@ -75,10 +75,7 @@ class QueryReadSet:
         if filter is None:
             return joined
         prefix = None if extract_filter_id(filter) is not None else find_result_prefix(self._read, limit)
-        if (
-            prefix is not None
-            and self._store.precommit_checks.guess_id(self._database, self._collection, filter) is not None
-        ):
+        if prefix and self._store.precommit_checks.guess_id(self._database, self._collection, filter) is not None:
             # A unique index allows only one match, so the limit narrows nothing.
             prefix = None
         last = None if prefix is None else await self._get_boundary_document(prefix, answer)

@@ -136,11 +136,8 @@ class TransactionSnapshots:
     def adopt(self, request: Request, database: str) -> Snapshot:
         """Return the state that has just served a read as a snapshot, or () if it was not that of a local replica."""
         replica = self._local_replica(database)
-        if (
-            replica is None
-            or [*dict(request.indexes)] != [replica.group]
-            or request.oldest not in ((), request.indexes)
-        ):
+        is_one_state = request.oldest in ((), request.indexes)
+        if replica is None or not is_one_state or [*dict(request.indexes)] != [replica.group]:
             return ()
         if database_machine(replica).is_plain:
             self._queries.earlier_states.cache_current_state(replica)

@@ -389,7 +389,7 @@ class DatabaseMachine:
         Return None if other fields could also affect whether the collection accepts a document.
         """
         collection = self._state.collections.get(name)
-        if collection is None or collection.rules is not None or collection.is_view:
+        if collection is None or collection.rules is not None or collection.is_view or collection.is_capped:
             return None
         definitions = [index.definition for index in collection.indexes]
         if any(index.partial is not None or not index.kind.keys_are_values for index in definitions):

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from random import Random
 from typing import Any, TypeAlias
-from unittest.mock import AsyncMock
 
 import pytest
 import pytest_asyncio
@@ -177,7 +177,7 @@ async def test_client_reader_commits_in_its_second_run_although_a_snapshot_has_f
 ) -> None:
     count, runs = CollectionCall("accounts", "count_documents", [{"n": 0}], {}), []
     await run_steps(own["bank"].transaction, [count])
-    monkeypatch.setattr(world.database("n1").transaction_snapshots, "refresh", AsyncMock(return_value=()))
+    monkeypatch.setattr(world.database("n1").transaction_snapshots, "refresh", lambda *_: asyncio.sleep(0, ()))
 
     async def audit(txn: Any) -> None:
         runs.append(await run_step(txn, count))

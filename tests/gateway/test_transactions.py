@@ -469,8 +469,8 @@ async def test_commands_of_a_long_transaction_do_not_replay_all_its_writes(
     assert await shop.stock.find_one({"_id": MANY}, session=long_one) == {"_id": MANY, "qty": 7}
     await shop.stock.update_one({"_id": MANY}, {"$set": {"qty": [7]}}, session=long_one)
     await shop.stock.delete_one({"_id": MANY}, session=long_one)
-    # Only the insert and the array need a trial.
-    assert counts == [1, 2]
+    # Only the array needs a trial.
+    assert counts == [2]
     assert await shop.stock.count_documents({"qty": {"$lt": 3}}, session=long_one) == 3
     await long_one.commit_transaction()
     assert await shop.stock.count_documents({}) == MANY + 2

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from datetime import datetime
 from itertools import product
+from random import Random
 from typing import Any
 
 import pytest
@@ -14,8 +15,10 @@ from pymongo.errors import DuplicateKeyError, OperationFailure
 
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.gateway.server import GatewayServer
+from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.routing.directory import database_machine
 from raftdoc.statemachine.draft import Draft
+from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
 
 from .users import PASSWORD, add_user
@@ -149,11 +152,42 @@ async def test_write_needs_a_trial_only_if_an_index_could_reject_it(
     async with client.start_session() as session, await session.start_transaction():
         await orders.update_one({"_id": 0}, {"$set": {"state": "paid"}}, session=session)
         await orders.delete_one({"_id": 1}, session=session)
+        await orders.insert_one({"_id": 3, "email": 3}, session=session)
+        await orders.update_one({"email": 4}, {"$set": {"state": "new"}}, upsert=True, session=session)
         assert not trials
         await orders.update_one({"_id": 0}, {"$set": {"email": 1}}, session=session)
-    for fields, code in (({"email": 2}, 11000), ({"state": [1, 2], "tags": [1, 2]}, 171)):
+    for fields, code in (({"email": 2}, 11000), ({"email": 4}, 11000), ({"state": [1, 2], "tags": [1, 2]}, 171)):
         async with client.start_session() as session:
             await session.start_transaction()
             with pytest.raises(OperationFailure) as rejected:
                 await orders.update_one({"_id": 0}, {"$set": fields}, session=session)
             assert rejected.value.code == code
+
+
+async def test_upsert_of_a_missing_unique_value_sees_own_writes_and_conflicts(client: Any, orders: Any) -> None:
+    await orders.create_index("email", unique=True)
+    runs = []
+
+    async def count_twice(session: Any) -> None:
+        # The update changes the value, so only the check of the read can notice the other client's insert.
+        await orders.update_one({"email": "a"}, {"$set": {"email": "b"}, "$inc": {"n": 1}}, True, session=session)
+        await orders.update_one({"email": "b"}, {"$inc": {"n": 1}}, True, session=session)
+        runs.append(None)
+        if len(runs) == 1:
+            await orders.insert_one({"email": "a", "n": 10})
+
+    async with client.start_session() as session:
+        await session.with_transaction(count_twice)
+    assert await orders.find({}, {"_id": 0}).to_list() == [{"email": "b", "n": 12}]
+
+
+async def test_update_beyond_a_small_size_limit_fails_at_its_statement(world: InProcessCluster) -> None:
+    settings = GatewaySettings(document_bytes_max=1024)
+    gateway = GatewayServer(world.database("n1"), settings, Registry(), Random(1), world.members["n1"].fatal.append)
+    await gateway.start("127.0.0.1", 0)
+    async with AsyncMongoClient[Any]("127.0.0.1", gateway.port) as client, client.start_session() as session:
+        await client.shop.orders.insert_one({"_id": 1, "a": "x" * 700})
+        await session.start_transaction()
+        with pytest.raises(OperationFailure, match="1024"):
+            await client.shop.orders.update_one({"_id": 1}, {"$set": {"b": "x" * 700}}, session=session)
+    await gateway.close(drain_s=5)

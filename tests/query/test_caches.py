@@ -169,6 +169,10 @@ def test_a_filter_parsed_by_its_shape_equals_the_fully_parsed_one() -> None:
                 assert repr(by_shape.root) == repr(whole.root), spec
                 assert (by_shape.fields, by_shape.condition_count) == (whole.fields, whole.condition_count), spec
     assert parsed_count > 100
+    narrowed = {"$and": [{"a": 1}, {"$nor": [{"_id": {"$gt": 7}}, {"_id": {"$type": ["string", "date"]}}]}]}
+    by_shape = try_parse_by_shape(narrowed)
+    assert by_shape is not None
+    assert by_shape.root == parse_filter(narrowed).root
 
 
 @pytest.mark.parametrize(

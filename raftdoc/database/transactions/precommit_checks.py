@@ -6,7 +6,7 @@ These checks are read-only. If one finds a problem, the commit would be rejected
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import closing
 from typing import Any
 
@@ -75,6 +75,25 @@ class PrecommitChecks:
             return None
         request.indexes = ((replica.group, replica.machine.applied_index),)
         return database_machine(replica).constrained_fields(collection)
+
+    def are_keys_free(
+        self,
+        database: str,
+        collection: str,
+        id_key: bytes | None,
+        keys: Iterable[tuple[str, bytes]],
+        known: Container[str],
+    ) -> bool:
+        """Return whether an unsharded leader confirms that no document has an id or any (index name, value key).
+
+        The keys are those of the `known` unique indexes, so return False if there is another one.
+        """
+        replica = self._directory.database_replica(database)
+        if replica is None or not replica.is_leader or not (machine := database_machine(replica)).is_plain:
+            return False
+        if any(index.rejects_duplicates and index.name not in known for index in machine.indexes(collection)):
+            return False
+        return not (id_key and machine.get(collection, id_key)) and not any(machine.find_key_holders(collection, keys))
 
     def guess_id(self, database: str, collection: str, filter: JsonValue) -> DocumentId | None:
         """Return the id that a local unique index has for a filter's values, or None. The filter must be valid.

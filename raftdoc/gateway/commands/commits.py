@@ -306,8 +306,9 @@ class CommitCommands:
         if transaction.is_over:
             # Creating the collections took so long that the transaction expired and its writes were discarded.
             raise no_such_transaction_error(transaction.key)
-        needs_commit = transaction.writes or (transaction.moment_count > 1 and not transaction.has_read_one_state)
-        if transaction.is_committed or not needs_commit:
+        phase = transaction.read_phase
+        has_read_one_state = transaction.moment_count <= 1 or (phase is not None and phase.snapshot)
+        if transaction.is_committed or (has_read_one_state and not transaction.writes):
             self._transactions.mark_committed(transaction)
             return {"ok": 1.0}
         request = self._build_short_request(command, more_ms=transaction.step_count // STEPS_PER_MS)

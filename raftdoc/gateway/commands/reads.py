@@ -209,7 +209,7 @@ class ReadCommands:
                 command, collection, command.get_json("filter"), None, command.get_integer("limit", 0)
             )
         try:
-            got = await self._pending.get_and_record(transaction, command, collection, id)
+            got = await self._pending.get_and_record(transaction, command.request, collection, id, None)
         except IsView:
             got = None
         if got is None:

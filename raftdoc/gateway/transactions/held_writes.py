@@ -1,4 +1,4 @@
-"""Buffers the writes of a transaction, after a trial run on a private copy of the state.
+"""Buffers the writes of a transaction. Those that may be rejected are first tried on a private copy of the state.
 
 The trial run lets the command that causes a duplicate key or a schema violation report it, as clients expect.
 """
@@ -47,6 +47,7 @@ from raftdoc.gateway.transactions.unique_values import (
     UniqueIndexSet,
     UniqueValueDelta,
     fetch_unique_indexes,
+    split_unique_value,
 )
 from raftdoc.gateway.transactions.write_conflicts import (
     acquire_write_intents,
@@ -185,15 +186,12 @@ class TransactionWriteBuffer:
         """Return the target document if the filter names its id, or None if a query is needed."""
         is_meant = isinstance(plan.spec.filter, dict) and plan.spec.filter.keys() == {"_id"}
         id = plan.spec.single_target_id if is_meant or plan.filter.text is None else None
-        got = (
-            None
-            if id is None or not plan.is_filter_cheap
-            else await self._pending.get_by_id(transaction, request, collection, id)
-        )
-        if id is None or got is None:
+        if id is None or not plan.is_filter_cheap:
             return None
-        if got.text is not None and not is_meant:
-            is_meant = await self._database.aside_if_large(len(got.text), _matches, plan, got.text)
+        if (got := await self._pending.get_by_id(transaction, request, collection, id)) is None:
+            return None
+        if (text := got.text) is not None and not is_meant:
+            is_meant = await self._database.aside_if_large(len(text), lambda: plan.matches(decode_json(text)))
         if got.revision is not None:
             if not is_meant:
                 # Fall back to a query, whose commit check fails only if a change makes the document match.
@@ -218,7 +216,14 @@ class TransactionWriteBuffer:
             # Send the grants separately, so that their condition on `_id` does not decide which document is first.
             body |= {"filter": wanted.own_filter, "exact_filter": wanted.grant_conditions}
         read = await self._run_parser(partial(requests.parse_find, body), body)
-        read = replace(read, pending=await self._pending.prepare_read(transaction, command, collection, body))
+        if pending := await self._pending.prepare_read(transaction, command, collection, body):
+            read = replace(read, pending=pending)
+        elif (
+            is_plain
+            and wanted.upsert
+            and self._pending.record_if_absent(transaction, request, collection, wanted.filter)
+        ):
+            return []
         found: list[bytes] = []
         search = TransactionQueryState(read, None if wanted.multi else 1)
         while (page := await self._read_page(transaction, request, collection, search, read)) is not None:
@@ -282,8 +287,10 @@ class TransactionWriteBuffer:
             written.unique = written.unique or await fetch_unique_indexes(self._database, command, collection)
             moves = await self._compute_unique_value_moves(command, written.unique, writes)
         await self._take_intents(transaction, command, collection, writes, moves)
-        await self._check_first_writes(transaction, command, written, writes)
-        if effect != _Effect.ANY and not moves[0].taken:
+        if transaction.snapshot:
+            first = [write for write in writes if write.before is not None and write.key not in written.documents]
+            await check_unchanged(self._database, self._transactions, transaction, command, collection, first)
+        if effect != _Effect.ANY and self._takes_only_free_keys(transaction, written, writes[0], moves[0]):
             # Nothing can reject the write, so it needs no trial.
             self._transactions.make_writes_visible(transaction, written, writes, moves)
             return None
@@ -304,12 +311,17 @@ class TransactionWriteBuffer:
             self._transactions.make_writes_visible(transaction, written, writes, moves)
         return refused
 
-    async def _check_first_writes(
-        self, transaction: OpenTransaction, command: MongoCommand, written: WriteSet, writes: Sequence[BufferedWrite]
-    ) -> None:
-        if transaction.snapshot:
-            first = [write for write in writes if write.before is not None and write.key not in written.documents]
-            await check_unchanged(self._database, self._transactions, transaction, command, written.collection, first)
+    def _takes_only_free_keys(
+        self, transaction: OpenTransaction, written: WriteSet, write: BufferedWrite, move: UniqueValueDelta
+    ) -> bool:
+        """Return whether a write's new id and new unique values are known to be unused. If not, a trial decides."""
+        if write.before is not None and not move.taken:
+            return True
+        if transaction.snapshot or written.find_prerequisite_writes([write], [move]):
+            return False
+        new_id, values = None if write.before else write.key, map(split_unique_value, move.taken)
+        checks, known = self._database.precommit_checks, written.unique.indexes if written.unique else ()
+        return checks.are_keys_free(transaction.database, written.collection, new_id, values, known)
 
     async def _find_failure_in_snapshot(
         self,
@@ -346,7 +358,8 @@ class TransactionWriteBuffer:
         self, transaction: OpenTransaction, command: MongoCommand, collection: str, write: BufferedWrite
     ) -> _Effect:
         caller, (item, before, after) = command.request.caller, write
-        if before is None or write.byte_count > LARGE_DOCUMENT_BYTES or (caller and caller.rights.has_filters):
+        is_large = write.byte_count > LARGE_DOCUMENT_BYTES or len(after or b"") > self._settings.document_bytes_max
+        if is_large or (caller and caller.rights.has_filters):
             return _Effect.ANY
         request = command.build_step_request()
         names = self._database.precommit_checks.constrained_fields(request, command.database, collection, item.id)
@@ -357,7 +370,7 @@ class TransactionWriteBuffer:
             return _Effect.NO_KEYS
         fields = {} if after is None else _select_fields(after, names)
         # Compare JSON, which distinguishes 1 from true.
-        if after is not None and orjson.dumps(fields) == orjson.dumps(_select_fields(before, names)):
+        if before and after and orjson.dumps(fields) == orjson.dumps(_select_fields(before, names)):
             return _Effect.NO_KEYS
         is_plain = not any(isinstance(value, list) or is_object(value) for value in fields.values())
         return _Effect.PLAIN_KEYS if is_plain and self._database.level >= Feature.LARGE_INDEX_KEYS else _Effect.ANY
@@ -386,7 +399,7 @@ class TransactionWriteBuffer:
         def compute_moves() -> list[UniqueValueDelta]:
             return [unique.compute_delta(write.before, write.after) for write in writes]
 
-        byte_count = sum([write.byte_count for write in writes]) * unique.index_count
+        byte_count = sum([write.byte_count for write in writes]) * len(unique.indexes)
         return await self._parser.run(compute_moves, byte_count, command.request.deadline_ns)
 
     async def _run_trial(
@@ -432,9 +445,9 @@ class _Effect(Enum):
     """What a write changes, as far as that decides whether it can be rejected."""
 
     NO_KEYS = auto()
-    """It changes or deletes a small document, and no schema, grant or index is affected."""
+    """The document is small, and no schema, grant or index is affected. So only a new id can be a duplicate."""
     PLAIN_KEYS = auto()
-    """It also removes index keys, or adds keys of scalars. So it can only fail as a duplicate."""
+    """The write also removes index keys, or adds keys of scalars. These can only fail as duplicates."""
     ANY = auto()
 
 
@@ -452,10 +465,6 @@ def _record_read_indexes(transaction: OpenTransaction, request: Request) -> None
 def _select_fields(text: bytes, names: Iterable[str]) -> dict[str, Any]:
     document = decode_json(text)
     return {name: document[name] for name in names if name in document}
-
-
-def _matches(plan: UpdatePlan, text: bytes) -> bool:
-    return plan.matches(decode_json(text))
 
 
 def _build_plan(wanted: UpdateSpec, now_ms: int, level: int, *, seed: int) -> UpdatePlan:

@@ -222,11 +222,6 @@ class OpenTransaction:
         return self.checks_bytes < NARROW_READ_SET_BYTES_MAX
 
     @property
-    def has_read_one_state(self) -> bool:
-        """Whether the transaction has only read, and all its reads are known to agree with one state."""
-        return self.read_phase is not None and bool(self.read_phase.snapshot)
-
-    @property
     def step_count(self) -> int:
         return len(self.reads) + len(self.writes)
 

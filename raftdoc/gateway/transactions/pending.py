@@ -56,7 +56,7 @@ from raftdoc.statemachine.draft import DraftOrder
 T = TypeVar("T")
 
 UNFILTERED_DOCUMENTS_MAX: Final = 4
-"""Up to this many buffered documents are sent with a query without being filtered first."""
+"""Up to this many candidates among the buffered documents are sent with a query without being tested first."""
 INLINE_ENCODE_DOCUMENTS_MAX: Final = 64
 """Above this many documents, the writes are encoded in a thread."""
 COMPARISONS_MAX: Final = 500_000
@@ -128,24 +128,16 @@ class TransactionReader:
             found_then = await self.read_from_snapshot(transaction, request, collection, [id])
             return VisibleDocument(found_then[0] if found_then else None)
         try:
-            asked = self._database.get_document(request, transaction.database, collection, id)
-            found = await maybe_await(asked)
+            found = await maybe_await(self._database.get_document(request, transaction.database, collection, id))
+            is_there = True
         except NotFound as error:
             found, is_there = None, error.what == "collection"
-        else:
-            is_there = True
         if not is_there or not transaction.is_read_from_own_database(request):
             # Safety: the commit check cannot distinguish a document missing from another database from one missing from
             # its own.
             request.indexes = request.oldest = ()
             return None
         return VisibleDocument(None, 0, key) if found is None else VisibleDocument(found.body, found.revision, key)
-
-    async def get_and_record(
-        self, transaction: OpenTransaction, command: MongoCommand, collection: str, id: DocumentId
-    ) -> VisibleDocument | None:
-        """Like `get_by_id`, but also record the read, so that the commit checks the document."""
-        return await self._get_if(transaction, command.request, collection, id, None)
 
     async def get_by_unique(
         self, transaction: OpenTransaction, request: Request, collection: str, filter: JsonValue
@@ -154,14 +146,25 @@ class TransactionReader:
 
         The commit then checks the document's revision. That is far cheaper than the check of a query.
         """
-        parsed = try_parse_by_shape(filter)
-        checks = self._database.precommit_checks
+        parsed, checks = try_parse_by_shape(filter), self._database.precommit_checks
         if parsed is None or (id := checks.guess_id(transaction.database, collection, filter)) is None:
             return None
-        got = await self._get_if(transaction, request, collection, id, parsed)
+        got = await self.get_and_record(transaction, request, collection, id, parsed)
         return None if got is None else got.text
 
-    async def _get_if(
+    def record_if_absent(
+        self, transaction: OpenTransaction, request: Request, collection: str, filter: JsonValue
+    ) -> bool:
+        """Fast path: return whether a unique index has no match for a filter. If so, record that like a query."""
+        grant_filter_of(request, Verb.READ, transaction.database, collection)
+        if transaction.snapshot or not isinstance(filter, dict):
+            return False
+        if self._database.get_by_unique(request, transaction.database, collection, filter) != []:
+            return False
+        self._transactions.record_read(transaction, collection, filter, request)
+        return True
+
+    async def get_and_record(
         self, transaction: OpenTransaction, request: Request, collection: str, id: DocumentId, filter: Filter | None
     ) -> VisibleDocument | None:
         """Read a document and record the read. Return None if a query is needed, also if `filter` does not match."""
@@ -298,9 +301,10 @@ class TransactionReader:
             if (written := transaction.written.get(name)) is not None:
                 keys = await self._find_relevant_keys(written, filter, command.request.deadline_ns)
                 writes += await self._database.aside_if_large(
-                    0, written.build_final_writes, keys, is_brief=_is_small_enough_for_loop(keys)
+                    0, written.build_final_writes, keys, is_brief=len(keys) <= INLINE_ENCODE_DOCUMENTS_MAX
                 )
-        if len(writes) > len(transaction.writes) or _total_bytes(writes) > transaction.limits.byte_count:
+        byte_count = sum([write.item.byte_count for write in writes])
+        if len(writes) > len(transaction.writes) or byte_count > transaction.limits.byte_count:
             # These derived writes may exceed the limits of a command. The original writes are known to fit.
             writes = transaction.writes
         return await self.encode_writes(writes, transaction) if writes else None
@@ -326,7 +330,7 @@ class TransactionReader:
             order = DraftOrder(ordered, [*find_insert_positions(written, writes)]).encode() if written else None
             return encode_transaction([], writes, bytes_max=self._bytes_max, answer=order)
 
-        return await self._database.aside_if_large(0, encode, is_brief=_is_small_enough_for_loop(writes))
+        return await self._database.aside_if_large(0, encode, is_brief=len(writes) <= INLINE_ENCODE_DOCUMENTS_MAX)
 
     async def _find_relevant_keys(self, written: WriteSet, filter: JsonValue, deadline_ns: int) -> Collection[bytes]:
         """Return the keys of the buffered documents that may match a filter, before or after their writes.
@@ -334,7 +338,7 @@ class TransactionReader:
         Safety: another client may have changed a stored document since it was read. In that case the commit fails
         anyway, so it does not matter what the read returns.
         """
-        if len(written.documents) <= UNFILTERED_DOCUMENTS_MAX or not filter:
+        if not filter:
             return written.documents
         is_short = can_run_inline(filter)
         required = await self._database.aside_if_large(0, _required_filter_keys, filter, is_brief=is_short)
@@ -345,14 +349,6 @@ class TransactionReader:
             return keys
         on_loop = is_short and written.bytes_max * len(keys) <= LARGE_DOCUMENT_BYTES
         return await finish(_match_keys_in_steps(written, keys, filter), QueryBudget(on_loop=on_loop), deadline_ns)
-
-
-def _is_small_enough_for_loop(things: Collection[object]) -> bool:
-    return len(things) <= INLINE_ENCODE_DOCUMENTS_MAX
-
-
-def _total_bytes(writes: list[TransactionWrite]) -> int:
-    return sum([write.item.byte_count for write in writes])
 
 
 def _required_filter_keys(filter: JsonValue) -> dict[str, set[bytes]]:

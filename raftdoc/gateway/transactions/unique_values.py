@@ -35,14 +35,13 @@ class UniqueIndexSet:
     """The unique indexes of a collection."""
 
     def __init__(self, indexes: Sequence[IndexDefinition]) -> None:
-        self.index_count = len(indexes)
         self._makers = [(index.name.encode(), index.create_key_maker()) for index in indexes]
-        self._indexes = {index.name: index for index in indexes}
+        self.indexes = {index.name: index for index in indexes}
 
     def build_duplicate_error(self, value: bytes, text: bytes) -> DuplicateKey:
         """Return the error for a document that duplicates a value of another document."""
         name, value_key = split_unique_value(value)
-        index, document = self._indexes[name], decode_json(text)
+        index, document = self.indexes[name], decode_json(text)
         maker = index.create_key_maker()
         key = format_key(index, maker, value_key, maker.build_entries(document).entries[value_key], document)
         return DuplicateKey(f"another document has this key of the unique index {name}", index=name, key=key)

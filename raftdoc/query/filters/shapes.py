@@ -19,7 +19,7 @@ from raftdoc.document.tagged import date_ms_of, object_id_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidDocument, InvalidQuery
 from raftdoc.primitives.type_tags import DATE_TAG, OBJECT_ID_TAG
-from raftdoc.query.filters.ast import And, Compare, FilterNode, In, Not, Or
+from raftdoc.query.filters.ast import And, Compare, FilterNode, In, Nor, Not, Or
 from raftdoc.query.filters.filter import Filter, parse_filter
 
 CACHED_SHAPES_MAX: Final = 512
@@ -30,6 +30,7 @@ VALUES_MAX: Final = 64
 DEPTH_MAX: Final = 3
 
 _SCALAR_TYPES: Final = frozenset({str, int, float, bool})
+_LOGICAL_OPERATORS: Final = frozenset({"$and", "$or", "$nor"})
 _COMPARISONS: Final = frozenset({"$eq", "$ne", "$gt", "$gte", "$lt", "$lte"})
 
 
@@ -64,7 +65,12 @@ def _extract_values(spec: Any, values: list[Any], depth_left: int) -> dict[str, 
     shape: dict[str, Any] = {}
     for name, operand in spec.items():
         if name[:1] == "$":
-            if name not in ("$and", "$or") or type(operand) is not list or len(operand) > MEMBERS_MAX or not depth_left:
+            if (
+                name not in _LOGICAL_OPERATORS
+                or type(operand) is not list
+                or len(operand) > MEMBERS_MAX
+                or not depth_left
+            ):
                 raise _NotCacheable
             shape[name] = [_extract_values(branch, values, depth_left - 1) for branch in operand]
         elif type(operand) in _SCALAR_TYPES or _is_date_or_object_id(operand):
@@ -81,6 +87,10 @@ def _extract_operator_values(operators: Any, values: list[Any]) -> dict[str, Any
     shape: dict[str, Any] = {}
     for name, operand in operators.items():
         if (name in _COMPARISONS and operand is None) or (name == "$exists" and type(operand) is bool):
+            shape[name] = operand
+        elif name == "$type" and type(operand) is list and len(operand) <= MEMBERS_MAX:
+            if {*map(type, operand)} != {str}:
+                raise _NotCacheable
             shape[name] = operand
         elif name in _COMPARISONS and (type(operand) in _SCALAR_TYPES or _is_date_or_object_id(operand)):
             values.append(operand)
@@ -111,7 +121,7 @@ def _is_date_or_object_id(value: Any) -> bool:
 def _insert_values(node: FilterNode, values: Iterator[Any]) -> FilterNode:
     if type(node) is Compare:
         return node if node.value is None else Compare(node.path, node.op, next(values))
-    if type(node) is And or type(node) is Or:
+    if type(node) is And or type(node) is Or or type(node) is Nor:
         return type(node)(tuple([_insert_values(child, values) for child in node.children]))
     if type(node) is In:
         return In(node.path, next(values))

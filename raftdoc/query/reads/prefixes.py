@@ -71,9 +71,8 @@ class ResultPrefix(NamedTuple):
             prefixes = [] if path == ID_PATH else [".".join(path[:stop]) for stop in range(1, len(path) + 1)]
             same += [dict.fromkeys(prefixes, _NOT_ARRAY_CONDITION)] if prefixes else []
             name = ".".join(path)
-            later.append(
-                {"$and": [*same, {"$or": [{name: each} for each in _conditions_after_value(value, is_descending)]}]}
-            )
+            after: list[JsonValue] = [{name: each} for each in _conditions_after_value(value, is_descending)]
+            later += [{"$and": [*same, {"$or": after}]}] if same else after
             same.append({name: {"$eq": value}})
         if not later:
             return self.filter
