@@ -346,6 +346,8 @@ class Feature:
     """Nodes report to each other how far the deletion of expired documents is behind."""
     TRANSACTION_TURNS: Final = 5
     """Transactions that conflict wait in line by age, and nodes report the documents that they compete for."""
+    GROUP_COMMITS: Final = 5
+    """Transactions that wait for the same document can share a two-phase commit."""
     PINNED_UPDATES: Final = 5
     """The primary shard can record only the id that an update by filter has found. The write then runs by that id."""
     NORMALIZED_SEARCH: Final = 5

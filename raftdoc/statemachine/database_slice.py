@@ -39,6 +39,7 @@ from raftdoc.statemachine.commands.collections import encode_collection_options
 from raftdoc.statemachine.commands.ops import ONE_DOCUMENT_OPS, Command
 from raftdoc.statemachine.dispatch import Handler
 from raftdoc.statemachine.documents.guards import WriteGuards
+from raftdoc.statemachine.idempotency.records import IdempotencyRecords
 from raftdoc.statemachine.indexes.records import CollectionIndex, cohort_of
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import RetryableConflict
@@ -122,6 +123,8 @@ class DatabaseSlice:
     size_limit: SizeLimit = NO_SIZE_LIMIT
     committed_bytes: int | None = None
     """The counted size of the collections before this slice, or None if it has not been computed."""
+    requests: IdempotencyRecords | None = None
+    """The group's idempotency records. None in a draft."""
     touched: dict[str, Collection | None] = field(default_factory=dict)
     """Copies of the collections that this slice has used. The value is None for a dropped collection."""
     guards: WriteGuards | None = None

@@ -135,6 +135,7 @@ class DatabaseState:
             participation=self.participation,
             size_limit=self.size_limit,
             committed_bytes=self.counted_bytes,
+            requests=self.requests,
         )
 
     def commit(self, target: DatabaseSlice) -> None:

@@ -115,6 +115,7 @@ DATABASE_HANDLERS: Final[Mapping[Op, OpHandlers]] = {
     Op.TRANSACTION: OpHandlers(limit_growth(transactions.apply_transaction)),
     Op.PREPARE: OpHandlers(_with_handler_refresh(prepare.prepare)),
     Op.DECIDE: OpHandlers(decide.decide),
+    Op.DECIDE_GROUP: OpHandlers(decide.decide_group),
     Op.FINISH: OpHandlers(_with_handler_refresh(prepare.finish)),
     Op.RESOLVE: OpHandlers(decide.resolve),
     # Collections and indexes

@@ -96,6 +96,12 @@ EXAMPLES = [
         [11, 2, ["k", b"f" * 16, 7], [], [], [], [], 90, None, b"t" * 16, [[], []], [3], [7], None],
     ),
     (
+        commands.decide_group(
+            b"t" * 16, commands.ParticipantShare(), [GroupId(3)], [7], [commands.GroupMember(KEY, 0, 1, None)], 90, KEY
+        ),
+        [24, 5, [*KEY[:3]], [], [], [], [], 90, None, b"t" * 16, [[], []], [3], [7], [[[*KEY], 0, 1, None]]],
+    ),
+    (
         commands.put_many("c", [("k0", b"p" * 16, A, DOCUMENT)], KEY),
         [12, 3, ["k", b"f" * 16, 7], "c", [["k0", b"p" * 16, A, DOCUMENT]]],
     ),
@@ -347,7 +353,7 @@ def test_op_spec_extracts_the_documents_and_collections_of_a_command() -> None:
         row, decoded = OPS[command[1]].row, decode(command)
         if row.documents is not None:
             assert set(row.documents(decoded)) <= {("c", A), ("d", A), ("e", A)}
-            assert row.documents(decoded) or command[1] == Op.DECIDE
+            assert row.documents(decoded) or command[1] in (Op.DECIDE, Op.DECIDE_GROUP)
         if row.collections is not None:
             names = ["c", "d"] if command[1] in (Op.ALIGN, Op.RENAME_COLLECTION) else ["c"]
             assert list(row.collections(decoded)) == names

@@ -36,6 +36,7 @@ from raftdoc.database.transactions.coordinator import (
     TwoPhaseDecision,
     count_steps,
 )
+from raftdoc.database.transactions.group_commit import GroupCommitter
 from raftdoc.database.transactions.janitor import TransactionJanitor
 from raftdoc.database.transactions.permits import keys_to_claim_in_advance
 from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
@@ -86,7 +87,6 @@ class CrossShardTransactions:
         chunk_access: ChunkAccess,
         turns: TransactionTurns,
     ) -> None:
-        self._turns = turns
         self._janitor = janitor
         self._chunk_access = chunk_access
         self._directory = directory
@@ -97,6 +97,7 @@ class CrossShardTransactions:
         self._coordinator = TwoPhaseCoordinator(
             janitor.send_command, janitor.start_task, node.clock.now_ns, node.time_ms, random
         )
+        self._groups = GroupCommitter(self._coordinator, turns, router.new_idempotency_key, node.clock.now_ns)
 
     async def commit(
         self,
@@ -267,10 +268,6 @@ class CrossShardTransactions:
         key, ask = request.idempotency, partial(self._send_command, voting, database, claimer=claimer)
         is_alone = len(participants) == 1 and primary not in participants and not any(results)
         claiming = take_turn = None
-        if turn is not None and not is_alone and participants.keys() - {primary}:
-            take_turn = partial(self._turns.take_once, turn, request, [*participants.values()])
-            if self._turns.has_queues:
-                await take_turn(only_if_queued=True)
         if is_alone and (key is None or (request.is_key_fresh and not undecided)):
             decided = await self._commit_in_shard(request, database, participants, bytes_max, answer)
             if not is_claim_outcome(decided.outcome.data):
@@ -284,6 +281,9 @@ class CrossShardTransactions:
             # Claim the key concurrently with preparing the shards, so that it adds no latency.
             claiming = asyncio.ensure_future(self._primary.claim_in_shards(to_claim, voting, database))
             ask, undecided = partial(_request_vote_during_claim, claiming, primary, ask), (NOT_ATTEMPTED_CODE,)
+        if turn is not None and not is_alone and participants.keys() - {primary}:
+            take_turn = partial(self._groups.take_turn, turn, request, claiming)
+        is_contended = take_turn is not None and self._groups.is_contended(primary, request.user, participants.values())
         own = participants.pop(primary, ParticipantShare())
         decisive = key or self._router.new_idempotency_key(primary)
         aside = self._queries.run_in_thread
@@ -303,6 +303,7 @@ class CrossShardTransactions:
             claimer,
             take_turn,
             wait,
+            is_contended,
         )
         if wants := keys_to_claim_in_advance(self._directory, participants):
             await claimer.claim_in_advance(wants)

@@ -83,6 +83,12 @@ def select_documents(
     return [*islice(dict.fromkeys(documents), TURN_DOCUMENTS_MAX)]
 
 
+def list_changed_documents(shares: Iterable[ParticipantShare]) -> list[DocumentKey]:
+    """Return what a two-phase commit should queue for: the existing documents that it writes."""
+    changed = ((name, step[1]) for share in shares for name, step in share.writes if step[0] != StepKind.INSERT)
+    return [*islice(changed, TURN_DOCUMENTS_MAX)]
+
+
 def _subject_of(check: TransactionCheck) -> DocumentKey:
     return check.collection, b"" if check.id is None else check.check[1]
 
@@ -194,19 +200,12 @@ class TransactionTurns:
     def has_queues(self) -> bool:
         return bool(self._queues)
 
-    async def take_once(
-        self, turn: Turn, request: Request, shares: Iterable[ParticipantShare], *, only_if_queued: bool = False
-    ) -> bool:
-        """Wait in line for the documents that a two-phase commit changes, unless it has its turn already.
+    def is_queued_here(self, primary: GroupId, document: DocumentKey) -> bool:
+        """Return whether this node has a queue for a document."""
+        return self._queues.first(digest_document(primary, *document)) is not None
 
-        With `only_if_queued`, wait only if this node knows of a queue for one of them. Return whether it got the turn.
-        """
-        changed = ((name, step[1]) for share in shares for name, step in share.writes if step[0] != StepKind.INSERT)
-        documents, record = [*islice(changed, TURN_DOCUMENTS_MAX)], self._directory.database_record(turn.database)
-        if turn.is_granted or record is None:
-            return False
-        if only_if_queued and not any(self._queues.first(digest_document(record.group, *each)) for each in documents):
-            return False
+    async def take_once(self, turn: Turn, request: Request, documents: Sequence[DocumentKey]) -> bool:
+        """Wait in line for the documents that a two-phase commit changes. Return whether it got the turn."""
         # No client takes part in this wait, so it needs no limit other than the deadline.
         while not turn.is_granted and self._now_ns() + HOLD_NS_MAX < request.deadline_ns:
             if not await self.take(turn, request, documents):

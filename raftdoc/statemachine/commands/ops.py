@@ -241,6 +241,14 @@ class Op(IntEnum):
         documents=_documents_in_writes,
     )
     """`results` has the result of each write of the request, or nil for a write of the primary shard."""
+    DECIDE_GROUP = OpSpec(
+        24,
+        f"{_TRANSACTION_FIELDS} transaction numbers groups results members",
+        Feature.GROUP_COMMITS,
+        _TRANSACTION_TRAITS | OpTrait.ENDS_TRANSACTION,
+        documents=_documents_in_writes,
+    )
+    """A DECIDE for several concatenated transactions. `members` has a `GroupMember` for each of them."""
     PUT_MANY = OpSpec(12, "collection puts", Feature.SHARED_PUTS, OpTrait.WRITES | OpTrait.OVERWRITES)
     """`puts` is [[idempotency key, fingerprint, id key, document]]. Each put goes through the PUT handler, which checks
     locks and shard ownership.

@@ -39,6 +39,16 @@ class ParticipantShare(NamedTuple):
         return len(self.checks) == 1 and (has_read_set(self.checks[0][1]) or has_watches(self.checks[0][1]))
 
 
+class GroupMember(NamedTuple):
+    """One of the transactions that share a two-phase commit."""
+
+    idempotency: Idempotency
+    write_offset: int
+    """The position of its first write among the writes of all members."""
+    write_count: int
+    answer: bytes | None
+
+
 def transaction(
     checks: Sequence[tuple[str, Check]],
     writes: Sequence[tuple[str, WriteStep]],
@@ -127,6 +137,24 @@ def decide(
         refusal,
         needs=_version_for_share(share, len(results)),
     )
+
+
+def decide_group(
+    id: bytes,
+    share: ParticipantShare,
+    groups: Sequence[GroupId],
+    results: Sequence[Any],
+    members: Sequence[GroupMember],
+    bytes_max: int,
+    idempotency: Idempotency,
+) -> bytes:
+    """Commit the concatenated transactions of `members`, and record each one's outcome under its own key.
+
+    Outcome: as for `decide`; or ungrouped, with {"members"}, the numbers of those whose keys cannot be recorded. No
+    rejection is recorded under a member's key.
+    """
+    fields = _transaction_fields(share, bytes_max)
+    return encode(Op.DECIDE_GROUP, idempotency, *fields, id, share.numbers, groups, results, members)
 
 
 def record_rejection(

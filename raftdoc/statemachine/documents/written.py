@@ -23,6 +23,6 @@ def count_written_documents(command: bytes, outcome: Outcome) -> int:
         return len(data)
     if op == Op.MODIFY:
         return int(outcome.created or data.get("modified", False))
-    if op in (Op.WRITE_MANY, Op.TRANSACTION, Op.DECIDE):
+    if op in (Op.WRITE_MANY, Op.TRANSACTION, Op.DECIDE, Op.DECIDE_GROUP):
         return sum([flags != 0 for _, flags, *_ in data["results"]])
     return 0

@@ -235,6 +235,15 @@ class IdempotencyRecords:
             self._store_record(staged, record, record_key, owner, replaces=stored is not None)
         return outcome
 
+    def can_record(self, staged: StagedWrites, key: str, owner: str) -> bool:
+        """Return whether `run_once` is certain to store a record for a key, even after doing so for other such keys."""
+        return (
+            not key.startswith(SESSION_PREFIX)
+            and staged.get(self._keys.idempotency_key(key)) is None
+            and _find_in_shared_record(self._keys, staged.get, key) is None
+            and self._reject_new_key(key, owner, staged) is None
+        )
+
     def evict(self, staged: StagedWrites) -> None:
         """Evict records that have expired or exceed the bounds. Called at the start of each command entry."""
         progress = staged.progress

@@ -1,4 +1,4 @@
-"""Applies DECIDE and RESOLVE: the primary shard records the decision of a two-phase commit.
+"""Applies DECIDE, DECIDE_GROUP and RESOLVE: the primary shard records the decision of a two-phase commit.
 
 No process owns a transaction, so a crash cannot orphan one. A node that finds a lock asks the primary shard for the
 decision. If the primary shard has no record, the transaction is merely undecided. It is aborted once its deadline
@@ -8,15 +8,17 @@ passes or a RESOLVE arrives, and a later DECIDE is rejected.
 from __future__ import annotations
 
 from bisect import bisect_left
+from typing import Final
 
 import msgpack
 
 from raftdoc.errors import QuotaExceeded
 from raftdoc.levels import Feature
-from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.commands import GroupMember, Op
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
-from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.effort import DOCUMENT_EFFORT
+from raftdoc.statemachine.outcome import OK, Idempotency, Outcome
 from raftdoc.statemachine.refusal import RetryableConflict
 from raftdoc.statemachine.transactions.handlers import apply_writes, create_step_appliers, validate_checks
 from raftdoc.statemachine.transactions.locks import CommitDecision, decode_decision
@@ -30,9 +32,12 @@ from raftdoc.statemachine.transactions.prepare import (
 )
 from raftdoc.storage.keyspace import KeyKind
 
+UNGROUPED: Final = "ungrouped"
+"""The code for a group commit that was rejected, because some of its members have to be decided by themselves."""
+
 
 def decide(target: DatabaseSlice, command: Command) -> Outcome:
-    staged, id, groups = target.staged, command.transaction, command.groups
+    staged, id = target.staged, command.transaction
     staged.check_effort_budget(len(command.results))
     if command.refusal is not None:
         # Another group has rejected its share. The error is recorded under the idempotency key, unless the key already
@@ -44,6 +49,46 @@ def decide(target: DatabaseSlice, command: Command) -> Outcome:
             # As in a single group, this is not recorded, so that a retry succeeds once there is space.
             raise RetryableConflict(rejection)
         return rejection
+    return _commit(target, command)
+
+
+def decide_group(target: DatabaseSlice, command: Command) -> Outcome:
+    staged, requests = target.staged, target.requests
+    assert requests is not None
+    staged.check_effort_budget(len(command.results) + DOCUMENT_EFFORT * len(command.members))
+    members = [GroupMember(Idempotency(*key), *rest) for key, *rest in command.members]
+    keys = [member.idempotency.key for member in members]
+    # Safety: a member may be a retry of a request that is already decided, or of an earlier member.
+    used = tuple(
+        number
+        for number, key in enumerate(keys)
+        if keys.index(key) < number or not requests.can_record(staged, key, members[number].idempotency.owner)
+    )
+    if used:
+        return Outcome(UNGROUPED, data={"members": used}, time_ms=staged.time_ms)
+    savepoint = target.savepoint()
+    outcome = _commit(target, command)
+    if not outcome.is_ok:
+        return outcome
+    if staged.violations is not None:
+        # Only the member that violates a schema must get the warning, and it is unknown which one does.
+        target.roll_back(savepoint)
+        return Outcome(UNGROUPED, time_ms=staged.time_ms)
+    for member in members:
+        requests.run_once(staged, member.idempotency, extract_member_outcome, outcome, member)
+    return outcome
+
+
+def extract_member_outcome(outcome: Outcome, member: GroupMember) -> Outcome:
+    """Return the outcome that one member of a committed group would have got from its own DECIDE."""
+    results = outcome.data["results"][member.write_offset : member.write_offset + member.write_count]
+    answer = {} if member.answer is None else {"answer": member.answer}
+    return outcome._replace(data={**outcome.data, "results": results, **answer}, replayed=False)
+
+
+def _commit(target: DatabaseSlice, command: Command) -> Outcome:
+    """Apply the primary shard's own share, and record the commit if that succeeds."""
+    staged, id, groups = target.staged, command.transaction, command.groups
     decision = staged.keys.transaction_key(KeyKind.DECISION, id)
     if is_ended_or_expired(target, id) or staged.get(decision) is not None:
         raise RetryableConflict(Outcome(ABORTED, time_ms=staged.time_ms))

@@ -1,0 +1,178 @@
+"""Transactions that wait for one document share a two-phase commit, and each keeps its own outcome."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from raftdoc.errors import OutcomeUnknown
+from raftdoc.routing.router import Router
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.outcome import Outcome
+from tests.database.transactions.test_turns import Shop, increment
+from tests.database.virtual_time import let_pass
+from tests.database.world import InProcessCluster
+
+BUYERS = 24
+
+
+@pytest_asyncio.fixture
+async def shop() -> AsyncIterator[Shop]:
+    async with InProcessCluster(3) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": 4})
+        shop = Shop(world)
+        await shop.connect().send(insert="stock", documents=[{"_id": "a", "n": 0}])
+        await shop.connect().send(create="orders")
+        yield shop
+
+
+@pytest.fixture
+def commits(monkeypatch: pytest.MonkeyPatch) -> Counter[int]:
+    """The number of successful commands, by op."""
+    write, counts = Router.write, Counter[int]()
+
+    async def count(router: Router, group: Any, command: bytes, *arguments: Any, **options: Any) -> Outcome:
+        outcome = await write(router, group, command, *arguments, **options)
+        counts[commands.op_of(command)] += outcome.is_ok
+        return outcome
+
+    monkeypatch.setattr(Router, "write", count)
+    return counts
+
+
+async def buy(shop: Shop, number: int, *, stock: int = 1000, **order: Any) -> tuple[str, Any]:
+    """Count a sale while the stock lasts, and insert its order. The number determines the idempotency key."""
+    sale = {"_id": "a", "filter": {"n": {"$lt": stock}}, "update": {"$inc": {"n": 1, "sum": number}}}
+    orders = [{"_id": number, **order}, *({"_id": f"{number}/{line}"} for line in range(3 + number % 2))]
+    writes = [{"collection": "stock", "update": sale}, *({"collection": "orders", "insert": each} for each in orders)]
+    head = f"Idempotency-Key: sale-{number}\r\n"
+    response: tuple[str, Any] = await shop.connect("http").send("POST", "dbs/shop/txn", {"writes": writes}, head)
+    return response
+
+
+async def check_sales(shop: Shop, numbers: list[int], responses: list[tuple[str, Any]]) -> list[int]:
+    """Check that exactly the successful sales were applied, once each, and return their numbers."""
+    sold = sorted({number for number, (head, _) in zip(numbers, responses, strict=True) if " 200 " in head})
+    for number, (_, body) in zip(numbers, responses, strict=True):
+        if number in sold:
+            assert [result["_id"] for result in body["results"]][:3] == ["a", number, f"{number}/0"]
+            assert [result["status"] for result in body["results"]] == [200] + [201] * (4 + number % 2)
+    client = shop.connect()
+    (stock,) = (await client.send(find="stock"))["cursor"]["firstBatch"]
+    orders = await client.send(find="orders", filter={"_id": {"$gte": 0}}, sort={"_id": 1}, batchSize=1000)
+    assert [order["_id"] for order in orders["cursor"]["firstBatch"]] == sold
+    assert (stock["n"], stock["sum"]) == (len(sold), sum(sold))
+    return sold
+
+
+async def test_waiting_transactions_share_commits_and_replay_their_own_results(
+    shop: Shop, commits: Counter[int]
+) -> None:
+    numbers = [*range(BUYERS)]
+    responses = await asyncio.gather(*(buy(shop, number) for number in numbers))
+    assert commits[Op.DECIDE] + commits[Op.DECIDE_GROUP] <= BUYERS // 3
+    retries = [await buy(shop, number) for number in numbers]
+    assert [body for _, body in retries] == [body for _, body in responses]
+    assert len({body["results"][0]["etag"] for _, body in responses}) == BUYERS
+    assert await check_sales(shop, numbers, responses) == numbers
+
+
+@pytest.mark.parametrize("stock", [5, BUYERS - 2])
+async def test_group_sells_exactly_the_stock(shop: Shop, stock: int) -> None:
+    numbers = [*range(BUYERS)]
+    responses = await asyncio.gather(*(buy(shop, number, stock=stock) for number in numbers))
+    assert len(await check_sales(shop, numbers, responses)) == stock
+    assert {body.get("pointer", "/writes/0/")[:10] for _, body in responses} == {"/writes/0/"}
+
+
+async def test_member_with_a_duplicate_unique_value_fails_alone(shop: Shop, commits: Counter[int]) -> None:
+    index = {"key": {"code": 1}, "name": "code", "unique": True, "sparse": True}
+    await shop.connect().send(createIndexes="orders", indexes=[index])
+    numbers, distinct = [*range(BUYERS)], BUYERS - 3
+    responses = await asyncio.gather(*(buy(shop, number, code=number % distinct) for number in numbers))
+    assert sorted(number % distinct for number in await check_sales(shop, numbers, responses)) == [*range(distinct)]
+    assert commits[Op.DECIDE_GROUP]
+
+
+async def test_concurrent_retries_of_a_member_are_applied_once(shop: Shop) -> None:
+    async def add(number: int) -> None:
+        update = {"update": {"$inc": {"n": 1}}, "upsert": True}
+        writes = [{"collection": "stock", "update": {"_id": id, **update}} for id in "abcd"]
+        head, _ = await shop.connect("http").send(
+            "POST", "dbs/shop/txn", {"writes": writes}, f"Idempotency-Key: add-{number}\r\n"
+        )
+        assert " 200 " in head
+
+    await asyncio.gather(*(add(number // 6) for number in range(BUYERS)))
+    assert [await shop.connect().read(id) for id in "abcd"] == [BUYERS // 6] * 4
+
+
+async def test_transaction_does_not_join_a_group_that_writes_what_it_has_read(shop: Shop) -> None:
+    await shop.connect().send(insert="stock", documents=[{"_id": id, "n": 0} for id in "bcd"])
+    clients = [shop.connect("http") for _ in range(9)]
+    await asyncio.gather(*(increment(client, "abcd") for client in clients))
+    assert await shop.connect().read("a") == len(clients)
+
+
+@pytest.mark.parametrize("is_applied", [True, False])
+async def test_members_are_applied_once_if_the_outcome_of_their_group_is_lost(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, is_applied: bool
+) -> None:
+    write, lost = Router.write, []
+
+    async def lose(router: Router, group: Any, command: bytes, *arguments: Any, **options: Any) -> Outcome:
+        if commands.op_of(command) != Op.DECIDE_GROUP or lost:
+            return await write(router, group, command, *arguments, **options)
+        lost.append(command)
+        if is_applied:
+            await write(router, group, command, *arguments, **options)
+        raise OutcomeUnknown("the response was lost")
+
+    monkeypatch.setattr(Router, "write", lose)
+    numbers = [*range(BUYERS)]
+    responses = await asyncio.gather(*(buy(shop, number) for number in numbers))
+    assert lost
+    assert await check_sales(shop, numbers, responses) == numbers
+
+
+async def test_only_the_member_that_violates_a_schema_gets_the_warning(shop: Shop) -> None:
+    await shop.connect().send(collMod="orders", validator={"bad": {"$ne": True}}, validationAction="warn")
+    responses = await asyncio.gather(*(buy(shop, number, bad=number == 13) for number in range(BUYERS)))
+    assert [number for number, (head, _) in enumerate(responses) if "violation" in head.lower()] == [13]
+
+
+@pytest.mark.parametrize("event", ["failover", "split", "plain writes"])
+async def test_stream_of_groups_and_a_concurrent_event_both_finish(
+    shop: Shop, commits: Counter[int], event: str
+) -> None:
+    world, numbers, responses = shop.world, [], []
+
+    async def disturb() -> None:
+        while not commits[Op.DECIDE_GROUP]:
+            await let_pass(0.001)
+        if event == "split":
+            await world.database("n1").components.splits.set_shard_count(world.request(), "shop", 5)
+        elif event == "failover":
+            primary = world.database("n1").primary_shard_of("shop")
+            leader, _ = world.router("n1").leader_and_applied_index(primary)
+            await world.database(leader).transfer_leader(primary, min({*world.ids} - {leader}))
+        else:
+            await shop.connect().count_view(maxTimeMS=2000)
+
+    async def keep_buying(first: int) -> None:
+        for number in range(first, 600, 12):
+            responses.append(await buy(shop, number))
+            numbers.append(number)
+            if disturbing.done():
+                return
+
+    disturbing = asyncio.ensure_future(disturb())
+    await asyncio.gather(disturbing, *map(keep_buying, range(12)))
+    assert await check_sales(shop, numbers, responses) == sorted(numbers)
+    assert len(numbers) < 600
