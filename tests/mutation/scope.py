@@ -79,7 +79,7 @@ MODULES = (
     "raftdoc.tools.mongodb.comparison",
     "raftdoc.tools.mongodb.documents",
     "raftdoc.tools.mongodb.driver_errors",
-    "raftdoc.tools.mongodb.expiry",
+    "raftdoc.tools.backup.expiry",
     "raftdoc.tools.mongodb.follower",
     "raftdoc.tools.mongodb.moving",
     "raftdoc.tools.mongodb.source",
