@@ -9,7 +9,8 @@ The result is that of running the members one after the other. Writes are applie
 first. So a transaction cannot join if an earlier member writes what it checks.
 
 A group never records a rejection. A member that causes one is removed, and commits by itself. If the group's outcome is
-unknown, all members do so, and their keys ensure that none is applied twice.
+unknown, all members do so, and their keys ensure that none is applied twice. A request without a key uses a temporary
+one, which is replaced if its documents move. So the coordinator looks that key up before the request starts over.
 """
 
 from __future__ import annotations
@@ -182,10 +183,12 @@ class GroupCommitter:
                 return
             merged, check_owners, write_owners = _merge_transactions([member.work for member in members])
             try:
-                outcome, answers = await self._coordinator.commit(
-                    merged._replace(idempotency=self._new_key(merged.primary), ask=ask), end_ns
-                )
-            except RaftdocError:
+                # The waits for locks and for unique keys are bound to the leader's deadline, not to `end_ns`.
+                async with asyncio.timeout((end_ns - self._now_ns()) / NS_PER_S):
+                    outcome, answers = await self._coordinator.commit(
+                        merged._replace(idempotency=self._new_key(merged.primary), ask=ask), end_ns
+                    )
+            except (RaftdocError, TimeoutError):
                 # Each member's own attempt reports the error if that member is affected.
                 return
             finally:

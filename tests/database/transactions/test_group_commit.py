@@ -5,17 +5,29 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
 import pytest_asyncio
 
-from raftdoc.errors import OutcomeUnknown
+from raftdoc.access.caller import Caller, Identity
+from raftdoc.access.grants import Grant, Verb
+from raftdoc.access.rights import Rights
+from raftdoc.database.transactions.spec import TransactionWrite
+from raftdoc.database.transactions.turns import Turn
+from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.document import id_key
+from raftdoc.errors import AccessDenied, OutcomeUnknown
+from raftdoc.limits import MIB
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind
 from raftdoc.statemachine.outcome import Outcome
-from tests.database.transactions.test_turns import Shop, increment
+from tests.database.transactions.test_cross_shard import insert
+from tests.database.transactions.test_turns import HttpClient, Shop, increment
 from tests.database.virtual_time import let_pass
 from tests.database.world import InProcessCluster
 
@@ -54,6 +66,14 @@ async def buy(shop: Shop, number: int, *, stock: int = 1000, **order: Any) -> tu
     head = f"Idempotency-Key: sale-{number}\r\n"
     response: tuple[str, Any] = await shop.connect("http").send("POST", "dbs/shop/txn", {"writes": writes}, head)
     return response
+
+
+async def increment_all(client: HttpClient, ids: str, headers: str = "") -> None:
+    """Increment counters in a transaction without checks."""
+    update = {"update": {"$inc": {"n": 1}}, "upsert": True}
+    writes = [{"collection": "stock", "update": {"_id": id, **update}} for id in ids]
+    head, body = await client.send("POST", "dbs/shop/txn", {"writes": writes}, headers)
+    assert " 200 " in head, body
 
 
 async def check_sales(shop: Shop, numbers: list[int], responses: list[tuple[str, Any]]) -> list[int]:
@@ -101,15 +121,8 @@ async def test_member_with_a_duplicate_unique_value_fails_alone(shop: Shop, comm
 
 
 async def test_concurrent_retries_of_a_member_are_applied_once(shop: Shop) -> None:
-    async def add(number: int) -> None:
-        update = {"update": {"$inc": {"n": 1}}, "upsert": True}
-        writes = [{"collection": "stock", "update": {"_id": id, **update}} for id in "abcd"]
-        head, _ = await shop.connect("http").send(
-            "POST", "dbs/shop/txn", {"writes": writes}, f"Idempotency-Key: add-{number}\r\n"
-        )
-        assert " 200 " in head
-
-    await asyncio.gather(*(add(number // 6) for number in range(BUYERS)))
+    heads = [f"Idempotency-Key: add-{number // 6}\r\n" for number in range(BUYERS)]
+    await asyncio.gather(*(increment_all(shop.connect("http"), "abcd", head) for head in heads))
     assert [await shop.connect().read(id) for id in "abcd"] == [BUYERS // 6] * 4
 
 
@@ -176,3 +189,84 @@ async def test_stream_of_groups_and_a_concurrent_event_both_finish(
     await asyncio.gather(disturbing, *map(keep_buying, range(12)))
     assert await check_sales(shop, numbers, responses) == sorted(numbers)
     assert len(numbers) < 600
+
+
+@pytest.mark.parametrize(("is_applied", "has_key"), [(True, False), (True, True), (False, False)])
+async def test_members_are_applied_once_if_a_split_follows_the_lost_outcome_of_their_group(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, is_applied: bool, has_key: bool
+) -> None:
+    write, lost, world = Router.write, [], shop.world
+
+    async def lose(router: Router, group: Any, command: bytes, *arguments: Any, **options: Any) -> Outcome:
+        if commands.op_of(command) != Op.DECIDE_GROUP or lost:
+            return await write(router, group, command, *arguments, **options)
+        lost.append(command)
+        if is_applied:
+            await write(router, group, command, *arguments, **options)
+        await world.database("n1").components.splits.set_shard_count(world.request(timeout_ms=9000), "shop", 5)
+        raise OutcomeUnknown("the response was lost")
+
+    monkeypatch.setattr(Router, "write", lose)
+    heads = [f"Idempotency-Key: add-{number}\r\n" * has_key for number in range(BUYERS)]
+    await asyncio.gather(*(increment_all(shop.connect("http"), "abcd", head) for head in heads))
+    assert lost
+    assert [await shop.connect().read(id) for id in "abcd"] == [BUYERS] * 4
+
+
+async def test_member_returns_by_its_own_deadline_while_its_group_waits_for_a_lock(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write, can_finish = Router.write, asyncio.Event()
+
+    async def delay_finish(router: Router, group: Any, command: bytes, *arguments: Any, **options: Any) -> Outcome:
+        if commands.op_of(command) == Op.FINISH:
+            await can_finish.wait()
+        return await write(router, group, command, *arguments, **options)
+
+    monkeypatch.setattr(Router, "write", delay_finish)
+    await increment_all(shop.connect("http"), "abcd")
+    patient = asyncio.gather(
+        *(increment_all(shop.connect("http"), "abcd", "Raftdoc-Timeout: 60s\r\n") for _ in range(6))
+    )
+    await let_pass(0.05)
+    hurried = [
+        asyncio.ensure_future(increment_all(shop.connect("http"), "abcd", "Raftdoc-Timeout: 4s\r\n")) for _ in range(3)
+    ]
+    await let_pass(4.5)
+    errors = [str(each.exception()) if each.done() else "waiting" for each in hurried]
+    can_finish.set()
+    await asyncio.gather(patient, *hurried, return_exceptions=True)
+    assert all("deadline-exceeded" in error for error in errors), errors
+    assert await shop.connect().read("a") == 7
+
+
+async def test_row_filter_applies_to_each_member_of_a_group(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    decide_group, groups = commands.decide_group, []
+
+    def record_group(*arguments: Any) -> bytes:
+        groups.append(arguments)
+        return decide_group(*arguments)
+
+    monkeypatch.setattr(commands, "decide_group", record_group)
+    world, count = shop.world, update_steps.encode_change(ChangeKind.UPDATE, {"$inc": {"n": 1}})
+    await shop.connect().send(insert="stock", documents=[{"_id": id, "n": 0} for id in "bcd"])
+    sales = [TransactionWrite("stock", BulkItem(id, update_steps.update_step(id_key(id)), count, 0)) for id in "abcd"]
+    grants = [Grant("shop", "stock", {Verb.WRITE: None}), Grant("shop", "orders", {Verb.WRITE: {"_id": {"$lt": "7"}}})]
+    limited = Caller(Identity("bob", "password"), Rights("bob", grants), 0)
+    unlimited = replace(limited, rights=Rights("bob", [Grant("shop", "*", {Verb.WRITE: None})]))
+
+    async def order(number: int, caller: Caller) -> bool:
+        request, writes = replace(world.request(), caller=caller), [*sales, insert("orders", str(number))]
+        try:
+            await world.database("n1").commit_transaction(
+                request, "shop", [], writes, bytes_max=MIB, turn=Turn("shop", "bob")
+            )
+        except AccessDenied:
+            return False
+        return True
+
+    orders = [(number, unlimited) for number in range(90, 94)] + [(number, limited) for number in (1, 2, 8, 3, 4, 5)]
+    is_committed = await asyncio.gather(*(order(*each) for each in orders))
+    assert is_committed == [number != 8 for number, _ in orders]
+    assert await shop.connect().read("a") == len(orders) - 1
+    assert groups
