@@ -14,7 +14,7 @@ import pytest
 from raftdoc.access.caller import Caller, Identity, check_same_rights, has_same_rights
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import LOOKUPS_BEFORE_INDEXING, PERMIT_CACHE_SIZE, AllDocuments, Permit, Rights
-from raftdoc.access.staging import StagingName
+from raftdoc.access.staging import StagingName, is_temporary_staging
 from raftdoc.errors import AccessDenied
 
 DOCUMENTS = [{"customer": customer, "state": state} for customer in ("bob", "eve") for state in ("open", "paid")]
@@ -177,3 +177,15 @@ def test_token_for_the_chunks_alone_does_not_escape_the_file_filter_of_its_user(
     for grants in ([chunks], [whole]):
         assert Rights("bob", grants, within=user).follows_files(Verb.READ, "shop", "fs.chunks")
     assert not Rights("bob", [whole]).follows_files(Verb.READ, "shop", "fs.chunks")
+
+
+def test_only_a_staging_name_with_an_epoch_is_temporary() -> None:
+    """A saved result may be the only complete one, so it must never be discarded as temporary."""
+    names = [StagingName("orders", 5, "0" * 8, epoch).format_name(7) for epoch in (0, 1)]
+    assert [*map(is_temporary_staging, [*names, "orders"])] == [False, True, False]
+
+
+def test_chunks_of_no_file_are_permitted_until_the_permitted_files_are_known() -> None:
+    grants = [Grant("shop", "fs.files", {Verb.READ: {"owner": "bob"}}), Grant("shop", "fs.chunks", {Verb.READ: None})]
+    permit = Rights("bob", grants).get_permit(Verb.READ, "shop", "fs.chunks")
+    assert permit == {"$or": [{"files_id": {"$exists": False}}]}

@@ -141,6 +141,7 @@ TESTS = (
     "tests/statemachine/shards/test_shards.py",
     "tests/statemachine/test_database_machine.py",
     "tests/statemachine/test_first_release.py",
+    "tests/statemachine/test_growth.py",
     "tests/statemachine/test_renames.py",
     "tests/statemachine/test_second_release.py",
     "tests/statemachine/test_slices.py",

@@ -22,10 +22,11 @@ from raftdoc.errors import AccessDenied, OutcomeUnknown
 from raftdoc.limits import MIB
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.commands import GroupMember, Op
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import ChangeKind
 from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.transactions.decide import extract_member_outcome
 from tests.database.transactions.test_cross_shard import insert
 from tests.database.transactions.test_turns import HttpClient, Shop, increment
 from tests.database.virtual_time import let_pass
@@ -270,3 +271,10 @@ async def test_row_filter_applies_to_each_member_of_a_group(shop: Shop, monkeypa
     assert is_committed == [number != 8 for number, _ in orders]
     assert await shop.connect().read("a") == len(orders) - 1
     assert groups
+
+
+@pytest.mark.parametrize("answer", [None, b'"own"'])
+def test_member_gets_its_own_results_and_answer(answer: bytes | None) -> None:
+    member = GroupMember(idempotency=None, write_offset=1, write_count=2, answer=answer)
+    outcome = extract_member_outcome(Outcome("ok", data={"results": [0, 1, 2, 3]}), member)
+    assert outcome.data == {"results": [1, 2]} | ({"answer": answer} if answer else {})

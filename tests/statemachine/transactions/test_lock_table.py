@@ -24,7 +24,12 @@ from raftdoc.statemachine.effort import DOCUMENT_EFFORT, UPDATE_BYTES_PER_US, Ef
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.transactions import checks
 from raftdoc.statemachine.transactions.decide import is_commit_decision
-from raftdoc.statemachine.transactions.locks import EVICTION_INTERVAL_ENTRIES, extra_wait_ms
+from raftdoc.statemachine.transactions.locks import (
+    EVICTION_INTERVAL_ENTRIES,
+    CommitDecision,
+    decode_decision,
+    extra_wait_ms,
+)
 from raftdoc.statemachine.transactions.prepare import LOCK_EFFORT, renumber_error, select_first_error
 from raftdoc.storage.keyspace import KeyKind
 from raftdoc.storage.memory import MemoryEngine
@@ -454,3 +459,9 @@ def test_collection_change_that_conflicts_with_no_lock_does_not_wait() -> None:
     assert shard.apply(commands.prepare(HOLDER, shard.encode(TransactionPlan([], [], {("stock", 0): 1})))).is_ok
     assert shard.apply(commands.set_collection("stock", {"schema": None})).is_ok
     assert shard.apply(commands.drop_collection("absent")).code == "collection_not_found"
+
+
+def test_decision_without_a_time_is_stored_as_the_plain_list_of_its_groups() -> None:
+    plain, timed = CommitDecision((GroupId(1), GroupId(2)), True), CommitDecision((GroupId(1),), 1_700_000)
+    assert plain.encode() == b"\x92\x01\x02"
+    assert [decode_decision(each.encode()) for each in (plain, timed)] == [plain, timed]
