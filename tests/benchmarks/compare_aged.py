@@ -121,7 +121,7 @@ class RaftdocServer(Server):
         draft = self._clock_file.with_suffix(".new")
         draft.write_text(json.dumps({"offset_ms": self._offset_ms, "rate": 1.0}))
         draft.replace(self._clock_file)
-        time.sleep(0.05)  # The node reads the file every 10 ms.
+        self.machine.watch(0.05)  # The node reads the file every 10 ms.
 
     def table_bytes_written(self) -> int:
         threads = Path(f"/proc/{self.process_id}/task").iterdir()
@@ -229,7 +229,7 @@ def measure_poll(server: Server, scale: float) -> Iterator[Figure]:
     for _ in range(6):
         aged.run_batch()
     server.advance_clock(2 * 24 * 3600)
-    time.sleep(3)
+    server.machine.watch(3)
     yield Figure("poll of the empty queue, CPU ms", *server.compare(JobQueue.claim, young, aged, 31))
     yield Figure("range query of another collection, CPU ms", *server.compare(JobQueue.find_accounts, young, aged, 31))
 
@@ -310,7 +310,7 @@ def measure_rewrites(server: Server, scale: float) -> Iterator[Figure]:
                 # The young phase lasts for the retention time. Afterwards, records expire as fast as they are added.
                 step_s, began = time.monotonic() - began, time.monotonic()
                 server.advance_clock(max(0, DRIVER_RETENTION_S / young_steps - step_s))
-            time.sleep(3)
+            server.machine.watch(3)
             costs.append((server.table_bytes_written() - before) / (steps * writers * writes_each))
     yield Figure("data files written per update, bytes", *costs)
 

@@ -172,7 +172,7 @@ async def measure_idle(cluster: Cluster, interface: str, pace: Pace) -> Rows:
         for _ in range(IDLE_CONNECTIONS // 50):
             await asyncio.gather(*(tally.record(connect) for _ in range(50)))
         tally.seconds, cpu_opened_s = time.monotonic() - began, cluster.cpu_s()
-        await asyncio.sleep(pace.seconds)
+        await asyncio.to_thread(cluster.machine.watch, pace.seconds)
         notes = {
             "open": tally.commits,
             "kib_each": (cluster.memory_mib() - memory_before_mib) * 1024 / max(1, tally.commits),

@@ -20,6 +20,7 @@ from raftdoc.client.hedging import hedge_delay_s
 from raftdoc.client.options import CallOptions, ClientOptions
 from raftdoc.platform import resolver
 from tests.client.virtual import Health, VirtualCluster, VirtualNode, VirtualTransport, wait_until
+from tests.database.virtual_time import let_pass
 from tests.long import scale_example_count
 
 TIMEOUTS_S = st.floats(1.0, 60.0)
@@ -262,7 +263,8 @@ def test_host_is_reached_even_if_dns_lookup_outlasts_one_attempt(monkeypatch: py
     cluster = VirtualCluster(1)
 
     async def look_up_slowly(host: str) -> list[str]:
-        return await asyncio.sleep(3, ["10.0.0.1"])
+        await let_pass(3)
+        return ["10.0.0.1"]
 
     async def use(client: AsyncClient) -> object:
         return await client.database("d").collection("c").get("a")
@@ -401,7 +403,7 @@ def test_calls_leave_a_failed_address_for_another_one_of_the_same_name(
             await asyncio.gather(*[docs.put("a", {}) for _ in range(4)])
             await docs.put("a", {})
             took_s = cluster.loop.time() - started_s
-            await asyncio.sleep(PROBE_TIMEOUT_S)
+            await let_pass(PROBE_TIMEOUT_S)
             await check_connections_released(client)
             return took_s
 

@@ -67,9 +67,14 @@ def render_request_errors() -> str:
     return render_table(("Code", "Status", "Retryable", "Meaning"), rows)
 
 
+def list_fatal_errors() -> list[type[errors.Fatal]]:
+    """Return the errors that stop a node, without the subclasses that the client creates for a response's code."""
+    return [cls for cls in errors.Fatal.__subclasses__() if cls.__module__.startswith("raftdoc.errors")]
+
+
 def render_fatal_errors() -> str:
     # The constructors differ, and the exit code depends only on the class.
-    rows = [(f"`{cls.code}`", exit_code(cls.__new__(cls)), f"{cls.title}.") for cls in errors.Fatal.__subclasses__()]
+    rows = [(f"`{cls.code}`", exit_code(cls.__new__(cls)), f"{cls.title}.") for cls in list_fatal_errors()]
     return render_table(("Code", "Exit code", "Meaning"), sorted(rows, key=lambda row: (row[1], row[0])))
 
 

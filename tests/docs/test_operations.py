@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from raftdoc.errors import Fatal
+from tests.docs.generate import list_fatal_errors
 
 from .manual import read_page, read_section
 
 
 def test_every_error_that_stops_a_node_is_explained() -> None:
     text = read_page("docs/operate/recovery.md")
-    assert [error.code for error in Fatal.__subclasses__() if f"| `{error.code}` |" not in text] == []
+    assert [error.code for error in list_fatal_errors() if f"| `{error.code}` |" not in text] == []
 
 
 def test_the_tls_guide_names_every_setting_that_scheduled_backups_need() -> None:

@@ -18,6 +18,7 @@ from raftdoc.node.tenants import CpuLedger
 from raftdoc.routing.requests import Request
 from raftdoc.simulation.nodes.event_loop import VirtualLoop
 from raftdoc.telemetry.metrics import Registry
+from tests.database.virtual_time import let_pass
 
 SLICE_S = 0.002
 DEFAULT_TIMEOUT_S = 10
@@ -60,7 +61,7 @@ class ModelNode:
             if due := self.admission.admit(request, operation, 0):
                 await due
             self.counts["begun"] += 1
-            await asyncio.sleep(wait_s)
+            await let_pass(wait_s)
             if cpu_s:
                 self._runnable.append((cpu_s, done := self.loop.create_future()))
                 if len(self._runnable) == 1:
@@ -160,7 +161,7 @@ def test_short_requests_get_through_beside_long_ones(operation):
     async def scenario():
         node = ModelNode()
         scans = asyncio.create_task(node.repeat(USUAL_LIMIT + 4, 1, 5, timeout_s=600))
-        await asyncio.sleep(1)
+        await let_pass(1)
         assert {await node.call(0.002, operation=operation, timeout_s=0.5) for _ in range(20)} == {"completed"}
         await scans
 
@@ -171,7 +172,7 @@ def test_request_whose_caller_leaves_the_queue_never_begins():
     async def scenario():
         node = ModelNode()
         running = asyncio.create_task(node.repeat(USUAL_LIMIT, 0.001, 0.1))
-        await asyncio.sleep(0.05)
+        await let_pass(0.05)
         assert await node.call(0.1, timeout_s=0.01) == "dropped"
         await running
         assert (node.counts["begun"], node.metrics.abandoned_requests.value) == (USUAL_LIMIT, 1)

@@ -19,6 +19,7 @@ from raftdoc.statemachine.documents.update_steps import ChangeKind
 from raftdoc.statemachine.indexes import handlers
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import RetryableConflict
+from tests.database.virtual_time import let_pass
 from tests.database.world import DayOffsetClock, InProcessCluster
 
 DB = "shop"
@@ -127,7 +128,7 @@ async def test_overdue_expiry_is_reported_until_the_documents_are_deleted(
             return lag_days, [each.text for each in findings if each.code == "expiry_lags"]
 
         await insert(world, "a", [1])
-        await asyncio.sleep(1)
+        await let_pass(1)
         assert await report() == (0, [])
         with monkeypatch.context() as patch:
             patch.setattr(IndexDriver, "_start_group_task", lambda *_: None)
@@ -136,5 +137,5 @@ async def test_overdue_expiry_is_reported_until_the_documents_are_deleted(
             assert await report() == overdue, "the collection is idle"
             await insert(world, "a", [2])
             assert await report() == overdue, "the collection has changed"
-        await asyncio.sleep(1)
+        await let_pass(1)
         assert await report() == (0, [])
