@@ -206,13 +206,12 @@ class TwoPhaseCoordinator:
             RaftdocError: a group does not respond.
         """
         attempt, slow_count, log_ms, is_unsettled = 0, _initial_timeout_doublings(work), 0, False
-        must_queue, was_in_group, lost_reason = work.is_contended, False, ""
+        must_queue, lost_reason = work.is_contended, ""
         try:
             while True:
                 turn = await work.take_turn(work) if must_queue and work.take_turn is not None else _NO_TURN
                 if turn.decision is not None:
                     return turn.decision
-                was_in_group |= turn.is_unsettled
                 is_unsettled |= turn.is_unsettled
                 if attempt and not turn.is_granted:
                     await self._sleep_backoff(attempt - 1, deadline_ns, lost_reason)
@@ -223,9 +222,9 @@ class TwoPhaseCoordinator:
                     )
                     id = commands.build_transaction_id(end_ms, self._random.randbytes(7), slow_count)
                     decision = await self._attempt_commit(id, work, deadline_ns, is_patient=attempt > 0)
-                    if was_in_group and decision.outcome.code == MOVED:
+                    if is_unsettled and decision.outcome.code == MOVED:
                         # Safety: the caller would start over, with a new key if its request has none. Locked documents
-                        # do not move, so the group has been decided, and the key's record is final.
+                        # do not move, so the earlier attempt has been decided, and the key's record is final.
                         known = await self._ask(work.primary, commands.look_up_outcome(work.idempotency), deadline_ns)
                         if known.code != MOVED:
                             return TwoPhaseDecision(known, {work.primary: known})

@@ -79,6 +79,8 @@ class ScriptedParticipants:
                 what, data = "refuse" if refusal else "decide", {"transaction": id, "results": results}
             case [Op.FINISH, _, _, id, is_committed]:
                 what, data = "commit" if is_committed else "abort", None
+            case [Op.RECALL, *_]:
+                what, data, id = "recall", {"results": []}, b""
             case [_, _, _, id]:
                 what, data = "resolve", True
         self.sent.append(SentCommand(group, what, id, asyncio.get_running_loop().time()))
@@ -224,6 +226,14 @@ async def test_a_timeout_says_whether_an_earlier_attempt_may_still_commit(
     with pytest.raises(DeadlineExceeded) as raised:
         await groups.commit(0.2)
     assert raised.value.outcome == outcome
+
+
+@pytest.mark.parametrize("recorded", ["ok", "moved"])
+async def test_a_split_is_reported_only_if_an_undecided_attempt_has_not_committed(recorded: str) -> None:
+    """The caller of a transaction that has moved starts over, with a new key if its request has none."""
+    script = {(PRIMARY, "decide"): [vote("locked")], (A, "prepare"): [None, vote("moved")]}
+    groups = ScriptedParticipants({**script, (PRIMARY, "recall"): [vote(recorded)]})
+    assert (await groups.commit()).outcome.code == recorded
 
 
 @pytest.mark.parametrize("answer", [Outcome("database_not_found"), NoLeader("no answer")])
