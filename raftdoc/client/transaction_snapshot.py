@@ -43,7 +43,7 @@ class RunSnapshot:
         self._has_shards = False
         """Whether a snapshot has to be taken in advance, and the change log is on or is needed anyway."""
         self.is_wanted = previous is None or not previous._has_written
-        """False once a snapshot has been requested in vain, and in a run that needs none."""
+        """False once a snapshot request has failed, and in a run that needs none."""
         self._lock = asyncio.Lock()
         self._first: FirstRead | None = None
         self.read_count = 0

@@ -134,7 +134,7 @@ class TransactionSnapshots:
             raise Conflict("documents that the transaction has read have changed since")
 
     def adopt(self, request: Request, database: str) -> Snapshot:
-        """Return the state that has just served a read as a snapshot, or () if it was not that of a local replica."""
+        """Return the state that has just served a read as a snapshot, or () if no local replica served it."""
         replica = self._local_replica(database)
         is_one_state = request.oldest in ((), request.indexes)
         if replica is None or not is_one_state or [*dict(request.indexes)] != [replica.group]:

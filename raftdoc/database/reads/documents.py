@@ -157,7 +157,7 @@ class DocumentReads:
         """Return whether a fast path may respond from the replica's current state, and if so, record the read.
 
         Safety: a point read calls this after reading, so that its result is from a moment under the lease. The clock is
-        read anew, because the process may have been paused since the request arrived.
+        read again, because the process may have been paused since the request arrived.
         """
         if request.min_index or request.bound_to or not replica.can_serve_lease_read(self._now_ns()):
             return False

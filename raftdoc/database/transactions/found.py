@@ -424,7 +424,7 @@ class ShardedSingleUpdates:
 def _can_pin(request: Request, spec: UpdateSpec, plan: UpdatePlan) -> bool:
     """Return whether an update can run by id, with its filter as a guard.
 
-    A caller-chosen key is excluded, because its result must be replayed even if the collection is distributed anew.
+    A caller-chosen key is excluded, because its result must be replayed even after the distribution changes.
     """
     is_plain = isinstance(spec.filter, dict) and "_id" not in spec.filter and spec.collation is None
     is_guardable = is_plain and plan.can_be_guarded and plan.is_filter_cheap and not spec.is_delete

@@ -442,7 +442,7 @@ class TransactionWriteBuffer:
 
 
 class _Effect(Enum):
-    """What a write changes, as far as that decides whether it can be rejected."""
+    """The extent of a write's change, which decides whether it can be rejected."""
 
     NO_KEYS = auto()
     """The document is small, and no schema, grant or index is affected. So only a new id can be a duplicate."""

@@ -84,7 +84,7 @@ class LostRuns:
     self_conflict_count: int = 0
     ended_ns: int = 0
     documents: Sequence[DocumentKey] = ()
-    """What the next run has to queue for."""
+    """The documents for which the next run has to queue."""
     idle_ns_by_step_count: dict[int, int] = field(default_factory=dict)
     """The lowest `OpenTransaction.idle_ns_max` of the runs that lost after each number of reads and writes."""
 
