@@ -19,7 +19,9 @@ from typing import Final
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 
 USUAL_LIMIT: Final = 32
-"""The initial limit, and the lowest one unless callers leave. It keeps the batches of writes efficient."""
+"""The initial limit. Unless callers leave, it is also the lowest one for requests that are slow even when alone."""
+SHORT_REQUESTS_LIMIT: Final = 8
+"""The lowest limit for short requests unless callers leave. More of them only compete for the same documents."""
 LIMIT_MIN: Final = 2
 SLOWDOWN_NS_MAX: Final = 50 * NS_PER_MS
 """A request is slow if it takes this much longer than the fastest one. It spans dozens of turns and query slices."""
@@ -56,18 +58,21 @@ class Lane:
         self.latency_ns += (took_ns - self.latency_ns) // LATENCY_WEIGHT
         if took_ns < self.fastest_ns and not is_wasted:
             self.fastest_ns = took_ns
+        floor = SHORT_REQUESTS_LIMIT if self.fastest_ns < SLOWDOWN_NS_MAX else USUAL_LIMIT
         if is_wasted:
             if is_saturated and took_ns > SLOWDOWN_NS_MAX:
                 self.limit = max(LIMIT_MIN, min(self.limit, self.running_count + 1) - 1)
-        elif self.limit < USUAL_LIMIT:
+        elif self.limit < floor:
             # Add a slot only if the requests would still be fast enough with it.
             if not is_saturated or took_ns * (1 + 1 / self.limit) < self.patience_ns:
                 self.limit += 1 / self.limit if is_saturated else 1
         elif is_saturated and took_ns > self.fastest_ns + SLOWDOWN_NS_MAX:
-            self.limit = max(USUAL_LIMIT, self.limit - 0.5)
+            self.limit = max(floor, self.limit - 1)
+        elif self.limit < max(USUAL_LIMIT, 2 * self.running_count):
+            self.limit += 0.5 if is_saturated else 1
         else:
             # Keep the limit near twice the use, so that an old peak does not admit a whole flood.
-            self.limit = max(USUAL_LIMIT, self.limit + (1 if self.limit < 2 * self.running_count else -0.5))
+            self.limit = max(USUAL_LIMIT, self.limit - 0.5)
 
     def on_queued_request_ended(self, total_ns: int, *, is_wasted: bool) -> None:
         """Adapt the patience to a request that had to wait. `total_ns` is the time since it arrived."""
