@@ -38,8 +38,11 @@ from raftdoc.telemetry.tracing import Span, child_span
 
 BUSY_LAG_NS_MIN: Final = 3 * NS_PER_MS
 """A tick that is this late shows a busy event loop. The timers of an idle one are late by up to a millisecond."""
-SATURATED_TICKS: Final = 3
-"""The node counts as saturated for this many ticks after one that found the event loop or a thread busy."""
+SATURATED_TICKS: Final = 8
+"""The node counts as saturated for this many ticks after one that found the event loop or a thread busy.
+
+An event loop that is busy with short callbacks still runs about half of its ticks on time.
+"""
 ITERATION_NS_MAX: Final = (TICK_INTERVAL_MS + 50) * NS_PER_MS
 STARTS_PER_ITERATION_MAX: Final = 64
 """If the last tick is older than ITERATION_NS_MAX, new requests are queued, and each iteration starts only this many.

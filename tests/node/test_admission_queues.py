@@ -11,7 +11,7 @@ import pytest
 from raftdoc.errors import OverBudget, Unavailable
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S, TICK_INTERVAL_MS
-from raftdoc.node.admission import STARTS_PER_ITERATION_MAX, RequestAdmission
+from raftdoc.node.admission import BUSY_LAG_NS_MIN, STARTS_PER_ITERATION_MAX, RequestAdmission
 from raftdoc.node.lanes import USUAL_LIMIT
 from raftdoc.node.metrics import NodeMetrics
 from raftdoc.node.tenants import CpuLedger
@@ -196,3 +196,28 @@ def test_lagging_event_loop_starts_a_bounded_number_of_requests_per_iteration():
         await asyncio.gather(*waits)
 
     in_virtual_time(scenario)
+
+
+def test_a_busy_event_loop_whose_ticks_are_often_on_time_is_not_taken_for_an_idle_one():
+    class LoopBoundNode(ModelNode):
+        """Its work runs on the event loop in slices so short that only every fifth tick is late."""
+
+        tick_count = peak_running_count = 0
+
+        def _tick(self):
+            self.tick_count += 1
+            self.ledger.thread_job_count = 0
+            is_late = self._runnable and not self.tick_count % 5
+            self.admission.tick(self.now_ns(), BUSY_LAG_NS_MIN if is_late else 0)
+            self.peak_running_count = max(self.peak_running_count, len(self._runnable))
+            self.loop.call_later(TICK_INTERVAL_MS / 1000, self._tick)
+
+    async def scenario():
+        node = LoopBoundNode()
+        await node.offer(500, 2, 0.004)
+        node.peak_running_count = 0
+        await node.offer(500, 3, 0.004)
+        await asyncio.gather(*node.tasks)
+        return node.peak_running_count
+
+    assert in_virtual_time(scenario) <= USUAL_LIMIT
