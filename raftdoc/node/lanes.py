@@ -27,6 +27,12 @@ SLOWDOWN_NS_MAX: Final = 50 * NS_PER_MS
 """A request is slow if it takes this much longer than the fastest one. It spans dozens of turns and query slices."""
 LATENCY_WEIGHT: Final = 16
 """The number of requests over which the latency is averaged."""
+UNUSED_LIMIT_DECAY: Final = 0.125
+"""What each finished request takes from a limit that is more than twice the number of running requests.
+
+The writes of one log entry finish together, so the later ones always find the lane almost empty. They must take away
+less than the earlier ones add, or a full lane would shrink.
+"""
 
 BURST_NS_MAX: Final = NS_PER_S
 STANDING_DELAY_NS_MAX: Final = 2 * NS_PER_S
@@ -72,7 +78,7 @@ class Lane:
             self.limit += 0.5 if is_saturated else 1
         else:
             # Keep the limit near twice the use, so that an old peak does not admit a whole flood.
-            self.limit = max(USUAL_LIMIT, self.limit - 0.5)
+            self.limit = max(USUAL_LIMIT, self.limit - UNUSED_LIMIT_DECAY)
 
     def on_queued_request_ended(self, total_ns: int, *, is_wasted: bool) -> None:
         """Adapt the patience to a request that had to wait. `total_ns` is the time since it arrived."""

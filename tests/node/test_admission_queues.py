@@ -12,7 +12,7 @@ from raftdoc.errors import OverBudget, Unavailable
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S, TICK_INTERVAL_MS
 from raftdoc.node.admission import BUSY_LAG_NS_MIN, STARTS_PER_ITERATION_MAX, RequestAdmission
-from raftdoc.node.lanes import USUAL_LIMIT
+from raftdoc.node.lanes import USUAL_LIMIT, Lane
 from raftdoc.node.metrics import NodeMetrics
 from raftdoc.node.tenants import CpuLedger
 from raftdoc.routing.requests import Request
@@ -166,6 +166,16 @@ def test_short_requests_get_through_beside_long_ones(operation):
         await scans
 
     in_virtual_time(scenario)
+
+
+@pytest.mark.parametrize("client_count", [40, 64, 500])
+def test_lane_widens_for_fast_requests_that_finish_together_like_the_writes_of_one_entry(client_count):
+    lane = Lane()
+    for _ in range(100):
+        lane.running_count = min(client_count, int(lane.limit))
+        while lane.running_count:
+            lane.on_finished(5 * NS_PER_MS, is_wasted=False, is_saturated=True)
+    assert client_count <= lane.limit <= 2 * client_count
 
 
 def test_request_whose_caller_leaves_the_queue_never_begins():
