@@ -300,6 +300,8 @@ class Feature:
     """A node stores the last addresses of its peers' host names, so that it can restart while DNS is down."""
     RELAYS: Final = 5
     """Two nodes without a working link exchange their messages through a third node, and report that link."""
+    SIGNED_URLS: Final = 5
+    """Every node accepts the signed URL of a file."""
     KEY_OWNERS: Final = 5
     """An idempotency key names its user, so that one user's keys cannot crowd out those of the others."""
     TOKEN_RESERVE: Final = 5

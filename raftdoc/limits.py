@@ -114,6 +114,9 @@ PATCH_OPERATIONS_MAX: Final = 1000
 FILE_NAME_BYTES_MAX: Final = 1024
 """A file name has to fit into an index."""
 FILE_BYTES_MAX: Final = 1 << 42
+SIGNED_URL_MS_DEFAULT: Final = 15 * 60 * 1000
+SIGNED_URL_MS_MAX: Final = 7 * 24 * 3600 * 1000
+"""How long a signed URL can be valid. A leaked URL cannot be revoked without its signer's credential."""
 FILE_UPLOADS_MAX: Final = 256
 """Concurrent uploads per node. Each buffers up to 1 MiB, in addition to the shared FILE_CHUNKS_SENT_MAX chunks."""
 FILE_STARTS_MAX: Final = 4

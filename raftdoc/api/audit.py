@@ -57,6 +57,7 @@ class RequestAudit:
             request_id=call.request_id,
             **({"tried": self._attempted_user_name(call)} if status in LOGIN_FAILED_STATUSES else {}),
             **({"to": call.to} if call.to else {}),
+            **({"signed_url": True} if call.url_terms else {}),
         )
 
     def _attempted_user_name(self, call: Call) -> str | None:

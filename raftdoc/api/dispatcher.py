@@ -57,6 +57,7 @@ from raftdoc.api.protocol.responses import format_state_headers
 from raftdoc.api.protocol.restores import parse_restore_attempt
 from raftdoc.api.protocol.rights import check_rights
 from raftdoc.api.protocol.sessions import ADMIN_PAGE_HEADER, apply_session_cookie
+from raftdoc.api.protocol.signed_urls import SIGNATURE_PARAMETER, FileAction, verify_signature
 from raftdoc.api.protocol.targets import read_query, split_target
 from raftdoc.api.quotas import enforce_quotas, must_always_work
 from raftdoc.api.router import Router
@@ -67,9 +68,11 @@ from raftdoc.auth.audit import AuditLog
 from raftdoc.database.database import Database
 from raftdoc.document.document import check_text_length, input_slack_bytes
 from raftdoc.errors import (
+    AccessDenied,
     Cancelled,
     Fatal,
     InvalidRequest,
+    LoginRequired,
     MethodNotAllowed,
     NotFound,
     NotHosted,
@@ -378,8 +381,11 @@ class Dispatcher:
             self._apply_request_options(
                 call, known.request_options(route.id, message.method, route.fields, is_write=route.is_write)
             )
-        if route.needs is not Audience.EVERYBODY and not (known.is_origin_checked and self._authenticator.is_open):
-            return self._authenticate(call, known)
+        is_signed = SIGNATURE_PARAMETER in call.query
+        if is_signed or not (
+            route.needs is Audience.EVERYBODY or (known.is_origin_checked and self._authenticator.is_open)
+        ):
+            return self._authenticate_signed_url(call) if is_signed else self._authenticate(call, known)
         return self._accept_request(call)
 
     def _normalize_target(self, call: Call, path: str, query: str) -> tuple[str, str]:
@@ -429,6 +435,21 @@ class Dispatcher:
     async def _authenticate_later(self, call: Call, caller: Awaitable[Caller | None]) -> Reply:
         return await maybe_await(self._authorize_and_continue(call, await caller))
 
+    async def _authenticate_signed_url(self, call: Call) -> Reply:
+        """Continue with a call as the signer of its URL. Any other credential of the request is ignored."""
+        # Without the signature, a retry under an idempotency key is the same request even with a renewed URL.
+        call.message = call.message._replace(target=call.path)
+        action, signature = FileAction(call.route.method, *call.parameters), call.query[SIGNATURE_PARAMETER]
+        terms = verify_signature(self._database.cursor_key(), action, signature, self._database.wall_ms())
+        call.url_terms = terms
+        try:
+            caller = await self._authenticator.resolve_signer(
+                terms.signer, terms.access_number, call.request.deadline_ns
+            )
+        except LoginRequired:
+            raise AccessDenied("the signed URL was revoked: the credential that signed it is no longer valid") from None
+        return await maybe_await(self._authorize_and_continue(call, caller))
+
     def _authorize_and_continue(self, call: Call, caller: Caller | None) -> HandlerResult:
         if caller is None:
             self._origin_checks.check(call)
@@ -440,7 +461,9 @@ class Dispatcher:
                 call.message = call.message._replace(is_last=True)
                 if not must_always_work(call):
                     raise
-            call.channel.admitted = call.fields.get(b"authorization"), caller
+            # Safety: the next request on the connection must not inherit the signer of a URL.
+            if call.url_terms is None:
+                call.channel.admitted = call.fields.get(b"authorization"), caller
             check_rights(caller, call.route, call.parameters)
         return self._accept_request(call)
 

@@ -246,6 +246,20 @@ class Authenticator:
         self.is_access_state_fresh()
         return self._callers.resolve(caller.identity, caller.number)
 
+    async def resolve_signer(self, signer: Identity | None, number: int, deadline_ns: int) -> Caller | None:
+        """Return the signer of a URL with its current rights, or None if the cluster still has no users.
+
+        `number` is the latest access change that the signer had seen.
+
+        Raises:
+            LoginRequired: the signer's credential is no longer valid, or the cluster has been locked since.
+            NoLeader: this node's access state may be stale.
+        """
+        if signer is None and self.is_open:
+            return None
+        await self.refresh_access_state(deadline_ns)
+        return self._callers.refresh(None) if signer is None else self._callers.resolve(signer, number)
+
     def open_session(self, caller: Caller) -> tuple[str, int]:
         """Return a session token for a logged-in caller, and its expiry as wall-clock time in ms."""
         catalog = self._directory.catalog

@@ -670,6 +670,7 @@ class Database(PymongoHintsMixin):
 
     upload = _make_blocking_upload(AsyncDatabase.upload)
     file_info = _make_blocking(AsyncDatabase.file_info)
+    signed_url = _make_blocking(AsyncDatabase.signed_url)
     delete_file = _make_blocking(AsyncDatabase.delete_file)
 
     def transaction(self, function: Callable[[Transaction], T], *, isolation: Isolation = "serializable") -> T:

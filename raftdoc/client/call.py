@@ -14,6 +14,7 @@ from urllib.parse import quote, unquote
 import orjson
 
 from raftdoc.client.errors import InvalidAnswer, InvalidUse
+from raftdoc.client.nodes import NodeState
 from raftdoc.client.options import CallOptions
 from raftdoc.http.codings import CODINGS, compress_bytes
 from raftdoc.http.fields import unquote_value
@@ -139,6 +140,8 @@ class Response(NamedTuple):
     """The already parsed body, if this response was part of a batch response."""
     has_lost_attempt: bool = False
     """Whether another attempt of this write has an unknown outcome, and may have done more than this response shows."""
+    node: NodeState | None = None
+    """The node that sent this response, unless it was part of a batch response."""
 
     def json_object(self) -> dict[str, Any]:
         """Parse the body as a JSON object.

@@ -11,7 +11,6 @@ from typing import Final
 from raftdoc.client.call import Call, StreamedBody
 from raftdoc.client.connection import Connection, ResponseHead
 from raftdoc.client.errors import InvalidAnswer, Lost, RaftdocError, TimedOut
-from raftdoc.client.nodes import NodeState
 from raftdoc.client.options import RESPONSE_BYTES_MAX
 from raftdoc.client.pool import ConnectionPool
 from raftdoc.client.responses import check_is_from_node
@@ -45,11 +44,13 @@ class BorrowedConnection:
         "connection",
         "has_head",
         "is_packed",
+        "node",
         "sent_s",
     )
 
     def __init__(self, pool: ConnectionPool, connection: Connection, call: Call) -> None:
         self._pool = pool
+        self.node = pool.node
         self.connection = connection
         self._call = call
         self._loop = asyncio.get_running_loop()
@@ -63,10 +64,6 @@ class BorrowedConnection:
         wish = call.options.compress
         self._accepts_packed = call.method != "HEAD" and (not connection.is_near if wish is None else wish)
         pool.node.in_flight += 1
-
-    @property
-    def node(self) -> NodeState:
-        return self._pool.node
 
     def send_progress(self) -> int:
         """Return a counter that increases as long as the node keeps accepting request bytes."""
@@ -86,7 +83,7 @@ class BorrowedConnection:
         Raises:
             RaftdocError: the connection was lost.
         """
-        node, call = self._pool.node, self._call
+        node, call = self.node, self._call
         timeout_ms = max(1, int((deadline_s - self.sent_s) * 1000))
         self._deadline_s = deadline_s
         if on_wait is None or patience_s is None:
@@ -232,7 +229,7 @@ class BorrowedConnection:
         self._pool.drop(self.connection)
 
     def _end_attempt(self) -> None:
-        self._pool.node.in_flight -= 1
+        self.node.in_flight -= 1
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -240,7 +237,7 @@ class BorrowedConnection:
     def abort_for_hedge(self) -> None:
         """Abort this attempt if its response has not begun, because another node has already responded."""
         if not self.has_head:
-            self.connection.abort(HedgeWon(f"{self._pool.node.url} did not answer, and another node did"))
+            self.connection.abort(HedgeWon(f"{self.node.url} did not answer, and another node did"))
 
     def _on_slow_response(self, on_wait: Callable[[BorrowedConnection], None]) -> None:
         self._timer = self._loop.call_at(self._deadline_s + GRACE_S, self._on_timeout)
@@ -248,4 +245,4 @@ class BorrowedConnection:
 
     def _on_timeout(self) -> None:
         seconds = self._loop.time() - self.sent_s
-        self.connection.abort(TimedOut(f"{self._pool.node.url} did not answer within {seconds:.1f} s"))
+        self.connection.abort(TimedOut(f"{self.node.url} did not answer within {seconds:.1f} s"))

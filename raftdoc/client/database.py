@@ -206,6 +206,27 @@ class AsyncDatabase(PymongoHintsMixin):
         """Delete a file; return False if it did not exist."""
         return await files.delete(self._caller, self.name, self._options, name, if_revision)
 
+    async def signed_url(
+        self,
+        name: str,
+        *,
+        method: Literal["GET", "PUT"] = "GET",
+        expires_in: str | None = None,
+        bytes_max: int | None = None,
+        content_type: str | None = None,
+    ) -> str:
+        """Return a URL with which anyone can download (GET) or upload (PUT) one file, with this client's rights.
+
+        `expires_in` is a duration such as `"30s"` or `"7d"`, by default 15 minutes. `bytes_max` and `content_type`
+        restrict an upload. The URL has the address of the node that signed it, but its path is valid on every node.
+        """
+        terms = {"expires_in": expires_in, "bytes_max": bytes_max, "content_type": content_type}
+        body = {"name": name, "method": method} | {field: value for field, value in terms.items() if value is not None}
+        path = build_path("dbs", self.name, "signed-urls")
+        response = await self._caller.call("POST", path, self._options, database=self.name, body=encode(body))
+        assert response.node is not None, "the call was batched"
+        return response.node.url + response.member("path", str)
+
     async def keep_changes(self, keep: str | bool = True, *, old: bool | None = None) -> None:
         """Set how long the database retains its change history for `watch` and transactions, even without readers.
 

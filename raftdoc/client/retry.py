@@ -229,7 +229,7 @@ class Retrier:
 
 async def _read_full_response(begun: OpenResponse, call: Call) -> Response:
     head, lease = begun
-    return Response(head.status, head.fields, await lease.read(head), call.idempotency_key)
+    return Response(head.status, head.fields, await lease.read(head), call.idempotency_key, node=lease.node)
 
 
 def _discard_full_response(response: Response) -> None:

@@ -58,6 +58,7 @@ REACHED_BY: dict[str, list[object]] = {
     "list_files": [AsyncDatabase.files],
     "get_file": [AsyncDatabase.download],
     "put_file": [AsyncDatabase.upload],
+    "sign_url": [AsyncDatabase.signed_url],
     "delete_file": [AsyncDatabase.delete_file],
     "do_batch": [AsyncCollection.get, AsyncCollection.put],
     "commit_transaction": [AsyncDatabase.transaction, AsyncDatabase.commit],

@@ -49,6 +49,7 @@ LIMITS: dict[str, list[tuple[str, ...]]] = {
         ("Bytes in the name of an index", format_count(limits.INDEX_NAME_BYTES_MAX)),
         ("File size", format_size(limits.FILE_BYTES_MAX)),
         ("File name", format_size(limits.FILE_NAME_BYTES_MAX)),
+        ("Days for which a signed URL is valid", str(limits.SIGNED_URL_MS_MAX // (24 * 3600 * 1000))),
     ],
     "the cluster": [
         HEAD,

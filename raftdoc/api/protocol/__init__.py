@@ -7,6 +7,7 @@
     known_header    caches the parsed header of a connection
     credentials     reads `Authorization`
     sessions        the cookie of the admin page
+    signed_urls     signs and verifies the URL of one file
     origin_checks   Host and Origin checks, and CORS
     rights          compares the caller's privileges with what a route needs
     preconditions   entity tags, `If-Match` and `If-None-Match`

@@ -12,6 +12,7 @@ from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Verb
 from raftdoc.api.operation import Audience, BodyKind
 from raftdoc.api.protocol.known_header import CachedHeader
+from raftdoc.api.protocol.signed_urls import UrlTerms
 from raftdoc.api.protocol.targets import EMPTY_QUERY, split_target
 from raftdoc.errors import RaftdocError
 from raftdoc.http.bodies import BodyBuffer as Payload
@@ -183,6 +184,7 @@ class Call:
         "snapshot_header",
         "started_ns",
         "to",
+        "url_terms",
     )
 
     def __init__(
@@ -213,6 +215,8 @@ class Call:
         self.read_projection: Mapping[str, int] | None = None
         self.snapshot_header = ""
         """The header line that answers `Prefer: snapshot`. An error response has it too."""
+        self.url_terms: UrlTerms | None = None
+        """The verified contents of the URL's signature, if it has one."""
 
     def header(self, wanted: bytes) -> str:
         """Return any header, even one that is not in `fields`, or "" if it is missing. `wanted` is lowercase."""

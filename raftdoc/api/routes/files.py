@@ -13,6 +13,7 @@ from hashlib import sha256
 from typing import Any, Final, Protocol
 from urllib.parse import quote
 
+from raftdoc.access.grants import Verb
 from raftdoc.api.operation import (
     ANY_MEDIA,
     DATABASE_PATH,
@@ -26,7 +27,7 @@ from raftdoc.api.operation import (
     Operation,
     ResponseSpec,
 )
-from raftdoc.api.protocol.bodies import read_body_chunks
+from raftdoc.api.protocol.bodies import get_required, parse_body_fields, read_body_chunks
 from raftdoc.api.protocol.digests import Digests, format_digest_header, parse_digests, reject_trailing_digests
 from raftdoc.api.protocol.exchange import Call, Reply, Response, StreamedResponse
 from raftdoc.api.protocol.idempotency import begin_fingerprint
@@ -35,23 +36,37 @@ from raftdoc.api.protocol.preconditions import parse_tags
 from raftdoc.api.protocol.ranges import is_if_range_satisfied, parse_range
 from raftdoc.api.protocol.request_fields import idempotency_key, is_key_fresh
 from raftdoc.api.protocol.responses import format_replay_headers, http_date, json_response
+from raftdoc.api.protocol.signed_urls import SIGNATURE_PARAMETER, FileAction, UrlTerms, sign_url
 from raftdoc.api.routes.dependencies import RouteDependencies
-from raftdoc.api.routes.openapi_schemas import COUNT_SCHEMA, STRING_SCHEMA, Parameter, Schema, array_of, object_of, ref
+from raftdoc.api.routes.openapi_schemas import (
+    COUNT_SCHEMA,
+    STRING_SCHEMA,
+    TIME_MS,
+    Parameter,
+    Schema,
+    array_of,
+    object_of,
+    ref,
+)
 from raftdoc.api.routes.query_parameters import read_number
-from raftdoc.database.files.layout import FILES, StoredFile, guess_media_type, is_media_type
+from raftdoc.database.files.layout import FILES, StoredFile, check_name, guess_media_type, is_media_type
+from raftdoc.database.files.rights import check_rights
 from raftdoc.database.files.upload import IdempotencyFactory
 from raftdoc.database.files.versions import FilePrecondition
 from raftdoc.errors import (
+    AccessDenied,
     DeadlineExceeded,
     InvalidRequest,
     PreconditionFailed,
     UnsupportedMediaType,
     WrongChecksum,
     format_for_message,
+    invalid_field_error,
 )
 from raftdoc.http.fields import HeaderFields
 from raftdoc.levels import Feature
-from raftdoc.limits import FILE_BYTES_MAX, LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX
+from raftdoc.limits import FILE_BYTES_MAX, LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX, SIGNED_URL_MS_DEFAULT, SIGNED_URL_MS_MAX
+from raftdoc.primitives.durations import UNITS_MS, format_duration, parse_duration
 from raftdoc.routing.cancellation import Cancellation
 from raftdoc.statemachine.outcome import Idempotency
 
@@ -85,9 +100,17 @@ _FILE_FIELD_SCHEMAS: Final[dict[str, Any]] = {
     "sha256": {"type": ["string", "null"], "description": "In hexadecimal digits; null: a MongoDB driver wrote it."},
     "uploaded_ms": COUNT_SCHEMA | {"description": "Milliseconds since 1970, UTC."},
 }
+_SIGNING_FIELD_SCHEMAS: Final[dict[str, Any]] = {
+    "name": STRING_SCHEMA | {"description": "The name of the file, which need not exist yet."},
+    "method": {"enum": ["GET", "PUT"], "default": "GET", "description": "GET downloads the file, and PUT uploads it."},
+    "expires_in": STRING_SCHEMA | {"description": "How long the URL is valid: `30s`, `15m` (the default), up to `7d`."},
+    "bytes_max": COUNT_SCHEMA | {"description": "With PUT: the size limit of the file."},
+    "content_type": STRING_SCHEMA | {"description": "With PUT: the media type that the file must have."},
+}
 
 PARAMETERS: Final[dict[str, Parameter]] = {
     "prefix": ("How the names of the files begin.", STRING_SCHEMA),
+    SIGNATURE_PARAMETER: ("The signature of a signed URL. It replaces the request's credentials.", STRING_SCHEMA),
 }
 
 SCHEMAS: Final[dict[str, Schema]] = {
@@ -96,6 +119,14 @@ SCHEMAS: Final[dict[str, Schema]] = {
         {
             "files": array_of(ref("File")),
             "cursor": {"type": ["string", "null"], "description": "Continues the list; null: it is complete."},
+        }
+    ),
+    "SignUrl": object_of(_SIGNING_FIELD_SCHEMAS, optional=("method", "expires_in", "bytes_max", "content_type")),
+    "SignedUrl": object_of(
+        {
+            "path": STRING_SCHEMA | {"description": "The path and query. Append it to the URL of any node."},
+            "expires_ms": TIME_MS
+            | {"description": "When the URL expires: at the latest with the signer's credential."},
         }
     ),
 }
@@ -150,6 +181,7 @@ class FileRoutes:
         access=AccessKind.READ,
         needs=READ,
         collection=FILES,
+        query=(SIGNATURE_PARAMETER,),
         preconditions=(b"if-match",),
         responses=(
             ResponseSpec(200, "The whole file.", "Bytes", (ANY_MEDIA,), _DOWNLOAD_HEADERS),
@@ -193,6 +225,7 @@ class FileRoutes:
         access=AccessKind.WRITE,
         needs=WRITE,
         collection=FILES,
+        query=(SIGNATURE_PARAMETER,),
         preconditions=(b"if-match", b"if-none-match"),
         body=BodyKind.FILE,
         responses=(
@@ -208,12 +241,14 @@ class FileRoutes:
         reject_trailing_digests(call.message.header.fields)
         wanted = parse_digests(_read_file_headers(call))
         packed = sha256() if wanted and b"content-encoding" in call.fields else None
+        terms = call.url_terms
+        bytes_max, signed_type = (FILE_BYTES_MAX, "") if terms is None else (terms.bytes_max, terms.content_type)
         written = await self._database.files.write(
             call.request,
             database,
             name,
-            self._read_upload_chunks(call, packed),
-            media_type=_media_type(call.fields, name),
+            self._read_upload_chunks(call, bytes_max, packed),
+            media_type=_media_type(call.fields, name, signed_type),
             condition=build_precondition_check(call.fields, is_write=True),
             check=partial(_verify_digests, wanted, packed),
             identify=self._idempotency_factory(call),
@@ -245,14 +280,46 @@ class FileRoutes:
         written = await self._database.files.delete(call.request, database, name, condition=condition, key=key)
         return Response(204, format_replay_headers(call, written), b"")
 
-    async def _read_upload_chunks(self, call: Call, packed: Checksum | None) -> AsyncIterator[bytes]:
+    @Operation(
+        id="sign_url",
+        method="POST",
+        path=DATABASE_PATH + "/signed-urls",
+        summary="Get a URL that downloads or uploads one file without credentials, for a limited time.",
+        access=AccessKind.READ,
+        needs=READ,
+        collection=FILES,
+        body=BodyKind.OPTIONS,
+        request="SignUrl",
+        responses=(ResponseSpec(200, "The URL.", "SignedUrl"),),
+        level=Feature.SIGNED_URLS,
+    )
+    async def sign(self, call: Call) -> Reply:
+        body = parse_body_fields(call, tuple(_SIGNING_FIELD_SCHEMAS))
+        action = _parse_file_action(validate_database_name(call.parameters[0]), body)
+        expires_in = body.get("expires_in", format_duration(SIGNED_URL_MS_DEFAULT))
+        valid_ms = parse_duration(expires_in, "/expires_in", least_ms=UNITS_MS["s"], most_ms=SIGNED_URL_MS_MAX)
+        bytes_max, content_type = _parse_upload_bounds(action.method, body)
+        # The rights are checked at each use. This check only saves the signer from handing out a useless URL.
+        check_rights(call.request, Verb.WRITE if action.method == "PUT" else Verb.READ, action.database)
+        await self._database.bind_to_database(call.request, action.database)
+        expires_ms, caller = self._database.wall_ms() + valid_ms, call.request.caller
+        signer, access_number = (None, 0) if caller is None else (caller.identity, caller.number)
+        if signer is not None and signer.credential == "secret":
+            # Safety: the identity of a secret is local to a process, so other nodes would not notice its rotation.
+            raise AccessDenied("the cluster secret cannot sign a URL: use a user's password or token")
+        if signer is not None and signer.expires_ms is not None:
+            expires_ms = min(expires_ms, signer.expires_ms)
+        terms = UrlTerms(signer, access_number, expires_ms, bytes_max, content_type)
+        return json_response({"path": sign_url(self._database.cursor_key(), action, terms), "expires_ms": expires_ms})
+
+    async def _read_upload_chunks(self, call: Call, bytes_max: int, packed: Checksum | None) -> AsyncIterator[bytes]:
         """Yield the body of an upload. The timeout applies to each piece, because a large file may take any time.
 
         If `packed` is given, it is updated with a compressed body as it was sent.
         """
         now_ns = self._database.now_ns
         patience_ns = call.request.deadline_ns - call.started_ns
-        pieces = read_body_chunks(call, FILE_BYTES_MAX, now_ns, note_packed=None if packed is None else packed.update)
+        pieces = read_body_chunks(call, bytes_max, now_ns, note_packed=None if packed is None else packed.update)
         while True:
             call.request.deadline_ns = now_ns() + patience_ns
             piece = await anext(pieces, None)
@@ -292,6 +359,30 @@ async def _prepend_chunk(first: bytes, rest: AsyncIterator[bytes]) -> AsyncItera
     yield first
     async for piece in rest:
         yield piece
+
+
+def _parse_file_action(database: str, body: dict[str, object]) -> FileAction:
+    name, method = get_required(body, "name"), body.get("method", "GET")
+    if not isinstance(name, str):
+        raise invalid_field_error("name", "a string", name)
+    if method not in ("GET", "PUT"):
+        raise invalid_field_error("method", "GET or PUT", method)
+    return FileAction(str(method), database, check_name(name))
+
+
+def _parse_upload_bounds(method: str, body: dict[str, object]) -> tuple[int, str]:
+    """Return the size limit and the media type of a signed upload. An empty type allows any."""
+    if method != "PUT" and ("bytes_max" in body or "content_type" in body):
+        raise InvalidRequest("bytes_max and content_type apply only to an upload: set method to PUT")
+    bytes_max = body.get("bytes_max", FILE_BYTES_MAX)
+    if type(bytes_max) is not int or not 0 <= bytes_max <= FILE_BYTES_MAX:
+        raise invalid_field_error("bytes_max", f"an integer from 0 to {FILE_BYTES_MAX}", bytes_max)
+    if "content_type" not in body:
+        return bytes_max, ""
+    content_type = body["content_type"]
+    if not is_media_type(content_type) or "*" in content_type:
+        raise invalid_field_error("content_type", "one media type, such as image/png", content_type)
+    return bytes_max, content_type
 
 
 def _read_file_headers(call: Call) -> HeaderFields:
@@ -358,22 +449,29 @@ def _verify_digests(wanted: Digests | None, packed: Checksum | None, sha256: byt
         raise WrongChecksum(f"the SHA-256 of what arrived is {sent.hex()}, not the one in the header")
 
 
-def _media_type(fields: HeaderFields, name: str) -> str:
-    """Return the type that a file is stored with.
+def _media_type(fields: HeaderFields, name: str, signed_type: str) -> str:
+    """Return the type that a file is stored with. `signed_type` is the one that a signed URL requires, or empty.
 
     Raises:
         InvalidRequest: Content-Type is not a media type.
-        UnsupportedMediaType: the body is a multipart form, whose boundaries would be stored with the file.
+        UnsupportedMediaType: the body is a multipart form, whose boundaries would be stored with the file, or does
+            not have the signed type.
     """
     sent = fields.get(b"content-type", b"")
     if sent.lower().startswith(MULTIPART_FORM):
         raise UnsupportedMediaType("the body must be the file itself, not a form that has it: use curl -T, not -F")
     if sent in UNSPECIFIED_MEDIA_TYPES:
-        return guess_media_type(name)
+        return signed_type or guess_media_type(name)
     text = sent.decode("latin-1")
     if not is_media_type(text):
         raise InvalidRequest(f"Content-Type must be a media type, not {format_for_message(text)}")
-    return text
+    if signed_type and _strip_media_parameters(text) != _strip_media_parameters(signed_type):
+        raise UnsupportedMediaType(f"the URL is signed for {signed_type}, not for {format_for_message(text)}")
+    return signed_type or text
+
+
+def _strip_media_parameters(media_type: str) -> str:
+    return media_type.partition(";")[0].strip().lower()
 
 
 def _format_etag(file: StoredFile) -> str:
