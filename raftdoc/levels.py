@@ -354,3 +354,5 @@ class Feature:
     """The primary shard can record only the id that an update by filter has found. The write then runs by that id."""
     NORMALIZED_SEARCH: Final = 5
     """Search indexes find words without their accents and compounds by their parts, and have an Arabic analyzer."""
+    ISSUERS: Final = 5
+    """The catalog stores identity providers and their keys. RPCs carry a token's claims, and row filters use them."""

@@ -174,6 +174,7 @@ doubles the grants that one login parses.
 INHERITANCE_LINKS_MAX: Final = 5000
 """Maximum number of (role, inherited role) pairs in a cluster. Following them all takes about a millisecond."""
 TOKENS_MAX: Final = 10_000
+ISSUERS_MAX: Final = 100
 
 RULE_STEPS_MAX: Final = 100_000
 """Maximum steps to validate one document against its collection's schema: about 200 ms."""

@@ -2,6 +2,9 @@
 
     passwords   derives the SCRAM-SHA-256 keys of a password, and verifies a password against them
     tokens      bearer tokens for programs, and short-lived tokens that are signed instead of stored
+    issuers     the identity providers whose tokens are accepted, and the names of their users
+    web_tokens  the checks of a JWT, except for its signature
+    claims      the claims of a JWT as variables of row filters
     grants      (databases, collections, verbs) with an optional row filter, as users write them
     roles       named sets of grants, both built-in and user-defined
     rights      everything that one caller may do, computed once per access change

@@ -13,7 +13,7 @@ from raftdoc.errors import AccessDenied
 CLUSTER_USER: Final = "the cluster's secret"
 """The user name of nodes, and of callers that prove they have the cluster secret. No real user can have this name."""
 
-CredentialKind = Literal["password", "token", "session", "certificate", "secret"]
+CredentialKind = Literal["password", "token", "session", "certificate", "secret", "jwt", "anonymous"]
 
 
 class Identity(NamedTuple):
@@ -22,14 +22,16 @@ class Identity(NamedTuple):
     user: str
     credential: CredentialKind
     epoch: int | bytes = 0
-    """The password's epoch (`UserRecord.epoch`), or a hash of the token or the cluster secret.
+    """The password's epoch (`UserRecord.epoch`), the issuer's epoch, or a hash of the token or the cluster secret.
 
     A different value is a different identity.
     """
     token: str = ""
-    """Name of the token."""
+    """The name of an API token, the digest of the key that has signed a JWT, or the network of a visitor."""
     expires_ms: int | None = None
     """Wall-clock time at which the credential expires."""
+    claims_json: bytes = b""
+    """The claims of a JWT."""
 
 
 @dataclass(slots=True)
@@ -44,8 +46,18 @@ class Caller:
     """The quota of the user, which all its credentials share. None if it has none."""
     owns_keys: bool = True
     """Whether the caller's idempotency keys name its user. False if it was resolved below `Feature.KEY_OWNERS`."""
+    issuer: str = ""
+    """The name of the issuer, if the caller is one of its users or a visitor. Empty for a local user."""
+    account: str = field(init=False)
+    """Whom usage and shares are counted for: a local user, or `ISSUER:` for all users of an issuer together.
+
+    Anyone may be able to create users at a provider, so they must not get a counter and a reserve each.
+    """
     trusted_until_ns: int = field(default=0, compare=False)
     """Until this time on the node's clock, the caller stays authenticated unless there is an access change."""
+
+    def __post_init__(self) -> None:
+        self.account = f"{self.issuer}:" if self.issuer else self.identity.user
 
     @property
     def name(self) -> str:

@@ -6,7 +6,7 @@
 
 In a pattern, `*` matches any characters. A grant without a collection covers the whole database. If a grant has a
 filter, only matching documents can be read or written. In a filter, `$user.name` is replaced by the name of the user
-who sends the request.
+who sends the request, and `$user.claims.NAME` by a claim of its token (see `claims`).
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from raftdoc.access.claims import CLAIM_PREFIX, USER_NAME_VARIABLE, bind_placeholders, iter_claim_variables
 from raftdoc.errors import InvalidRequest, UnknownOption, escape_pointer_token, format_for_message
 from raftdoc.limits import COLLECTION_NAME_BYTES_MAX, NAME_LENGTH_MAX
 
 GRANTS_MAX: Final = 100
 """Maximum number of grants per user or role."""
 PATTERN_CHARS_MAX: Final = COLLECTION_NAME_BYTES_MAX
-USER_NAME_VARIABLE: Final = "$user.name"
 
 Filter: TypeAlias = "Any"
 """A JSON filter, or None if there is no filter."""
@@ -169,11 +169,12 @@ def check_variables(grants: Sequence[Grant]) -> None:
     """
     for position, grant in enumerate(grants):
         for verb, filter_ in grant.verbs.items():
-            for text, pointer in _iter_literal_strings(filter_, f"/grants/{position}/verbs/{verb}/filter"):
+            rest = filter_ and bind_placeholders(filter_)
+            for text, pointer in _iter_literal_strings(rest, f"/grants/{position}/verbs/{verb}/filter"):
                 if "$user" in text.lower():
                     detail = (
-                        f"the only variable of a grant is {USER_NAME_VARIABLE} as a whole value, "
-                        f"not {format_for_message(text)}"
+                        f"the variables of a grant are {USER_NAME_VARIABLE} as a whole value, and {CLAIM_PREFIX}NAME "
+                        f"as the operand of a comparison, $in, $nin or $all, not {format_for_message(text)}"
                     )
                     raise InvalidRequest(detail, pointer=pointer)
 
@@ -190,6 +191,11 @@ def _iter_literal_strings(value: object, pointer: str) -> Iterator[tuple[str, st
             yield from _iter_literal_strings(element, f"{pointer}/{position}")
     elif isinstance(value, str) and value != USER_NAME_VARIABLE:
         yield value, pointer
+
+
+def list_claim_variables(grants: Sequence[Grant]) -> list[str]:
+    """Return the claim variables that the filters of some grants use, sorted."""
+    return sorted({*iter_claim_variables([filter_ for grant in grants for filter_ in grant.verbs.values()])})
 
 
 def grants_to_json(grants: Sequence[Grant]) -> list[dict[str, Any]]:

@@ -38,8 +38,8 @@ class Quota(NamedTuple):
 NO_QUOTA: Final = Quota()
 
 
-def parse_quota_change(value: object, names: tuple[str, ...]) -> QuotaChange:
-    """Parse the `quota` field of a request, which may set the limits in `names`. `null` removes all of them.
+def parse_quota_change(value: object, names: tuple[str, ...], field: str = "quota") -> QuotaChange:
+    """Parse a quota in a field of a request, which may set the limits in `names`. `null` removes all of them.
 
     Raises:
         InvalidRequest, UnknownOption: the value is not valid.
@@ -47,9 +47,9 @@ def parse_quota_change(value: object, names: tuple[str, ...]) -> QuotaChange:
     if value is None:
         return dict.fromkeys(names)
     if not isinstance(value, dict):
-        raise invalid_field_error("quota", "an object or null", value)
+        raise invalid_field_error(field, "an object or null", value)
     for name, limit in value.items():
-        pointer = f"/quota/{escape_pointer_token(name)}"
+        pointer = f"/{field}/{escape_pointer_token(name)}"
         if name not in names:
             raise UnknownOption(f"this quota has {' and '.join(names)}, but no {name[:100]!r}", pointer=pointer)
         if limit is not None and (type(limit) is not int or not 1 <= limit <= LIMIT_MAX):

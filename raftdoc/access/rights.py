@@ -10,11 +10,15 @@ from fnmatch import fnmatchcase
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.access.buckets import DEPENDENT_SUFFIXES, FILES_SUFFIX, bucket_of, build_file_filter
-from raftdoc.access.grants import CLUSTER_VERBS, FILTERED_VERBS, USER_NAME_VARIABLE, Filter, Grant, Verb
+from raftdoc.access.claims import USER_NAME_VARIABLE, bind_claims
+from raftdoc.access.grants import CLUSTER_VERBS, FILTERED_VERBS, Filter, Grant, Verb
+from raftdoc.access.issuers import VISITOR_NAME, issuer_of
 from raftdoc.access.staging import name_for_grants
 from raftdoc.errors import AccessDenied
 
 PERMIT_CACHE_SIZE: Final = 1024
+EXTERNAL_PERMIT_CACHE_SIZE: Final = 32
+"""For the users of issuers. There can be any number of them, and each of their tokens has its own rights."""
 LOOKUPS_BEFORE_INDEXING: Final = 16
 """Grants are indexed only after this many lookups are cached. Below that, an index is not worth its memory."""
 
@@ -38,6 +42,8 @@ class Rights:
         "_index",
         "_known",
         "_seen",
+        "cache_size",
+        "claims",
         "grants",
         "has_filters",
         "name",
@@ -45,10 +51,15 @@ class Rights:
         "within",
     )
 
-    def __init__(self, name: str, grants: Sequence[Grant], within: Rights | None = None) -> None:
+    def __init__(
+        self, name: str, grants: Sequence[Grant], within: Rights | None = None, claims: dict[str, Any] | None = None
+    ) -> None:
         """`name` is the user's name. If `within` is given, an action must also be allowed by those rights."""
         self.name = name
         self.grants = tuple(grants)
+        self.claims = claims or {}
+        """The values of the claim variables in the grants. Other claims do not matter, and change with every token."""
+        self.cache_size = EXTERNAL_PERMIT_CACHE_SIZE if issuer_of(name) else PERMIT_CACHE_SIZE
         self.within = within
         """The user's rights, if this object holds the rights of a restricted token."""
         self.has_filters: bool = any(filter_ is not None for grant in grants for filter_ in grant.verbs.values()) or (
@@ -63,10 +74,10 @@ class Rights:
         """Cache of the (operation, database, collection) triples that have passed the check against these rights."""
 
     def is_same_as(self, other: Rights) -> bool:
-        """Return whether both belong to the same user and consist of identical grants."""
+        """Return whether both belong to the same user and consist of identical grants and claims."""
         if self is other:
             return True
-        if self.name != other.name or not is_identical(self.grants, other.grants):
+        if self.name != other.name or not is_identical((self.grants, self.claims), (other.grants, other.claims)):
             return False
         if self.within is None or other.within is None:
             return self.within is other.within
@@ -78,7 +89,7 @@ class Rights:
         try:
             return self._known[key]
         except KeyError:
-            if len(self._known) >= PERMIT_CACHE_SIZE:
+            if len(self._known) >= self.cache_size:
                 self._known.clear()
             name = name_for_grants(collection)
             permit = self.get_granted_permit(verb, database, name)
@@ -113,7 +124,7 @@ class Rights:
 
     def with_file_filters(self, filters: Mapping[tuple[Verb, str, str], Permit]) -> Rights:
         """Return these rights for a request whose files have been looked up, by (verb, database, collection)."""
-        rights = Rights(self.name, self.grants, self.within)
+        rights = Rights(self.name, self.grants, self.within, self.claims)
         rights._file_filters, rights.has_filters = {**self._file_filters, **filters}, True
         return rights
 
@@ -154,7 +165,7 @@ class Rights:
         try:
             return self._seen[key]
         except KeyError:
-            if len(self._seen) >= PERMIT_CACHE_SIZE:
+            if len(self._seen) >= self.cache_size:
                 self._seen.clear()
             is_seen = self._seen[key] = self._compute_visibility(database, collection and name_for_grants(collection))
             return is_seen
@@ -196,7 +207,9 @@ class Rights:
             filter_ = grant.verbs[verb]
             if filter_ is None:
                 return ALL_DOCUMENTS
-            filters.append(_substitute_user_name(filter_, self.name))
+            # Safety: the claims come last, so that a claim with the value `$user.name` is not substituted again.
+            named = filter_ if self.name == VISITOR_NAME else _substitute_user_name(filter_, self.name)
+            filters.append(bind_claims(named, self.claims))
         if not filters:
             return None
         if len(filters) > 1:

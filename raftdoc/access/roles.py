@@ -94,5 +94,10 @@ def effective_grants(
     return (*grants, *(grant for role in roles for grant in grants_of_role(role, own) or ()))
 
 
+def remove_admin_verb(grants: Sequence[Grant]) -> tuple[Grant, ...]:
+    remaining = [grant._replace(verbs={v: f for v, f in grant.verbs.items() if v != Verb.ADMIN}) for grant in grants]
+    return tuple([grant for grant in remaining if grant.verbs])
+
+
 def has_admin_grant(grants: Sequence[Grant]) -> bool:
     return any(Verb.ADMIN in grant.verbs for grant in grants)

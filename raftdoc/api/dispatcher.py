@@ -32,7 +32,7 @@ from raftdoc.api.protocol.bodies import (
     wait_for_body_start,
     waits_for_continue,
 )
-from raftdoc.api.protocol.credentials import parse_credential
+from raftdoc.api.protocol.credentials import is_from_script, parse_credential
 from raftdoc.api.protocol.errors import problem_response
 from raftdoc.api.protocol.exchange import (
     Call,
@@ -422,7 +422,10 @@ class Dispatcher:
             # Safety: a proxy sends the requests of many clients on one connection. After a wrong guess, the right one
             # must not bypass the backoff.
             channel.admitted = None
-        credential = parse_credential(call.fields, channel.certificate_name)._replace(proven=proven)
+        # The admin page is never a visitor, because it shows its login form only after a 401.
+        credential = parse_credential(call.fields, channel.certificate_name)._replace(
+            proven=proven, may_be_visitor=ADMIN_PAGE_HEADER not in call.fields
+        )
         if self._authenticator.is_open and not credential.secret.startswith(CLUSTER_TOKEN_PREFIX):
             self._origin_checks.check(call)
             known.is_origin_checked = True
@@ -456,13 +459,14 @@ class Dispatcher:
         else:
             call.request.caller = caller
             try:
-                call.channel.on_login(caller.name)
+                call.channel.on_login(caller.account)
             except TooManyConnections:
                 call.message = call.message._replace(is_last=True)
                 if not must_always_work(call):
                     raise
             # Safety: the next request on the connection must not inherit the signer of a URL.
-            if call.url_terms is None:
+            # And visitors are told apart by their address, which can change with each request of a proxy.
+            if call.url_terms is None and caller.identity.credential != "anonymous":
                 call.channel.admitted = call.fields.get(b"authorization"), caller
             check_rights(caller, call.route, call.parameters)
         return self._accept_request(call)
@@ -473,7 +477,11 @@ class Dispatcher:
         if call.channel.over_limit is not None and not must_always_work(call):
             raise OverBudget(call.channel.over_limit.detail)
         database = call.parameters[0] if route.scope_length else ""
-        if database in self._database_rates or (caller is not None and caller.quota is not None):
+        if database in self._database_rates or (
+            caller is not None
+            and caller.quota is not None
+            and not self._traffic.try_admit_again(call.channel, caller, call.started_ns)
+        ):
             enforce_quotas(self._traffic, call, database)
         tenant = self._begin_request(database, HTTP_REQUEST_COST_NS)
         if tenant is not None:
@@ -650,7 +658,7 @@ class Dispatcher:
             )
         request_id = call.request_id or self._assign_request_id(call)
         response = problem_response(
-            error, node=self._node, request_id=request_id, is_of_page=ADMIN_PAGE_HEADER in call.fields
+            error, node=self._node, request_id=request_id, is_of_page=is_from_script(call.fields)
         )
         self._refusals.log_rejection(call, response.status, error)
         return response

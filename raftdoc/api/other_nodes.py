@@ -1,4 +1,4 @@
-"""The HTTP client that a node uses to join a cluster, and to forward requests (`legacy`).
+"""The HTTP client that a node uses to join a cluster, to forward requests (`legacy`) and to fetch issuers' keys.
 
 Only this module uses aiohttp, and imports it lazily: the import takes a third of a node's startup time, and most nodes
 never need it.
@@ -10,6 +10,8 @@ import asyncio
 import ssl
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import aclosing
+from http import HTTPStatus
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 import orjson
@@ -25,6 +27,7 @@ NodeResponse: TypeAlias = "ClientResponse"
 
 REQUEST_TIMEOUT_S: Final = 15.0
 RESPONSE_BYTES_MAX: Final = 4 << 20
+PROVIDER_RESPONSE_BYTES_MAX: Final = 256 * 1024
 CONNECTIONS_MAX: Final = 256
 CHUNK_BYTES: Final = 64 * 1024
 
@@ -201,13 +204,38 @@ async def send_node_request(
             asyncio.timeout(REQUEST_TIMEOUT_S),
             await client.send(method, url, headers, data, tls) as response,
         ):
-            text = bytearray()
-            async for piece in read_body(response):
-                text += piece
-                if len(text) > RESPONSE_BYTES_MAX:
-                    raise ValueError(f"the response has more than {RESPONSE_BYTES_MAX} bytes")
+            text = await _read_whole_body(response, RESPONSE_BYTES_MAX)
             return JsonResponse(response.status, orjson.loads(text) if text else {})
     except TlsFailed as error:
         raise Unavailable(f"{url}: {error}") from error
     except (NotConnected, ConnectionLost, TimeoutError, ValueError) as error:
         raise Unavailable(f"{url} did not answer like a raftdoc node: {_format_error(error)}") from error
+
+
+async def fetch_json(url: str) -> Any:
+    """Return a JSON document of an identity provider. The caller sets the timeout.
+
+    Raises:
+        Unavailable: the request has failed, or the response is not a small JSON document.
+    """
+    # The node is serving requests, and the import would block them.
+    await asyncio.to_thread(import_module, "aiohttp")
+    headers = {"Accept": "application/json", "Accept-Encoding": "identity", "User-Agent": "raftdoc"}
+    try:
+        async with aclosing(NodeClient()) as client, await client.send("GET", url, headers, None, None) as response:
+            if response.status != HTTPStatus.OK:
+                raise ValueError(f"the response has status {response.status}")
+            return orjson.loads(await _read_whole_body(response, PROVIDER_RESPONSE_BYTES_MAX))
+    except TlsFailed as error:
+        raise Unavailable(f"cannot fetch {url} with the system's CAs (SSL_CERT_FILE): {error.__cause__}") from error
+    except (NotConnected, ConnectionLost, ValueError) as error:
+        raise Unavailable(f"cannot fetch {url}: {_format_error(error)}") from error
+
+
+async def _read_whole_body(response: NodeResponse, bytes_max: int) -> bytearray:
+    text = bytearray()
+    async for piece in read_body(response):
+        text += piece
+        if len(text) > bytes_max:
+            raise ValueError(f"the response has more than {bytes_max} bytes")
+    return text

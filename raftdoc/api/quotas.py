@@ -40,9 +40,11 @@ def enforce_quotas(traffic: TrafficLimiter, call: Call, database: str) -> None:
 
 def must_always_work(call: Call) -> bool:
     """Return whether a request is a health check, or one that an operator needs in order to relieve a node."""
-    route = call.route
+    route, caller = call.route, call.request.caller
+    if caller is not None and caller.issuer:
+        return False
     if route.needs is Audience.EVERYBODY or route.id == DISCOVERY_OPERATION:
         return True
     if not isinstance(route.needs, Audience) and not CLUSTER_VERBS.isdisjoint(route.needs):
         return True
-    return route.id in QUOTA_OPERATIONS and is_administrator(call.request.caller)
+    return route.id in QUOTA_OPERATIONS and is_administrator(caller)

@@ -1,8 +1,11 @@
 """Authentication, accounts and the audit log, on a running node. The pure rules are in `access`.
 
     authenticator   turns a credential into a caller with rights, or rejects it
+    token_verifier  turns the JWT of an issuer into a caller, and caches it
+    signatures      public keys and the signatures of JWTs: the adapter for PyJWT
+    issuer_keys     fetches the keys of issuers, and stores them in the catalog
     login_backoff   increases the delay after each failed login
-    accounts        changes users, roles and tokens through the catalog, and responds once every node has the change
+    accounts        changes users, roles, tokens and issuers, and responds once every node has the change
     permissions     row filters: which documents a caller may see and change
     audit           records each user's actions in a file on this node
 

@@ -1,4 +1,4 @@
-"""Management of users, roles and tokens.
+"""Management of users, roles, tokens and issuers.
 
 A change is committed to the catalog, and the response is sent once every reachable node has applied it. Every
 command has an idempotency key, the caller's or a generated one, so that a delayed copy cannot undo a later change.
@@ -13,15 +13,19 @@ import hmac
 import re
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from random import Random
 from typing import Final, Literal, NamedTuple, TypeVar
 
 from raftdoc.access.caller import Caller
-from raftdoc.access.grants import Grant, Verb, grants_to_json, is_plain_pattern
+from raftdoc.access.claims import bind_placeholders
+from raftdoc.access.grants import Grant, Verb, grants_to_json, is_plain_pattern, list_claim_variables
+from raftdoc.access.issuers import Issuer, PublicKey
 from raftdoc.access.passwords import SALT_BYTES, PasswordKeys, check_new_password, derive_keys
 from raftdoc.access.quotas import QuotaChange
 from raftdoc.access.roles import ROLES_MAX, grants_of_role
 from raftdoc.access.tokens import SECRET_BYTES, format_token, token_hash
+from raftdoc.auth.signatures import parse_key_set
 from raftdoc.document import encode_json
 from raftdoc.errors import (
     AccessDenied,
@@ -54,7 +58,7 @@ from raftdoc.routing.outcomes import check_outcome, mark_errors_applied
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog.access_records import RoleRecord, TokenRecord, UserRecord, decode_grants
+from raftdoc.statemachine.catalog.access_records import IssuerRecord, RoleRecord, TokenRecord, UserRecord, decode_grants
 from raftdoc.statemachine.commands import AccessKind
 from raftdoc.statemachine.outcome import Outcome
 
@@ -336,6 +340,35 @@ class Accounts:
         """Delete a token. If `hash` is given it must match too, because the name may have been reused."""
         return await self._drop_record(request, AccessKind.TOKEN, {"token": name}, hash)
 
+    # Issuers ----------------------------------------------------------------------------------------
+
+    async def list_issuers(self, request: Request) -> list[IssuerRecord]:
+        await self._catalog_read_barrier(request)
+        return sorted(self._directory.catalog.access.issuers.values())
+
+    async def get_issuer(self, request: Request, name: str) -> IssuerRecord:
+        await self._catalog_read_barrier(request)
+        return self._require_found(self._directory.catalog.access.issuers.get(name), "issuer", name)
+
+    async def parse_public_keys(self, jwks: object) -> tuple[PublicKey, ...]:
+        """Parse the fixed keys of an issuer. Raises InvalidRequest if there is no usable key."""
+        return await self._node.executors.run_password_hash(partial(parse_key_set, jwks, may_be_empty=False))
+
+    async def set_issuer(self, request: Request, name: str, settings: Issuer, *, must_be_new: bool) -> AccessChange:
+        """Create or replace an issuer.
+
+        Raises:
+            Conflict: the cluster has no users, a role has the right `admin`, or another issuer accepts the same tokens.
+            NotFound: a role does not exist.
+            PreconditionFailed: `must_be_new` is set and the issuer exists.
+        """
+        key = self._router.catalog_key(request)
+        command = commands.set_issuer(name, settings, must_be_new=must_be_new, idempotency=key)
+        return await self._set_record(request, command, "issuer", name)
+
+    async def drop_issuer(self, request: Request, name: str) -> AccessChange:
+        return await self._drop_record(request, AccessKind.ISSUER, {"issuer": name})
+
     # Internals --------------------------------------------------------------------------------------
 
     def _check_cluster_version(self, needed: int = Feature.ACCESS_CONTROL) -> None:
@@ -351,17 +384,17 @@ class Accounts:
         return hmac.digest(self._directory.catalog.cursor_key or b"", message, "sha256")
 
     async def _set_record(self, request: Request, command: bytes, what: str, name: str) -> AccessChange:
-        """Create or change a user or a role."""
+        """Create or change a user, role or issuer."""
         try:
             return await self._commit_change(request, command, {what: name})
         except PreconditionFailed as error:
-            error.detail = f"there is a {what} {name} already"
+            error.detail = f"there is {'an' if what == 'issuer' else 'a'} {what} {name} already"
             raise
 
     async def _drop_record(
         self, request: Request, kind: AccessKind, names: dict[str, str], hash: bytes | None = None
     ) -> AccessChange:
-        """Delete a user, role or token."""
+        """Delete a user, role, token or issuer."""
         (name,) = names.values()
         command = commands.drop_access(kind, name, hash, idempotency=self._router.catalog_key(request))
         return await self._commit_change(request, command, names)
@@ -397,7 +430,7 @@ class Accounts:
                 return True
 
     @staticmethod
-    def _require_found(record: Record | None, what: Literal["user", "role"], name: str) -> Record:
+    def _require_found(record: Record | None, what: Literal["user", "role", "issuer"], name: str) -> Record:
         if record is None:
             raise NotFound(what, name)
         return record
@@ -470,14 +503,18 @@ def check_filters(grants: Sequence[Grant]) -> None:
         for verb, filter_ in grant.verbs.items():
             pointer = f"/grants/{position}/verbs/{verb}/filter"
             if filter_ is not None and not is_portable(
-                parse_filter(filter_, pointer, limits=PORTABLE_QUERY_LIMITS).validate_for_request().root
+                parse_filter(bind_placeholders(filter_), pointer, limits=PORTABLE_QUERY_LIMITS)
+                .validate_for_request()
+                .root
             ):
                 detail = "the filter of a grant compares values: it has no $regex, $expr or $jsonSchema"
                 raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
 
 
 def _required_cluster_version(roles: Sequence[str] | None, grants: Sequence[Grant] | None) -> int:
-    """Return the cluster version required by the names in these roles and grants."""
+    """Return the cluster version required by the names and variables in these roles and grants."""
+    if list_claim_variables(grants or ()):
+        return Feature.ISSUERS
     patterns = [role.partition("@")[2] for role in roles or ()]
     patterns += [pattern for grant in grants or () for pattern in (grant.database, grant.collection)]
     return Feature.ACCESS_CONTROL if all(map(is_plain_pattern, patterns)) else Feature.EXTENDED_NAMES

@@ -17,6 +17,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from raftdoc.access.caller import CLUSTER_USER, Caller, Identity
+from raftdoc.access.issuers import ANONYMOUS_ISSUER, VISITOR_NAME, network_of
 from raftdoc.access.passwords import ITERATIONS, SALT_BYTES, PasswordKeys, verify_password
 from raftdoc.access.tokens import (
     API_TOKEN_PREFIX,
@@ -27,7 +28,9 @@ from raftdoc.access.tokens import (
     token_hash,
     verify_signed_token,
 )
+from raftdoc.access.web_tokens import is_web_token
 from raftdoc.auth.login_backoff import LoginBackoff, LoginSource
+from raftdoc.auth.token_verifier import TokenVerifier
 from raftdoc.errors import LoginRequired, NoLeader, OverBudget
 from raftdoc.ids import CATALOG_GROUP
 from raftdoc.levels import Feature
@@ -62,6 +65,8 @@ class Credential(NamedTuple):
     """The name in the certificate."""
     proven: Identity | None = None
     """Whom this credential identified in the previous request of its connection. If set, the password is no guess."""
+    may_be_visitor: bool = False
+    """Whether a request without a credential gets the rights of the anonymous issuer, if that exists."""
 
 
 NO_CREDENTIAL: Final = Credential()
@@ -75,6 +80,7 @@ class Authenticator:
         router: Router,
         random: Random,
         callers: CallerResolver,
+        verifier: TokenVerifier,
         grace_ms: int,
     ) -> None:
         """A node that has not heard from a majority of the catalog group for `grace_ms` rejects all callers, because it
@@ -84,6 +90,7 @@ class Authenticator:
         self._directory = directory
         self._router = router
         self._callers = callers
+        self._verifier = verifier
         self.secrets: tuple[bytes, ...] = ()
         """The accepted cluster secrets, newest first. Without any, only nodes can sign a proof of membership."""
         self._grace_ms = grace_ms
@@ -150,10 +157,10 @@ class Authenticator:
         """
         if self.secrets and credential.secret.startswith(CLUSTER_TOKEN_PREFIX):
             # The cluster secret is not in the catalog, so it does not matter whether this node's access state is stale.
-            return self._authenticate_locally(credential, address)
+            return self._authenticate_locally(credential, address, deadline_ns)
         if not self.is_access_state_fresh():
             return self._refresh_and_authenticate(credential, address, deadline_ns)
-        return self._authenticate_locally(credential, address)
+        return self._authenticate_locally(credential, address, deadline_ns)
 
     def is_still_valid(self, caller: Caller, now_ns: int) -> bool:
         """Return whether a previously authenticated caller is still valid, with the same credential and rights.
@@ -176,7 +183,7 @@ class Authenticator:
         await self.refresh_access_state(deadline_ns)
         if not self._directory.catalog.access.users:
             return None
-        caller = self._authenticate_locally(credential, address)
+        caller = self._authenticate_locally(credential, address, deadline_ns)
         return caller if isinstance(caller, Caller) else await caller
 
     async def refresh_access_state(self, deadline_ns: int) -> None:
@@ -214,8 +221,12 @@ class Authenticator:
             raise NoLeader(f"this node {cause}, and may not know who was locked out since: ask another one")
         return self._is_recent(age_ms)
 
-    def _authenticate_locally(self, credential: Credential, address: str) -> Caller | Awaitable[Caller]:
+    def _authenticate_locally(
+        self, credential: Credential, address: str, deadline_ns: int
+    ) -> Caller | Awaitable[Caller]:
         access = self._current_access_state()
+        if is_web_token(credential.secret):
+            return self._verifier.authenticate(credential.secret, address, deadline_ns)
         if credential.secret:
             return self._authenticate_bearer(access, credential.secret)
         if credential.password is not None:
@@ -225,6 +236,8 @@ class Authenticator:
             return self._authenticate_password(credential.user, credential.password, address)
         if credential.certificate:
             return self._callers.resolve(Identity(credential.certificate, "certificate"))
+        if credential.may_be_visitor and (anonymous := access.issuers.get(ANONYMOUS_ISSUER)) is not None:
+            return self._callers.resolve(Identity(VISITOR_NAME, "anonymous", anonymous.epoch, network_of(address)))
         raise LoginRequired(
             "this cluster is locked: send a user and a password (Authorization: Basic), or a token (Authorization: "
             "Bearer)"

@@ -46,6 +46,7 @@ COMMANDS: Final = {
     "user": "access.user",
     "role": "access.role",
     "token": "access.token",
+    "issuer": "access.issuer",
     "quota": "quota",
     "cert": "cert",
     "shell": "shell",

@@ -41,11 +41,10 @@ def add_parser(commands: Subparsers) -> None:
     subject = change.add_mutually_exclusive_group(required=True)
     subject.add_argument("database", nargs="?", type=parse_database_argument, metavar="DATABASE")
     subject.add_argument("--of-user", type=parse_non_empty, metavar="NAME", help="the user whose quota is changed")
-    count = _or_no_limit(integer_in_range(1, LIMIT_MAX))
     for flag, parse, metavar, text in (
         ("--bytes", _or_no_limit(_parse_size), "SIZE", "of a database: its size, such as 10GiB"),
-        ("--requests-per-s", count, "N", "the request rate, over all nodes"),
-        ("--connections", count, "N", "of a user: the open connections, over all nodes"),
+        ("--requests-per-s", parse_limit, "N", "the request rate, over all nodes"),
+        ("--connections", parse_limit, "N", "of a user: the open connections, over all nodes"),
     ):
         change.add_argument(flag, type=parse, default=argparse.SUPPRESS, metavar=metavar, help=text)
     listing = add_admin_command(
@@ -56,6 +55,10 @@ def add_parser(commands: Subparsers) -> None:
 
 def _or_no_limit(parse: Callable[[str], int]) -> Callable[[str], int | None]:
     return lambda text: None if text == NO_LIMIT else parse(text)
+
+
+def parse_limit(text: str) -> int | None:
+    return _or_no_limit(integer_in_range(1, LIMIT_MAX))(text)
 
 
 def _parse_size(text: str) -> int:

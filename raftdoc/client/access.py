@@ -1,4 +1,4 @@
-"""The requests that change users, roles and tokens, and their results."""
+"""The requests that change users, roles, tokens and issuers, and their results."""
 
 from __future__ import annotations
 
@@ -21,12 +21,14 @@ UserQuota: TypeAlias = Mapping[str, int | None]
 
 @dataclass(frozen=True, slots=True)
 class AccessChange:
-    """The result of a change to users, roles or tokens."""
+    """The result of a change to users, roles, tokens or issuers."""
 
     created: bool
-    """True if the user, role or token was created rather than updated."""
+    """True if the record was created rather than updated."""
     pending: tuple[str, ...]
     """Nodes that did not confirm the change. They may apply the old rights for up to five minutes."""
+    keys_error: str | None = None
+    """Why the keys of an issuer could not be fetched. The issuer is stored anyway."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,12 +61,17 @@ def token_settings(user: str | None, roles: RoleNames | None, ttl_s: float | Non
     return owner | _roles_field(roles) | {"ttl_ms": None if ttl_s is None else round(ttl_s * 1000)}
 
 
+def issuer_settings(roles: RoleNames, **optional: object) -> dict[str, Any]:
+    return _roles_field(roles) | {name: value for name, value in optional.items() if value is not None}
+
+
 def _roles_field(roles: RoleNames | None) -> dict[str, Any]:
     return {} if roles is None else {"roles": to_list_checked(roles, "roles must be a list of names")}
 
 
 def parse_access_change(response: Response) -> AccessChange:
-    return AccessChange(response.member("created", bool), tuple(response.member("pending", list)))
+    created, pending = response.member("created", bool), response.member("pending", list)
+    return AccessChange(created, tuple(pending), response.json_object().get("keys_error"))
 
 
 def parse_new_token(response: Response) -> NewToken:

@@ -765,6 +765,10 @@ class ClusterMethods(PymongoHintsMixin):
     tokens = _make_blocking(AsyncClusterMethods.tokens)
     create_token = _make_blocking(AsyncClusterMethods.create_token)
     drop_token = _make_blocking(AsyncClusterMethods.drop_token)
+    issuers = _make_blocking(AsyncClusterMethods.issuers)
+    issuer = _make_blocking(AsyncClusterMethods.issuer)
+    create_issuer = _make_blocking(AsyncClusterMethods.create_issuer)
+    drop_issuer = _make_blocking(AsyncClusterMethods.drop_issuer)
 
 
 class Client(ClusterMethods):

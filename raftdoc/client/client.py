@@ -25,6 +25,7 @@ from raftdoc.client.access import (
     NewToken,
     RoleNames,
     UserQuota,
+    issuer_settings,
     parse_access_change,
     parse_new_token,
     role_settings,
@@ -372,6 +373,41 @@ class AsyncClusterMethods(PymongoHintsMixin):
         """Delete a token, so that the cluster no longer accepts it; return None if it did not exist."""
         with missing_is_answer("token_not_found"):
             return parse_access_change(await self._send_admin_request("DELETE", build_path("tokens", name)))
+        return None
+
+    async def issuers(self) -> list[dict[str, Any]]:
+        """Return the identity providers whose tokens the cluster accepts."""
+        return (await self._client.call("GET", build_path("issuers"), self._options)).member("issuers", list)
+
+    async def issuer(self, name: str) -> dict[str, Any]:
+        """Return the description of one issuer."""
+        return (await self._client.call("GET", build_path("issuers", name), self._options)).json_object()
+
+    async def create_issuer(
+        self,
+        name: str,
+        *,
+        issuer: str | None = None,
+        audience: str | Sequence[str] | None = None,
+        roles: RoleNames,
+        jwks: Mapping[str, Any] | None = None,
+        quota: UserQuota | None = None,
+        user_quota: UserQuota | None = None,
+    ) -> AccessChange:
+        """Accept the JWTs of the provider at the URL `issuer`, or replace the settings of an existing issuer.
+
+        The name `anonymous` takes no `issuer` and no `audience`: it gives its roles to requests without a credential.
+        `quota` is for all of the issuer's users together, and `user_quota` for each. An omitted limit has its default.
+        """
+        settings = issuer_settings(
+            roles, issuer=issuer, audience=audience, jwks=jwks, quota=quota, user_quota=user_quota
+        )
+        return parse_access_change(await self._send_admin_request("PUT", build_path("issuers", name), settings))
+
+    async def drop_issuer(self, name: str) -> AccessChange | None:
+        """Delete an issuer, so that the cluster no longer accepts its tokens; return None if it did not exist."""
+        with missing_is_answer("issuer_not_found"):
+            return parse_access_change(await self._send_admin_request("DELETE", build_path("issuers", name)))
         return None
 
     # Internals ------------------------------------------------------------------------------------

@@ -175,6 +175,7 @@ class NodeAssembly:
             self._eraser,
             the.size_quotas,
             the.traffic,
+            the.issuer_keys,
         )
 
     def recover_replicas(self) -> None:

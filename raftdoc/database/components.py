@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from raftdoc.auth.accounts import Accounts
 from raftdoc.auth.authenticator import Authenticator
+from raftdoc.auth.issuer_keys import IssuerKeyFetcher
+from raftdoc.auth.token_verifier import TokenVerifier
 from raftdoc.cluster.diagnostics.diagnostics import Diagnostics
 from raftdoc.cluster.diagnostics.locality import LocalitySurvey
 from raftdoc.cluster.group_calls import GroupCalls
@@ -108,21 +110,23 @@ class DatabaseComponents:
             settings.limits_in_force,
             releases,
         )
-        self._build_routing(settings, leaders)
+        self._build_routing(platform, settings, leaders)
         self._build_cluster(platform, settings, leaders, releases)
         self._build_quotas(platform)
         self._build_single_group(platform, settings, leaders)
         self._build_cross_shard()
         self._build_operations()
 
-    def _build_routing(self, settings: NodeSettings, leaders: LeaderTracker) -> None:
+    def _build_routing(self, platform: Platform, settings: NodeSettings, leaders: LeaderTracker) -> None:
         """Build the components that authenticate a request and route it to its group."""
         node, directory, random = self.node, self.directory, self.random
         self.callers = callers = CallerResolver(directory, node.clock.wall_ms)
         self.router = router = Router(node, random, directory, leaders, callers)
         self.placements = placements = PlacementResolver(directory, router)
         self.retries = retries = RoutingRetries(directory, router, placements)
-        self.authenticator = Authenticator(node, directory, router, random, callers, settings.access_grace_ms)
+        self.issuer_keys = IssuerKeyFetcher(node, directory, router, self.background_tasks, platform.fetch_json)
+        verifier = TokenVerifier(node, directory, callers, self.issuer_keys)
+        self.authenticator = Authenticator(node, directory, router, random, callers, verifier, settings.access_grace_ms)
         self.authenticator.set_secrets(settings.secret, settings.previous_secret)
         self.accounts = Accounts(node, directory, router, random, self.status.wait_for_propagation)
         self.dispatcher = dispatcher = RpcDispatcher(

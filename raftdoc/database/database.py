@@ -39,6 +39,7 @@ class Database(DocumentStore):
     def __init__(self, components: DatabaseComponents) -> None:
         super().__init__(components)
         self.accounts = components.accounts
+        self.issuer_keys = components.issuer_keys
         self.backups = components.backups
         self.traffic = components.traffic
         self.diagnostics = components.diagnostics

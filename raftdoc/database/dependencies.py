@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 from raftdoc.cluster.factory import RaftTuning, StateMachineFactory, load_machine
 from raftdoc.cluster.releases import THIS_RELEASE, Release, VersionedDirectory
-from raftdoc.errors import InvalidSettings
+from raftdoc.errors import InvalidSettings, Unavailable
 from raftdoc.ids import BootId, ClusterId, GroupId, NodeId
 from raftdoc.limits import (
     ACCESS_GRACE_MS,
@@ -55,6 +55,10 @@ async def is_reachable(address: str) -> bool:
     return True
 
 
+async def _fail_to_fetch(url: str) -> Any:
+    raise Unavailable(f"cannot fetch {url}: this node has no HTTP client")
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Platform:
     """The services that a node runs on. They are real in a server and simulated in tests."""
@@ -87,6 +91,8 @@ class Platform:
     """Loads the library for columnar data: see `ColumnarLibraryLoader`."""
     reaches: Callable[[str], Awaitable[bool]] = is_reachable
     """Returns whether anything accepts connections at `host:port`."""
+    fetch_json: Callable[[str], Awaitable[Any]] = _fail_to_fetch
+    """Returns the JSON document at a URL of an identity provider, or raises Unavailable."""
     resident_bytes: Callable[[], int] = lambda: 0
     """Returns the resident memory of the process."""
     object_count: Callable[[], int] = lambda: 0

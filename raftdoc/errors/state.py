@@ -13,6 +13,7 @@ MissingKind = Literal[
     "collection",
     "document",
     "index",
+    "issuer",
     "node",
     "operation",
     "request",

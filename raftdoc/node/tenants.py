@@ -171,7 +171,7 @@ class Tenant:
         """Attribute a request to its user, after `CpuLedger.begin_request` with the same cost. Return the account."""
         if caller is None:
             return self.accounts.get(NO_USER) or self.account_of(NO_USER)
-        account = self.accounts.get(caller.identity.user) or self.account_of(caller.identity.user)
+        account = self.accounts.get(caller.account) or self.account_of(caller.account)
         account.cpu_ns += cost_ns
         if CURRENT_ACCOUNT.get() is not account:
             CURRENT_ACCOUNT.set(account)
@@ -252,7 +252,7 @@ class CpuLedger:
         """Count the documents that a caller has read or written in a group."""
         tenant = self.by_group.get(group)
         if tenant is not None:
-            user = NO_USER if caller is None else caller.identity.user
+            user = NO_USER if caller is None else caller.account
             account = tenant.accounts.get(user) or tenant.account_of(user)
             account.documents_read += read_count
             if written_count:
@@ -269,7 +269,7 @@ class CpuLedger:
         tenant = self.by_name.get(database)
         if tenant is None:
             return None
-        account = tenant.account_of(NO_USER if caller is None else caller.name)
+        account = tenant.account_of(NO_USER if caller is None else caller.account)
         account.requests += 1
         account.count_streamed(received_bytes, 0)
         return account

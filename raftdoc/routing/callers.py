@@ -7,7 +7,11 @@ from functools import lru_cache
 from typing import Final
 from weakref import WeakValueDictionary
 
+import orjson
+
 from raftdoc.access.caller import CLUSTER_USER, Caller, Identity
+from raftdoc.access.claims import look_up_claim
+from raftdoc.access.issuers import issuer_of
 from raftdoc.access.quotas import Quota
 from raftdoc.access.rights import Rights
 from raftdoc.access.roles import BUILT_IN_ROLES, effective_grants
@@ -42,12 +46,14 @@ class CallerResolver:
         if access.number < number:
             raise NoLeader("this node does not know the newest change of access yet", retry_after_ms=100)
         if identity.expires_ms is not None and self._wall_ms() >= identity.expires_ms:
-            raise LoginRequired(f"the {identity.credential} has expired")
+            raise LoginRequired(f"the {'token' if identity.claims_json else identity.credential} has expired")
         owns_keys = self._directory.cluster_version >= Feature.KEY_OWNERS
         if identity.credential == "secret":
             if identity.epoch in self.withdrawn_secrets:
                 raise LoginRequired("the cluster secret was changed")
             return Caller(identity, _root_rights(identity.user), access.number, owns_keys=owns_keys)
+        if identity.credential in ("jwt", "anonymous"):
+            return _resolve_external_user(access, identity)
         user = access.users.get(identity.user)
         if user is None:
             if identity.credential == "certificate":
@@ -125,6 +131,20 @@ class CallerResolver:
         if not now.rights.is_same_as(before.rights):
             raise Unavailable(f"the rights of {now.name} have changed since this came in", retry_after_ms=100)
         request.caller = now
+
+
+def _resolve_external_user(access: AccessState, identity: Identity) -> Caller:
+    """Return the caller for a user of an issuer, or for a visitor."""
+    name = issuer_of(identity.user)
+    record = access.issuers.get(name)
+    if record is None or record.epoch != identity.epoch:
+        raise LoginRequired(f"the issuer {name} was changed or deleted")
+    if identity.credential == "jwt" and all(key.digest != identity.token for key in record.keys):
+        raise LoginRequired(f"the token's signature is by a key that the issuer {name} has withdrawn")
+    grants, variables = access.grants_of_issuer(record)
+    claims = orjson.loads(identity.claims_json) if variables and identity.claims_json else {}
+    rights = Rights(identity.user, grants, claims={variable: look_up_claim(claims, variable) for variable in variables})
+    return Caller(identity, rights, access.number, quota=record.settings.user_quota, issuer=name)
 
 
 @lru_cache(1)

@@ -34,6 +34,7 @@ from raftdoc.limits import (
     INDEX_SHARE_MAX,
     INDEX_WORK_MAX,
     INDEXES_MAX,
+    ISSUERS_MAX,
     LEGACY_DATABASES_MAX,
     LEGACY_GROUPS_MAX,
     REMOVED_NODES_MAX,
@@ -47,7 +48,7 @@ from raftdoc.statemachine.fencing.output_leases import LEASE_LOST
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.shards.service import is_claim_outcome
 
-ACCESS_RECORD_LIMITS: Final = {"token": TOKENS_MAX, "role": ROLES_MAX, "user": USERS_MAX}
+ACCESS_RECORD_LIMITS: Final = {"token": TOKENS_MAX, "role": ROLES_MAX, "issuer": ISSUERS_MAX, "user": USERS_MAX}
 """"token" comes first, because the names for a token command also include its user."""
 
 COLLECTION_NOT_FOUND: Final = "collection_not_found"
@@ -270,5 +271,5 @@ DETAIL_TEMPLATES = {
         "then nobody could administrate the cluster: the first user has to have the role root and a password, and the "
         "last one who has both keeps them"
     ),
-    "role_in_use": "a user, a token or another role has the role {role}: take it away there first",
+    "role_in_use": "a user, a token, an issuer or another role has the role {role}: take it away there first",
 }

@@ -166,7 +166,7 @@ class Request(ResponseMetadata):
     @property
     def key_owner(self) -> str:
         """The `Idempotency.owner` for the request's keys. Empty without a caller, and below `Feature.KEY_OWNERS`."""
-        return self.caller.identity.user if self.caller is not None and self.caller.owns_keys else ""
+        return self.caller.account if self.caller is not None and self.caller.owns_keys else ""
 
     @property
     def is_cancelled(self) -> bool:

@@ -18,6 +18,7 @@ from random import SystemRandom
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
+from raftdoc.api.other_nodes import fetch_json
 from raftdoc.api.protocol.origin_checks import parse_host_name
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
@@ -161,6 +162,7 @@ class Runtime:
             segments=SegmentStore(data.path / "derived", reserve_bytes=_reserve_bytes(settings)),
             libraries=installed_libraries(),
             columns=column_engine_factory(),
+            fetch_json=fetch_json,
             resident_bytes=system.resident_bytes,
             object_count=sys.getallocatedblocks,
             tracer=None if self._tracing is None else self._tracing.tracer,

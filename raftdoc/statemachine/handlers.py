@@ -237,6 +237,8 @@ CATALOG_HANDLERS: Final[Mapping[int, Handler[CatalogSlice]]] = {
     Op.CHANGE_ROLES: access_handlers.change_roles,
     Op.SET_ROLE: access_handlers.set_role,
     Op.ADD_TOKEN: access_handlers.add_token,
+    Op.SET_ISSUER: access_handlers.set_issuer,
+    Op.SET_ISSUER_KEYS: access_handlers.set_issuer_keys,
     Op.DROP_ACCESS: access_handlers.drop_access,
     Op.CHANGE_QUOTA: quotas.change_quota,
     Op.SET_BACKUP: backup_handlers.set_backup,

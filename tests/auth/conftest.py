@@ -80,7 +80,7 @@ async def ask(serve: Callable[[str], Awaitable[HttpServer]], contract: Contract)
         if on not in wires:
             wires[on] = await Wire.open((await serve(on)).port)
         if by:
-            is_secret = by.startswith("rd") and by[3:4] == "_"
+            is_secret = (by.startswith("rd") and by[3:4] == "_") or by.startswith("eyJ")
             headers["Authorization"] = f"Bearer {by}" if is_secret else encode_basic_auth(by, PASSWORD)
         data = None if body is None else orjson.dumps(body)
         if data is not None:

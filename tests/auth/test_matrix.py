@@ -28,6 +28,7 @@ PLACES = {
     "key": "none",
     "user": "nobody",
     "role": "none",
+    "issuer": "none",
     "token": "none",
 }
 LOCKED_OUT = ("nobody", "wrong", "expired")

@@ -13,6 +13,7 @@ from itertools import combinations, repeat
 from pathlib import Path
 from random import Random
 
+from raftdoc.api.other_nodes import fetch_json
 from raftdoc.cluster.descriptions import JoiningNode
 from raftdoc.cluster.factory import RaftTuning
 from raftdoc.cluster.releases import Release
@@ -398,6 +399,7 @@ class NodeRun:
             unerased_groups=member.unerased_groups,
             save_unerased_groups=lambda groups: setattr(member, "unerased_groups", groups),
             spill=member.spill,
+            fetch_json=fetch_json,
             reaches=_is_always_reachable,
             resident_bytes=lambda: next(member.memory_samples),
             release=own,

@@ -28,6 +28,7 @@ WRITES = [{"collection": "orders", **insert} for insert in INSERTS]
 JOINING = {"id": "n9", "store_id": "s9", "cluster_id": "test", "http": "http://n9", "peer": "n9:1", "host": "n9"}
 ADA = HttpCall("PUT", "/v1/users/ada", {"password": PASSWORD, "roles": ["root"]})
 BOB = HttpCall("PUT", "/v1/users/bob", {"password": PASSWORD, "roles": ["monitor"]})
+ISSUER = HttpCall("PUT", "/v1/issuers/anonymous", {"roles": ["read@public"]})
 ROLE = HttpCall("PUT", "/v1/roles/clerk", {"grants": []})
 TOKEN = HttpCall("PUT", "/v1/tokens/web", {"user": "ada"})
 INDEX = HttpCall("POST", f"{ORDERS}/indexes", {"name": "by_n", "fields": {"n": 1}})
@@ -93,6 +94,8 @@ CASES = OF_DATA | {
     "put_user": Case(ADA),
     "patch_user": Case(HttpCall("PATCH", BOB.path, {"roles": []}), (ADA, BOB)),
     "delete_user": Case(HttpCall("DELETE", BOB.path), (ADA, BOB)),
+    "put_issuer": Case(ISSUER, (ADA,)),
+    "delete_issuer": Case(HttpCall("DELETE", ISSUER.path), (ADA, ISSUER)),
     "put_role": Case(ROLE, (ADA,)),
     "delete_role": Case(HttpCall("DELETE", ROLE.path), (ADA, ROLE)),
     "create_token": Case(TOKEN, (ADA,)),

@@ -8,7 +8,9 @@ import re
 import msgpack
 import pytest
 
+from raftdoc.access.issuers import Issuer, PublicKey
 from raftdoc.access.passwords import PasswordKeys
+from raftdoc.access.quotas import Quota
 from raftdoc.document import id_key
 from raftdoc.document.shard_hash import HashRange
 from raftdoc.errors import TooLarge, UpgradeUnfinished
@@ -259,6 +261,15 @@ EXAMPLES = [
     (commands.change_roles("u", granted=["a"], revoked=["b"]), [86, 3, None, "u", ["a"], ["b"]]),
     (commands.set_role("r", b"[]"), [77, 2, None, "r", b"[]", False]),
     (commands.add_token("t", "u", b"h", roles=None, expires_ms=9), [78, 2, None, "t", "u", b"h", None, 9]),
+    (
+        commands.set_issuer("i", Issuer("u", ("a",), ("r",), Quota(None, 1, 2), Quota(None, 3, 4))),
+        [123, 5, None, "i", ["u", ["a"], ["r"], [None, 1, 2], [None, 3, 4], []], False],
+    ),
+    (
+        commands.set_issuer_keys("i", [PublicKey("d", "k", ("ES256",), b"{}")], expected=7),
+        [124, 5, None, "i", [["d", "k", ["ES256"], b"{}"]], 7],
+    ),
+    (commands.drop_access(AccessKind.ISSUER, "i"), [79, 5, None, 3, "i"]),
     (commands.drop_access(AccessKind.TOKEN, "t"), [79, 2, None, 2, "t"]),
 ]
 
@@ -340,7 +351,8 @@ def test_every_op_has_a_handler_in_the_one_machine_that_applies_it() -> None:
 
 def test_op_number_range_determines_its_kind() -> None:
     for op in Op:
-        assert (OpTrait.WRITES in op.row.traits, OpTrait.CATALOG in op.row.traits) == (op < 32, 64 <= op < 96), op
+        is_of_catalog = 64 <= op < 96 or 123 <= op < 126
+        assert (OpTrait.WRITES in op.row.traits, OpTrait.CATALOG in op.row.traits) == (op < 32, is_of_catalog), op
 
 
 def test_a_write_names_its_documents_unless_the_handlers_of_other_ops_do_its_work() -> None:

@@ -6,13 +6,21 @@ from base64 import b64decode
 from binascii import Error as NotBase64
 from typing import Final
 
+from raftdoc.access.web_tokens import is_web_token
+from raftdoc.api.protocol.sessions import ADMIN_PAGE_HEADER
 from raftdoc.auth.authenticator import NO_CREDENTIAL, Credential
 from raftdoc.errors import LoginRequired
 from raftdoc.http.fields import HeaderFields
 
 AUTH_CHALLENGE: Final = 'WWW-Authenticate: Basic realm="raftdoc", charset="UTF-8", Bearer realm="raftdoc"\r\n'
-ADMIN_PAGE_AUTH_CHALLENGE: Final = 'WWW-Authenticate: Bearer realm="raftdoc"\r\n'
-"""The challenge for the admin page. It omits Basic, which would make the browser show its own login dialog."""
+BEARER_CHALLENGE: Final = 'WWW-Authenticate: Bearer realm="raftdoc"\r\n'
+"""The challenge for a web page. It omits Basic, which would make the browser show its own login dialog."""
+
+
+def is_from_script(fields: HeaderFields) -> bool:
+    """Return whether a request seems to come from a web page that handles a 401 itself."""
+    has_web_token = is_web_token(fields.get(b"authorization", b"").decode("latin-1"))
+    return has_web_token or ADMIN_PAGE_HEADER in fields or b"origin" in fields
 
 
 def parse_credential(fields: HeaderFields, certificate: str) -> Credential:

@@ -7,7 +7,7 @@ from typing import Any, Final
 import orjson
 
 from raftdoc import errors
-from raftdoc.api.protocol.credentials import ADMIN_PAGE_AUTH_CHALLENGE, AUTH_CHALLENGE
+from raftdoc.api.protocol.credentials import AUTH_CHALLENGE, BEARER_CHALLENGE
 from raftdoc.api.protocol.exchange import Response
 from raftdoc.document.number_forms import with_plain_longs
 from raftdoc.errors import ERROR_CLASSES_BY_CODE, MISSING_KINDS, RaftdocError
@@ -148,7 +148,7 @@ def _error_attributes(error: RaftdocError) -> dict[str, Any]:
 def problem_response(error: RaftdocError, *, node: NodeId, request_id: str, is_of_page: bool = False) -> Response:
     """Return the complete response for an error.
 
-    `is_of_page` means that the request came from the admin page, which has its own login form.
+    `is_of_page` means that the request came from a web page that has its own login form.
     """
     body = describe_error(error) | {"node": node, "request_id": request_id}
     return Response(body["status"], _format_error_headers(error, is_of_page), orjson.dumps(body))
@@ -157,7 +157,7 @@ def problem_response(error: RaftdocError, *, node: NodeId, request_id: str, is_o
 def _format_error_headers(error: RaftdocError, is_of_page: bool) -> str:
     fields = PROBLEM_JSON
     if isinstance(error, errors.LoginRequired):
-        fields += ADMIN_PAGE_AUTH_CHALLENGE if is_of_page else AUTH_CHALLENGE
+        fields += BEARER_CHALLENGE if is_of_page else AUTH_CHALLENGE
     if isinstance(error, errors.MethodNotAllowed):
         fields += f"Allow: {', '.join(error.allowed)}\r\n"
     if isinstance(error, errors.UnsupportedMediaType) and error.accept_patch:

@@ -25,6 +25,7 @@ The resources:
     cluster           status, groups, leader transfer and upgrade
     members           joining, draining, removing and rebalancing
     access            users, roles, tokens and sessions
+    issuers           identity providers, whose tokens the cluster accepts
     backups           scheduled backups
     diagnostics       health, history, in-flight and slow requests
     page              the files of the admin page

@@ -47,12 +47,12 @@ _EXPIRY_MS_SCHEMA: Final[Schema] = {
     "type": ["integer", "null"],
     "description": "Milliseconds since 1970, UTC; null: it never expires.",
 }
-_ROLES_SCHEMA: Final[Schema] = _NAMES_SCHEMA | {
+ROLES_SCHEMA: Final[Schema] = _NAMES_SCHEMA | {
     "description": "For example `root`, or `read@shop`, `write@shop` and `owner@shop` for one database."
 }
 _VERB_SCHEMA: Final[Schema] = {"enum": [str(verb) for verb in Verb]}
 _GRANTS_SCHEMA: Final[Schema] = array_of(ref("Grant"))
-_PENDING_NODES_SCHEMA: Final[Schema] = _NAMES_SCHEMA | {
+PENDING_NODES_SCHEMA: Final[Schema] = _NAMES_SCHEMA | {
     "description": "Nodes that did not confirm this change, and may not know it yet."
 }
 
@@ -85,13 +85,15 @@ SCHEMAS: Final[dict[str, Schema]] = {
         {
             "locked": {"type": "boolean", "description": "Whether the cluster has users at all."},
             "user": {"type": ["string", "null"]},
-            "credential": {"enum": ["password", "token", "session", "certificate", "secret", None]},
+            "credential": {"enum": ["password", "token", "session", "certificate", "secret", "jwt", "anonymous", None]},
             "expires_ms": _EXPIRY_MS_SCHEMA,
             "grants": {"anyOf": [_GRANTS_SCHEMA, {"type": "null"}]},
             "within": _GRANTS_SCHEMA
             | {"description": "Of a token with roles: the grants of its user. It may do what both allow."},
+            "issuer": STRING_SCHEMA | {"description": "The issuer that admits the sender, who is not a stored user."},
+            "claims": {"type": "object", "description": "The claims of a JWT."},
         },
-        optional=("within",),
+        optional=("within", "issuer", "claims"),
     ),
     "Session": object_of(
         {
@@ -102,7 +104,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
     "UserSettings": object_of(
         {
             "password": STRING_SCHEMA | {"minLength": 8, "description": "By default, the old password stays."},
-            "roles": _ROLES_SCHEMA,
+            "roles": ROLES_SCHEMA,
             "grants": _GRANTS_SCHEMA,
             "keys": STRING_SCHEMA | {"description": "Only for PUT, instead of a password: what a backup has of it."},
             "quota": {
@@ -119,7 +121,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
     "User": object_of(
         {
             "name": STRING_SCHEMA,
-            "roles": _ROLES_SCHEMA,
+            "roles": ROLES_SCHEMA,
             "grants": _GRANTS_SCHEMA,
             "has_password": {"type": "boolean"},
             "created_ms": TIME_MS,
@@ -148,7 +150,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
     "TokenSettings": object_of(
         {
             "user": STRING_SCHEMA | {"description": "The user of the token; by default the sender."},
-            "roles": _ROLES_SCHEMA
+            "roles": ROLES_SCHEMA
             | {"description": "The roles of the token, among those of its user; by default all rights of the user."},
             "ttl_ms": {"type": ["integer", "null"], "minimum": 1000, "description": "The default is 90 days."},
             "hash": STRING_SCHEMA | {"description": "What a backup has of a token. It becomes valid again."},
@@ -161,7 +163,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
         {
             "name": STRING_SCHEMA,
             "user": STRING_SCHEMA,
-            "roles": {"anyOf": [_ROLES_SCHEMA, {"type": "null"}]},
+            "roles": {"anyOf": [ROLES_SCHEMA, {"type": "null"}]},
             "expires_ms": _EXPIRY_MS_SCHEMA,
             "created_ms": TIME_MS,
         }
@@ -176,10 +178,10 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 "description": "The secret for `Authorization: Bearer`, shown only once; null with `hash`.",
             },
             "expires_ms": _EXPIRY_MS_SCHEMA,
-            "pending": _PENDING_NODES_SCHEMA,
+            "pending": PENDING_NODES_SCHEMA,
         }
     ),
-    "AccessChange": object_of({"created": {"type": "boolean"}, "pending": _PENDING_NODES_SCHEMA}),
+    "AccessChange": object_of({"created": {"type": "boolean"}, "pending": PENDING_NODES_SCHEMA}),
 }
 
 
@@ -206,17 +208,20 @@ class AccessRoutes:
             return json_response(
                 {"locked": False, "user": None, "credential": None, "expires_ms": None, "grants": None}
             )
-        shown_caller = {
+        shown_caller: dict[str, object] = {
             "locked": True,
             "user": caller.name,
             "credential": caller.identity.credential,
             "expires_ms": caller.identity.expires_ms,
             "grants": grants_to_json(caller.rights.grants),
         }
-        within = caller.rights.within
-        return json_response(
-            shown_caller if within is None else shown_caller | {"within": grants_to_json(within.grants)}
-        )
+        if caller.rights.within is not None:
+            shown_caller["within"] = grants_to_json(caller.rights.within.grants)
+        if caller.issuer:
+            shown_caller["issuer"] = caller.issuer
+        if caller.identity.claims_json:
+            shown_caller["claims"] = orjson.Fragment(caller.identity.claims_json)
+        return json_response(shown_caller)
 
     @Operation(
         id="log_in",
@@ -307,7 +312,7 @@ class AccessRoutes:
             raise InvalidRequest("the body is missing: send the settings of the user, or {} for a user without rights")
         change = change._replace(roles=change.roles or (), grants=change.grants or ())
         is_new = is_create_only(call.fields)
-        return _build_change_response(
+        return build_change_response(
             call, await self._accounts.set_user(call.request, name, change, must_exist=False, must_be_new=is_new)
         )
 
@@ -327,7 +332,7 @@ class AccessRoutes:
     async def patch_user(self, call: Call) -> Response:
         name, change = parse_user_name(call.parameters[0]), _parse_user_change(call)
         check_may_change(call.request.caller, name, change)
-        return _build_change_response(call, await self._accounts.set_user(call.request, name, change, must_exist=True))
+        return build_change_response(call, await self._accounts.set_user(call.request, name, change, must_exist=True))
 
     @Operation(
         id="delete_user",
@@ -340,7 +345,7 @@ class AccessRoutes:
         level=Feature.ACCESS_CONTROL,
     )
     async def delete_user(self, call: Call) -> Response:
-        return _build_change_response(
+        return build_change_response(
             call, await self._accounts.drop_user(call.request, parse_user_name(call.parameters[0]))
         )
 
@@ -399,7 +404,7 @@ class AccessRoutes:
         body = parse_body_fields(call, ("grants", "roles"))
         grants, is_new = _parse_and_check_grants(body.get("grants")), is_create_only(call.fields)
         roles = parse_roles(body["roles"]) if "roles" in body else None
-        return _build_change_response(
+        return build_change_response(
             call, await self._accounts.set_role(call.request, name, grants, roles=roles, must_be_new=is_new)
         )
 
@@ -416,7 +421,7 @@ class AccessRoutes:
     async def delete_role(self, call: Call) -> Response:
         name = parse_name(call.parameters[0])
         check_new_role(name)
-        return _build_change_response(call, await self._accounts.drop_role(call.request, name))
+        return build_change_response(call, await self._accounts.drop_role(call.request, name))
 
     # Tokens -----------------------------------------------------------------------------------------
 
@@ -451,6 +456,8 @@ class AccessRoutes:
     )
     async def create_token(self, call: Call) -> Response:
         name, caller = parse_name(call.parameters[0]), call.request.caller
+        if caller is not None and caller.issuer:
+            raise AccessDenied("the users of an issuer cannot create tokens")
         body = parse_body_fields(call, ("user", "roles", "ttl_ms", "hash", "seed"))
         exclude_from_fingerprint(call, body, "seed")
         user = body.get("user", None if caller is None else caller.name)
@@ -523,7 +530,7 @@ class AccessRoutes:
                 raise AccessDenied(f"the token {caller.identity.token} may do less than its user: it deletes no others")
             # An earlier attempt may have deleted the token. The catalog replays that, or else records the 404.
             hash = hash or _NO_TOKEN_HASH
-        return _build_change_response(call, await self._accounts.drop_token(call.request, name, hash))
+        return build_change_response(call, await self._accounts.drop_token(call.request, name, hash))
 
 
 def _parse_user_change(call: Call, *more: str) -> UserChange:
@@ -577,8 +584,8 @@ def _can_manage_user(caller: Caller | None, user: str) -> bool:
     return caller is None or caller.name == user or caller.rights.is_allowed(Verb.ADMIN)
 
 
-def _build_change_response(call: Call, change: AccessChange) -> Response:
-    shown = {"created": change.created, "pending": change.pending}
+def build_change_response(call: Call, change: AccessChange, more: dict[str, Any] | None = None) -> Response:
+    shown = {"created": change.created, "pending": change.pending} | (more or {})
     return json_response(shown, 201 if change.created else 200, format_catalog_replay_headers(call))
 
 

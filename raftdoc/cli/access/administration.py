@@ -1,4 +1,4 @@
-"""Helpers shared by the user, role and token commands."""
+"""Helpers shared by the user, role, token and issuer commands."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def warn_pending_nodes(nodes: Sequence[str]) -> None:
 
 
 def report_drop(kind: str, name: str, change: AccessChange | None) -> int:
-    """Report the deletion of a user, role or token, and return the exit code. `change` is None if it did not exist."""
+    """Report the deletion of a record, and return the exit code. `change` is None if it did not exist."""
     if change is None:
         print_error(f"there is no {kind} {name}")
         return EXIT_FAILURE

@@ -246,12 +246,14 @@ class ClusterHealth:
 
 
 def _sum_throttled(request: Request, reports: Mapping[NodeId, NodeReport]) -> dict[tuple[str, str | None], int]:
-    """Return `ClusterFacts.throttled`. Only administrators may know the names of users."""
+    """Return `ClusterFacts.throttled`. Only administrators may know the names of users and issuers."""
     totals: Counter[tuple[str, str | None]] = Counter()
     caller = request.caller
     for report in reports.values():
         for kind, name, count in report.throttled:
-            is_visible = is_administrator(caller) if kind == "user" else caller is None or caller.rights.can_see(name)
+            is_visible = (
+                is_administrator(caller) if kind != "database" else caller is None or caller.rights.can_see(name)
+            )
             totals[kind, name if is_visible else None] += count
     return dict(totals.most_common())
 

@@ -1,10 +1,10 @@
-"""Limits the request rates of databases and users, and the connections of users.
+"""Limits the request rates of databases, users and issuers, and the connections of users and issuers.
 
 A request is counted once, by the process that its client is connected to. Every process has its own copy of each token
 bucket, and decides without asking the others. A few times per second it reports the tokens that it has spent, and its
 peers deduct them from their copies. So a rate holds for the whole cluster, however the clients are spread. Tokens that
 several processes have spent concurrently become a debt, which delays later requests. Connection counts travel in the
-same reports.
+same reports, except for those of an issuer's individual users, who are too many. Their limit applies to each process.
 
 Reports are not retried. Processes that cannot reach each other therefore each allow the whole quota.
 """
@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from raftdoc.access.caller import Caller
+from raftdoc.access.issuers import ANONYMOUS_ISSUER, issuer_of
 from raftdoc.access.quotas import NO_QUOTA, Quota
 from raftdoc.database.quotas.buckets import TokenBucket
 from raftdoc.database.quotas.rpcs import REPORT_TRAFFIC
@@ -43,8 +44,12 @@ WAIT_STEP_S: Final = 0.25
 """A waiting request checks at least this often whether the quota has been raised."""
 THROTTLING_WINDOW_NS: Final = 300 * NS_PER_S
 """How long the health report mentions a tenant after its last throttled request."""
+BUCKETS_BEFORE_EVICTION: Final = 1000
+"""Above this many buckets, the full ones are evicted whenever the number has doubled."""
+REUSE_BUCKETS_NS: Final = 250 * NS_PER_MS
+"""How long `try_admit_again` skips the refill. A burst can exceed a rate by the tokens of this time."""
 
-TenantKind: TypeAlias = Literal["database", "user"]
+TenantKind: TypeAlias = Literal["database", "user", "issuer"]
 
 
 class Tenant(NamedTuple):
@@ -76,21 +81,25 @@ class TrafficLimiter:
         """A request needs this object only if its database is listed here, or its caller has a quota."""
         self._buckets: dict[Tenant, TokenBucket] = {}
         self._evicted_ns = 0
+        self._buckets_max = BUCKETS_BEFORE_EVICTION
+        self._last_buckets: dict[object, tuple[Caller, int, dict[Tenant, TokenBucket]]] = {}
+        """For each connection of an issuer's user: its caller, until when its buckets may be reused, and these."""
         self._queues: dict[tuple[Tenant, ...], _WaitQueue] = {}
         self._unreported = Counter[Tenant]()
         """The tokens that this process has spent since its last report."""
-        self._users: dict[object, str] = {}
-        """The user of each connection to this process that counts."""
-        self._connections = Counter[str]()
+        self._holders: dict[object, tuple[Tenant, ...]] = {}
+        """For each connection to this process that counts: its user, and its issuer if it has one."""
+        self._connections = Counter[Tenant]()
         self._peer_connections: dict[NodeId, tuple[int, dict[str, int]]] = {}
-        """For each peer, when it last reported its connections, and their number by user."""
+        """For each peer, when it last reported its connections, and their number by `Caller.account`."""
         self._has_news = asyncio.Event()
         self._throttled: dict[Tenant, tuple[int, int]] = {}
         """For each tenant, the number of its throttled requests, and the time of the last one."""
         family = registry.counter_family(
             "raftdoc_quota_throttled_total", "Requests and logins that a quota has rejected or delayed.", ("limit",)
         )
-        self._counters = {limit: family.bind(limit=limit) for limit in ("database_rate", "user_rate", "connections")}
+        limits = "database_rate", "user_rate", "issuer_rate", "connections"
+        self._counters = {limit: family.bind(limit=limit) for limit in limits}
 
     # Rates ------------------------------------------------------------------------------------------
 
@@ -106,6 +115,20 @@ class TrafficLimiter:
         self._record_throttling(tenant, f"{tenant.kind}_rate", count - admitted)
         detail = f"the {tenant.kind} {tenant.name} has a quota of {bucket.rate} requests per second"
         return admitted, RateLimited(detail, retry_after_ms=-(-bucket.wait_ns // NS_PER_MS))
+
+    def try_admit_again(self, connection: object, caller: Caller, now_ns: int) -> bool:
+        """Fast path for the users of issuers, who always have quotas: admit another request on a connection.
+
+        The request's database must have no rate. If this returns False, call `add_connection` and `admit`.
+        """
+        last = self._last_buckets.get(connection)
+        if last is None or last[0] is not caller or now_ns > last[1]:
+            return False
+        for bucket in last[2].values():
+            if bucket.tokens < 1:
+                return False
+        self._spend(last[2], 1)
+        return True
 
     def try_admit_in_order(self, database: str, caller: Caller | None) -> bool:
         """Admit a request, unless it has to wait. If so, the caller must call `wait_for_admission`."""
@@ -149,7 +172,7 @@ class TrafficLimiter:
         """Return the refilled buckets that a request draws from."""
         if caller is not None and caller.identity.credential == "secret":
             return {}  # the cluster's own work, such as scheduled backups
-        tenants = [] if caller is None or caller.quota is None else [Tenant("user", caller.name)]
+        tenants = [] if caller is None or caller.quota is None else [*_list_holders(caller)]
         # Safety: a user without rights in a database must not use up its rate.
         if database in self.database_rates and (caller is None or caller.rights.can_see(database)):
             tenants.append(Tenant("database", database))
@@ -157,8 +180,8 @@ class TrafficLimiter:
 
     def _refill(self, tenant: Tenant) -> TokenBucket | None:
         """Return the bucket of a tenant, or None if it has no rate."""
-        is_database = tenant.kind == "database"
-        rate = self.database_rates.get(tenant.name) if is_database else self._user_quota(tenant.name).requests_per_s
+        kind, name = tenant
+        rate = self.database_rates.get(name) if kind == "database" else self._quota_of(tenant).requests_per_s
         if rate is None:
             self._buckets.pop(tenant, None)
             return None
@@ -168,9 +191,15 @@ class TrafficLimiter:
         bucket.refill(rate, now_ns)
         return bucket
 
-    def _user_quota(self, name: str) -> Quota:
-        user = self._directory.catalog.access.users.get(name)
-        return NO_QUOTA if user is None else Quota(*user.quota)
+    def _quota_of(self, tenant: Tenant) -> Quota:
+        """Return the quota of a user or an issuer."""
+        access, (kind, name) = self._directory.catalog.access, tenant
+        if kind == "user" and (user := access.users.get(name)) is not None:
+            return Quota(*user.quota)
+        record = access.issuers.get(name if kind == "issuer" else issuer_of(name))
+        if record is None:
+            return NO_QUOTA
+        return record.settings.quota if kind == "issuer" else record.settings.user_quota
 
     def _spend(self, buckets: dict[Tenant, TokenBucket], count: int) -> None:
         for tenant, bucket in buckets.items() if count else ():
@@ -181,33 +210,50 @@ class TrafficLimiter:
     # Connections ------------------------------------------------------------------------------------
 
     def add_connection(self, connection: object, caller: Caller) -> None:
-        """Count a connection for a user until `remove_connection`. This does nothing if it counts already.
+        """Count a connection for a user and its issuer until `remove_connection`, unless it counts already.
 
         Raises:
-            TooManyConnections: the user has as many as its quota allows.
+            TooManyConnections: one of them has as many as its quota allows.
         """
-        name = caller.name
-        if self._users.get(connection) == name:
+        holders = _list_holders(caller)
+        if self._holders.get(connection) != holders:
+            self.remove_connection(connection)
+            for tenant in holders:
+                self._check_connection_count(tenant)
+            self._holders[connection] = holders
+            self._connections.update(holders)
+            self._note_connection_change(holders)
+        if caller.issuer:
+            self._last_buckets[connection] = caller, self._now_ns() + REUSE_BUCKETS_NS, self._find_buckets("", caller)
+
+    def _check_connection_count(self, tenant: Tenant) -> None:
+        if (limit := self._quota_of(tenant).connections) is None:
             return
-        self.remove_connection(connection)
-        if caller.quota is not None and (limit := caller.quota.connections) is not None:
-            since_ns = self._now_ns() - CONNECTIONS_TTL_NS
-            reports = [counts for time_ns, counts in self._peer_connections.values() if time_ns > since_ns]
-            if self._connections[name] + sum([counts.get(name, 0) for counts in reports]) >= limit:
-                self._record_throttling(Tenant("user", name), "connections", 1)
-                raise TooManyConnections(f"the user {name} has a quota of {limit} connections, and all are in use")
-            self._has_news.set()
-        self._users[connection] = name
-        self._connections[name] += 1
+        since_ns, name = self._now_ns() - CONNECTIONS_TTL_NS, _name_in_reports(tenant)
+        reports = [counts for time_ns, counts in self._peer_connections.values() if time_ns > since_ns]
+        if self._connections[tenant] + sum([counts.get(name, 0) for counts in reports]) >= limit:
+            self._record_throttling(tenant, "connections", 1)
+            raise TooManyConnections(
+                f"the {tenant.kind} {tenant.name} has a quota of {limit} connections, and all are in use"
+            )
 
     def remove_connection(self, connection: object) -> None:
-        if (name := self._users.pop(connection, None)) is None:
+        if (holders := self._holders.pop(connection, None)) is None:
             return
-        self._connections[name] -= 1
-        if not self._connections[name]:
-            del self._connections[name]
-        if self._user_quota(name).connections is not None:
+        self._last_buckets.pop(connection, None)
+        for tenant in holders:
+            self._connections[tenant] -= 1
+            if not self._connections[tenant]:
+                del self._connections[tenant]
+        self._note_connection_change(holders)
+
+    def _note_connection_change(self, holders: Sequence[Tenant]) -> None:
+        if any(map(self._is_reported, holders)):
             self._has_news.set()
+
+    def _is_reported(self, tenant: Tenant) -> bool:
+        """Return whether the peers need the connection count of a tenant."""
+        return not issuer_of(tenant.name) and self._quota_of(tenant).connections is not None
 
     def on_catalog_changed(self) -> None:
         """Report the open connections of a user who has just been given a quota."""
@@ -225,7 +271,9 @@ class TrafficLimiter:
                     await self._has_news.wait()
             self._has_news.clear()
             spent, self._unreported, had_connections = self._unreported, Counter(), bool(connections)
-            connections = {name: n for name, n in self._connections.items() if self._user_quota(name).connections}
+            connections = {
+                _name_in_reports(each): n for each, n in self._connections.items() if self._is_reported(each)
+            }
             if spent or connections or had_connections:
                 report = [(*tenant, count) for tenant, count in spent.items()], [*connections.items()]
                 await fan_out(self._send_report(peer, *report) for peer in self._directory.nodes() if peer != self._me)
@@ -255,12 +303,14 @@ class TrafficLimiter:
     def _evict_idle(self) -> None:
         """Evict full buckets and old throttling counts now and then, because their tenants may no longer exist."""
         now_ns = self._now_ns()
-        if now_ns - self._evicted_ns < THROTTLING_WINDOW_NS:
+        if now_ns - self._evicted_ns < THROTTLING_WINDOW_NS and len(self._buckets) <= self._buckets_max:
             return
         self._evicted_ns = now_ns
         for tenant in list(self._buckets):
             if (bucket := self._refill(tenant)) is not None and bucket.tokens == bucket.rate:
                 del self._buckets[tenant]
+        self._buckets_max = max(BUCKETS_BEFORE_EVICTION, 2 * len(self._buckets))
+        self._last_buckets.clear()
         self._throttled = {tenant: self._throttled[tenant] for tenant, _ in self.list_throttled()}
 
     # Diagnostics ------------------------------------------------------------------------------------
@@ -272,9 +322,24 @@ class TrafficLimiter:
 
     def _record_throttling(self, tenant: Tenant, limit: str, count: int) -> None:
         self._counters[limit].value += count
+        if tenant.kind == "user" and (issuer := issuer_of(tenant.name)):
+            # There can be any number of such users, so they are listed together.
+            tenant = Tenant("issuer", issuer)
         now_ns = self._now_ns()
         earlier, last_ns = self._throttled.get(tenant, (0, now_ns))
         self._throttled[tenant] = count + (earlier if now_ns - last_ns < THROTTLING_WINDOW_NS else 0), now_ns
+
+
+def _list_holders(caller: Caller) -> tuple[Tenant, ...]:
+    """Return the user and the issuer whose quotas apply to a caller."""
+    if not caller.issuer:
+        return (Tenant("user", caller.name),)
+    user = caller.account + caller.identity.token if caller.issuer == ANONYMOUS_ISSUER else caller.name
+    return Tenant("user", user), Tenant("issuer", caller.issuer)
+
+
+def _name_in_reports(tenant: Tenant) -> str:
+    return f"{tenant.name}:" if tenant.kind == "issuer" else tenant.name
 
 
 def _slowest(buckets: dict[Tenant, TokenBucket]) -> tuple[Tenant, TokenBucket]:

@@ -1,4 +1,4 @@
-"""Users, roles, tokens and schedules in their backup format, which the API accepts for a restore."""
+"""Users, roles, tokens, issuers and schedules in their backup format, which the API accepts for a restore."""
 
 from __future__ import annotations
 
@@ -40,6 +40,7 @@ def _serialize_records(access: AccessState, schedules: Iterable[BackupSchedule],
     """Return all records as JSON. Password keys are included only if `has_keys` is set."""
     # The users with the most tokens must be restored first, because they get none of the reserve.
     token_counts = Counter(token.user for token in access.tokens.values())
+    issuers = [{"name": each.name} | each.settings.to_json() for each in access.issuers.values()]
     return {
         "roles": [
             {"name": role.name, "grants": orjson.Fragment(role.grants_json)}
@@ -55,7 +56,7 @@ def _serialize_records(access: AccessState, schedules: Iterable[BackupSchedule],
         "schedules": [
             {"database": each.database, "to": each.place, **orjson.loads(each.settings_json)} for each in schedules
         ],
-    }
+    } | ({"issuers": issuers} if issuers else {})
 
 
 def _serialize_user(user: UserRecord, *, has_keys: bool) -> dict[str, Any]:

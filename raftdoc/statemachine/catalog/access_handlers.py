@@ -1,4 +1,4 @@
-"""Handlers for the commands that change users, roles and tokens.
+"""Handlers for the commands that change users, roles, tokens and issuers.
 
 These records control authentication and authorization of requests. Applying a group's entries never depends on them, so
 they cannot make replicas diverge.
@@ -13,14 +13,16 @@ from collections.abc import Mapping
 from heapq import nsmallest
 from typing import Any, Final, TypeVar
 
+from raftdoc.access.issuers import Issuer, PublicKey
 from raftdoc.access.quotas import NO_QUOTA, Quota
 from raftdoc.access.roles import ROLES_MAX as USER_ROLES_MAX
-from raftdoc.access.roles import effective_grants, grants_of_role, has_admin_grant
+from raftdoc.access.roles import grants_of_role, has_admin_grant
 from raftdoc.levels import Feature
-from raftdoc.limits import INHERITANCE_LINKS_MAX, INHERITED_ROLES_MAX, ROLES_MAX, TOKENS_MAX, USERS_MAX
+from raftdoc.limits import INHERITANCE_LINKS_MAX, INHERITED_ROLES_MAX, ISSUERS_MAX, ROLES_MAX, TOKENS_MAX, USERS_MAX
 from raftdoc.primitives.shared_budget import is_within_share
 from raftdoc.statemachine.catalog.access_records import (
     AccessState,
+    IssuerRecord,
     RoleRecord,
     TokenRecord,
     UserRecord,
@@ -63,7 +65,7 @@ def set_user(target: CatalogSlice, command: Command) -> Outcome:
         grants_json=record.grants_json if command.grants is None else command.grants,
         epoch=record.epoch if command.keys is None else number,
     )
-    changed = AccessState(number, {**access.users, name: record}, access.roles, access.tokens)
+    changed = access.with_change(users={**access.users, name: record})
     is_needed = not access.users or (known is not None and access.is_administrator(known))
     if is_needed and not changed.is_administrator(record) and not changed.has_administrator():
         return Outcome("last_administrator", time_ms=time_ms)
@@ -105,12 +107,10 @@ def set_role(target: CatalogSlice, command: Command) -> Outcome:
         return Outcome("conflict", time_ms=time_ms)
     roles = inherited if command.roles is None else command.roles
     record = RoleRecord(name, command.grants, time_ms if known is None else known.created_ms, roles)
-    changed = AccessState(access.number + 1, access.users, {**access.roles, name: record}, access.tokens)
+    changed = access.with_change(roles={**access.roles, name: record})
     if command.roles and (len(roles) > USER_ROLES_MAX or _exceeds_inheritance_limits(changed)):
         return Outcome("limit_reached", time_ms=time_ms)
-    is_needed = known is not None and has_admin_grant(
-        effective_grants(expand_roles([name], access.roles), (), access.grants_of_roles)
-    )
+    is_needed = known is not None and has_admin_grant(access.grants_through([name]))
     if is_needed and access.users and not changed.has_administrator():
         return Outcome("last_administrator", time_ms=time_ms)
     target.set_access(changed, AccessKind.ROLE, name, record)
@@ -136,11 +136,60 @@ def add_token(target: CatalogSlice, command: Command) -> Outcome:
     record = TokenRecord(name, command.user, command.token_hash, command.roles, command.expires_ms, time_ms)
     tokens = _copy_without(access.tokens, *replaced)
     tokens[name] = record
-    changed = AccessState(access.number + 1, access.users, access.roles, tokens)
+    changed = access.with_change(tokens=tokens)
     for token in replaced:
         target.set_access(changed, AccessKind.TOKEN, token, None)
     target.set_access(changed, AccessKind.TOKEN, name, record)
     return Outcome(OK, created=True, data=changed.number, time_ms=time_ms)
+
+
+def set_issuer(target: CatalogSlice, command: Command) -> Outcome:
+    name, settings = command.name, Issuer.from_fields(command.settings)
+    access, time_ms = target.access, target.staged.time_ms
+    known = access.issuers.get(name)
+    if known is not None and command.must_be_new:
+        return Outcome("precondition_failed", time_ms=time_ms)
+    if known is None and len(access.issuers) >= ISSUERS_MAX:
+        return Outcome("limit_reached", time_ms=time_ms)
+    if (missing := _find_missing_role(access, settings.roles)) is not None:
+        return Outcome("role_not_found", data=missing, time_ms=time_ms)
+    if (conflict := _find_issuer_conflict(access, name, settings)) is not None:
+        return Outcome("conflict", data={"detail": conflict}, time_ms=time_ms)
+    number = access.number + 1
+    record = IssuerRecord(name, settings, settings.fixed_keys, known.created_ms if known else time_ms, number, number)
+    if known is not None and known.settings.url == settings.url:
+        # The fetched keys stay, because the provider may be down.
+        keys = known.keys if settings.uses_discovery else record.keys
+        is_same_audience = set(known.settings.audiences) == set(settings.audiences)
+        record = record._replace(keys=keys, epoch=known.epoch if is_same_audience else number)
+    target.set_access(access.with_change(issuers={**access.issuers, name: record}), AccessKind.ISSUER, name, record)
+    return Outcome(OK, created=known is None, data=number, time_ms=time_ms)
+
+
+def _find_issuer_conflict(access: AccessState, name: str, settings: Issuer) -> str | None:
+    """Return the reason why an issuer cannot have these settings, or None."""
+    if not access.users:
+        return "this cluster has no users, so it admits everybody without a token: create an administrator first"
+    if has_admin_grant(access.grants_through(settings.roles)):
+        return "one of these roles has the right admin, which the users of an issuer cannot have"
+    for other, record in sorted(access.issuers.items()):
+        if (
+            other != name
+            and record.settings.url == settings.url
+            and {*record.settings.audiences} & {*settings.audiences}
+        ):
+            return f"the issuer {other} has this URL and audience already"
+    return None
+
+
+def set_issuer_keys(target: CatalogSlice, command: Command) -> Outcome:
+    name, access, time_ms = command.name, target.access, target.staged.time_ms
+    known = access.issuers.get(name)
+    if known is None or known.version != command.expected:
+        return Outcome("precondition_failed", time_ms=time_ms)
+    record = known._replace(keys=tuple([PublicKey(*key) for key in command.keys]), version=access.number + 1)
+    target.set_access(access.with_change(issuers={**access.issuers, name: record}), AccessKind.ISSUER, name, record)
+    return Outcome(OK, data=record.version, time_ms=time_ms)
 
 
 def drop_access(target: CatalogSlice, command: Command) -> Outcome:
@@ -151,13 +200,14 @@ def drop_access(target: CatalogSlice, command: Command) -> Outcome:
         AccessKind.USER: access.users,
         AccessKind.ROLE: access.roles,
         AccessKind.TOKEN: access.tokens,
+        AccessKind.ISSUER: access.issuers,
     }[kind]
     if name not in records or (command.token_hash is not None and records[name].hash != command.token_hash):
         return Outcome(f"{kind.name.lower()}_not_found", time_ms=time_ms)
     if kind == AccessKind.USER:
         users = _copy_without(access.users, name)
         orphans = [token.name for token in access.tokens.values() if token.user == name]
-        changed = AccessState(number, users, access.roles, _copy_without(access.tokens, *orphans))
+        changed = access.with_change(users=users, tokens=_copy_without(access.tokens, *orphans))
         if access.is_administrator(access.users[name]) and not changed.has_administrator():
             return Outcome("last_administrator", time_ms=time_ms)
         for token in orphans:
@@ -166,11 +216,14 @@ def drop_access(target: CatalogSlice, command: Command) -> Outcome:
         held = [user.roles for user in access.users.values()]
         held += [token.roles or () for token in access.tokens.values()]
         held += [role.roles for role in access.roles.values()]
+        held += [issuer.settings.roles for issuer in access.issuers.values()]
         if any(name in roles for roles in held):
             return Outcome("role_in_use", time_ms=time_ms)
-        changed = AccessState(number, access.users, _copy_without(access.roles, name), access.tokens)
+        changed = access.with_change(roles=_copy_without(access.roles, name))
+    elif kind == AccessKind.ISSUER:
+        changed = access.with_change(issuers=_copy_without(access.issuers, name))
     else:
-        changed = AccessState(number, access.users, access.roles, _copy_without(access.tokens, name))
+        changed = access.with_change(tokens=_copy_without(access.tokens, name))
     target.set_access(changed, kind, name, None)
     return Outcome(OK, data=number, time_ms=time_ms)
 

@@ -1,4 +1,4 @@
-"""Users, roles and tokens as the catalog stores them: one META record each."""
+"""Users, roles, tokens and issuers as the catalog stores them: one META record each."""
 
 from __future__ import annotations
 
@@ -8,13 +8,15 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-from raftdoc.access.grants import Grant, parse_grants
+from raftdoc.access.grants import Grant, list_claim_variables, parse_grants
+from raftdoc.access.issuers import Issuer, PublicKey
 from raftdoc.access.passwords import PasswordKeys
-from raftdoc.access.roles import effective_grants, has_admin_grant
+from raftdoc.access.roles import effective_grants, has_admin_grant, remove_admin_verb
 
 USER_PREFIX: Final = "user/"
 ROLE_PREFIX: Final = "role/"
 TOKEN_PREFIX: Final = "token/"
+ISSUER_PREFIX: Final = "issuer/"
 ACCESS_META_NAME: Final = "access"
 """The name of the META record that counts changes to users, roles and tokens."""
 
@@ -56,6 +58,23 @@ class TokenRecord(NamedTuple):
     created_ms: int
 
 
+class IssuerRecord(NamedTuple):
+    name: str
+    settings: Issuer
+    keys: tuple[PublicKey, ...]
+    """The keys that are accepted: the fixed keys of the settings, or else those that were last fetched."""
+    created_ms: int
+    epoch: int
+    """The `AccessState.number` at which the URL or the audiences were set. Earlier callers are invalid."""
+    version: int
+    """The `AccessState.number` of the last change to this record."""
+
+    @staticmethod
+    def from_fields(fields: tuple[Any, ...]) -> IssuerRecord:
+        name, settings, keys, *rest = fields
+        return IssuerRecord(name, Issuer.from_fields(settings), tuple([PublicKey(*key) for key in keys]), *rest)
+
+
 class _LazyRoleGrants(Mapping[str, tuple[Grant, ...]]):
     """Parses each role's grants lazily. Parsing all roles after every change would block the event loop."""
 
@@ -76,7 +95,7 @@ class _LazyRoleGrants(Mapping[str, tuple[Grant, ...]]):
 
 
 class AccessState:
-    """An immutable snapshot of all users, roles and tokens. Each change creates a new snapshot."""
+    """An immutable snapshot of all users, roles, tokens and issuers. Each change creates a new snapshot."""
 
     def __init__(
         self,
@@ -84,21 +103,39 @@ class AccessState:
         users: Mapping[str, UserRecord] = MappingProxyType({}),
         roles: Mapping[str, RoleRecord] = MappingProxyType({}),
         tokens: Mapping[str, TokenRecord] = MappingProxyType({}),
+        issuers: Mapping[str, IssuerRecord] = MappingProxyType({}),
     ) -> None:
         self.number = number
-        """The number of changes to users, roles and tokens so far. Derived data is valid only while this number is
-        unchanged.
-        """
+        """The number of changes so far. Derived data is valid only while this number is unchanged."""
         self.users = users
         self.roles = roles
         self.tokens = tokens
+        self.issuers = issuers
         self.grants_of_roles: Mapping[str, tuple[Grant, ...]] = _LazyRoleGrants(roles)
         """The grants of each custom role, by role name."""
+        self._grants_of_issuers: dict[str, tuple[tuple[Grant, ...], list[str]]] = {}
+
+    def with_change(
+        self,
+        *,
+        users: Mapping[str, UserRecord] | None = None,
+        roles: Mapping[str, RoleRecord] | None = None,
+        tokens: Mapping[str, TokenRecord] | None = None,
+        issuers: Mapping[str, IssuerRecord] | None = None,
+    ) -> AccessState:
+        """Return the next snapshot, in which the given mappings are replaced."""
+        return AccessState(
+            self.number + 1,
+            self.users if users is None else users,
+            self.roles if roles is None else roles,
+            self.tokens if tokens is None else tokens,
+            self.issuers if issuers is None else issuers,
+        )
 
     def may_have_revoked_since(self, earlier: AccessState) -> bool:
         """Return whether any user may have lost a permission since the state `earlier`.
 
-        Adding a user, role or token revokes nothing, except that creating the first user turns on authentication.
+        Adding a record revokes nothing, except that creating the first user turns on authentication.
         """
         if self.users and not earlier.users:
             return True
@@ -106,12 +143,25 @@ class AccessState:
         return self.number - earlier.number != self._record_count() - earlier._record_count()
 
     def _record_count(self) -> int:
-        return len(self.users) + len(self.roles) + len(self.tokens)
+        return len(self.users) + len(self.roles) + len(self.tokens) + len(self.issuers)
 
     def grants_of(self, user: UserRecord) -> tuple[Grant, ...]:
         """Return all of a user's grants, both direct and through roles."""
-        roles = expand_roles(user.roles, self.roles)
-        return effective_grants(roles, decode_grants(user.grants_json), self.grants_of_roles)
+        return *decode_grants(user.grants_json), *self.grants_through(user.roles)
+
+    def grants_of_issuer(self, record: IssuerRecord) -> tuple[tuple[Grant, ...], list[str]]:
+        """Return the grants of an issuer's users, and the claim variables in them.
+
+        Safety: they never include `admin`, even if one of the issuer's roles is given that right later.
+        """
+        if record.name not in self._grants_of_issuers:
+            grants = remove_admin_verb(self.grants_through(record.settings.roles))
+            self._grants_of_issuers[record.name] = grants, list_claim_variables(grants)
+        return self._grants_of_issuers[record.name]
+
+    def grants_through(self, roles: Iterable[str]) -> tuple[Grant, ...]:
+        """Return the grants of some roles, and of all that they inherit."""
+        return effective_grants(expand_roles(roles, self.roles), (), self.grants_of_roles)
 
     def is_administrator(self, user: UserRecord) -> bool:
         """Return whether a user can log in with a password and administer the cluster."""

@@ -17,10 +17,12 @@ from raftdoc.placement.policy import NO_POLICY, PlacementPolicy
 from raftdoc.placement.view import NodeState
 from raftdoc.statemachine.catalog.access_records import (
     ACCESS_META_NAME,
+    ISSUER_PREFIX,
     ROLE_PREFIX,
     TOKEN_PREFIX,
     USER_PREFIX,
     AccessState,
+    IssuerRecord,
     RoleRecord,
     TokenRecord,
     UserRecord,
@@ -281,11 +283,13 @@ def load_access(engine: Engine, keys: GroupKeys) -> AccessState:
     users = [UserRecord(*fields) for fields in _load_records(engine, keys, USER_PREFIX)]
     roles = [RoleRecord(*fields) for fields in _load_records(engine, keys, ROLE_PREFIX)]
     tokens = [TokenRecord(*fields) for fields in _load_records(engine, keys, TOKEN_PREFIX)]
+    issuers = [IssuerRecord.from_fields(fields) for fields in _load_records(engine, keys, ISSUER_PREFIX)]
     return AccessState(
         load_number(engine, keys, ACCESS_META_NAME, 0),
         {user.name: user for user in users},
         {role.name: role for role in roles},
         {token.name: token for token in tokens},
+        {issuer.name: issuer for issuer in issuers},
     )
 
 

@@ -10,10 +10,12 @@ from raftdoc.levels import Feature
 from raftdoc.placement.policy import PlacementPolicy
 from raftdoc.statemachine.catalog.access_records import (
     ACCESS_META_NAME,
+    ISSUER_PREFIX,
     ROLE_PREFIX,
     TOKEN_PREFIX,
     USER_PREFIX,
     AccessState,
+    IssuerRecord,
     RoleRecord,
     TokenRecord,
     UserRecord,
@@ -150,11 +152,20 @@ class CatalogSlice:
         self._put_meta(DEFAULT_POLICY_META_NAME, encode_record(policy))
 
     def set_access(
-        self, access: AccessState, kind: AccessKind, name: str, record: UserRecord | RoleRecord | TokenRecord | None
+        self,
+        access: AccessState,
+        kind: AccessKind,
+        name: str,
+        record: UserRecord | RoleRecord | TokenRecord | IssuerRecord | None,
     ) -> None:
         """Install a new AccessState and store the one record that changed, or delete it if `record` is None."""
         self.access = access
-        prefix = {AccessKind.USER: USER_PREFIX, AccessKind.ROLE: ROLE_PREFIX, AccessKind.TOKEN: TOKEN_PREFIX}[kind]
+        prefix = {
+            AccessKind.USER: USER_PREFIX,
+            AccessKind.ROLE: ROLE_PREFIX,
+            AccessKind.TOKEN: TOKEN_PREFIX,
+            AccessKind.ISSUER: ISSUER_PREFIX,
+        }[kind]
         # Invariant: a role that inherits nothing, and a user without a quota, are stored as in cluster version 3.
         fields = record[:-1] if isinstance(record, RoleRecord | UserRecord) and not record[-1] else record
         self._put_meta(f"{prefix}{name}", None if fields is None else encode_record(fields))

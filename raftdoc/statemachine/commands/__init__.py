@@ -45,7 +45,16 @@ To add an operation:
    `database.changes.scope` read that record.
 """
 
-from raftdoc.statemachine.commands.access import AccessKind, add_token, change_roles, drop_access, set_role, set_user
+from raftdoc.statemachine.commands.access import (
+    AccessKind,
+    add_token,
+    change_roles,
+    drop_access,
+    set_issuer,
+    set_issuer_keys,
+    set_role,
+    set_user,
+)
 from raftdoc.statemachine.commands.catalog import (
     CURSOR_KEY_BYTES,
     add_node,

@@ -1,10 +1,11 @@
-"""Encoders for the catalog commands on users, roles and tokens."""
+"""Encoders for the catalog commands on users, roles, tokens and issuers."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import IntEnum
 
+from raftdoc.access.issuers import Issuer, PublicKey
 from raftdoc.access.passwords import PasswordKeys
 from raftdoc.access.quotas import QuotaChange
 from raftdoc.levels import Feature
@@ -19,6 +20,7 @@ class AccessKind(IntEnum):
     USER = 0
     ROLE = 1
     TOKEN = 2
+    ISSUER = 3
 
 
 def set_user(
@@ -102,14 +104,37 @@ def add_token(
     return encode(Op.ADD_TOKEN, idempotency, name, user, hash, roles, expires_ms)
 
 
+def set_issuer(
+    name: str, settings: Issuer, *, must_be_new: bool = False, idempotency: Idempotency | None = None
+) -> bytes:
+    """Create or replace an issuer.
+
+    Outcome: ok with created, data = number of the change; precondition_failed; limit_reached; role_not_found with
+    data = the role; conflict with a detail.
+    """
+    return encode(Op.SET_ISSUER, idempotency, name, settings, must_be_new)
+
+
+def set_issuer_keys(
+    name: str, keys: Sequence[PublicKey], *, expected: int, idempotency: Idempotency | None = None
+) -> bytes:
+    """Replace the fetched keys of an issuer, if its record still has the version `expected`.
+
+    Outcome: ok, data = number of the change; precondition_failed.
+    """
+    return encode(Op.SET_ISSUER_KEYS, idempotency, name, tuple(keys), expected)
+
+
 def drop_access(
     kind: AccessKind, name: str, token_hash: bytes | None = None, *, idempotency: Idempotency | None = None
 ) -> bytes:
-    """Delete a role, a token, or a user and all of that user's tokens.
+    """Delete a role, a token, an issuer, or a user and all of that user's tokens.
 
     If `token_hash` is given, a token with the same name but a different hash counts as not found.
 
-    Outcome: ok, data = number of the change; user_not_found, role_not_found, token_not_found; last_administrator;
-    role_in_use.
+    Outcome: ok, data = number of the change; user_not_found, role_not_found, token_not_found, issuer_not_found;
+    last_administrator; role_in_use.
     """
+    if kind == AccessKind.ISSUER:
+        return encode(Op.DROP_ACCESS, idempotency, int(kind), name, needs=Feature.ISSUERS)
     return encode(Op.DROP_ACCESS, idempotency, int(kind), name, *((token_hash,) if token_hash else ()))

@@ -1,8 +1,8 @@
 """The table of replicated operations. Each op is declared once here, and all op sets derive from it.
 
 A row holds the op's number, its field names in encoding order, the lowest cluster version that supports it, and its
-traits. The op's encoder documents the fields. A released number never changes its meaning. Numbers 1-63 and 96-127 are
-for database groups, and 64-95 are for the catalog. Only 1-31 write documents.
+traits. The op's encoder documents the fields. A released number never changes its meaning. Numbers 64-95 and 123-125
+are for the catalog, and the others up to 127 are for database groups. Only 1-31 write documents.
 
 With an expected revision of 0, the document must not exist. With NEVER, the condition always fails. Inside a
 transaction, a collection is given by its position in the list.
@@ -430,6 +430,9 @@ class Op(IntEnum):
         78, "name user token_hash roles expires_ms", Feature.ACCESS_CONTROL, OpTrait.CATALOG, secret="token_hash"
     )
     DROP_ACCESS = OpSpec(79, "kind name token_hash", Feature.ACCESS_CONTROL, OpTrait.CATALOG, defaults=(None,))
+    SET_ISSUER = OpSpec(123, "name settings must_be_new", Feature.ISSUERS, OpTrait.CATALOG)
+    """`settings` is an `access.issuers.Issuer`."""
+    SET_ISSUER_KEYS = OpSpec(124, "name keys expected", Feature.ISSUERS, OpTrait.CATALOG)
     RENAME_DATABASE = OpSpec(80, "database new_name attempt", Feature.RENAMES, OpTrait.CATALOG, defaults=(None,))
     OPEN_DATABASE = OpSpec(81, "database group", Feature.SHARDS, OpTrait.CATALOG)
     SET_BACKUP = OpSpec(82, "database destination settings", Feature.BACKUP_SCHEDULES, OpTrait.CATALOG)

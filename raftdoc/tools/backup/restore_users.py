@@ -1,4 +1,4 @@
-"""`raftdoc backup restore-users`: restores a cluster's users, roles, tokens and schedules."""
+"""`raftdoc backup restore-users`: restores a cluster's users, roles, tokens, issuers and schedules."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def restore_users(
     Raises:
         ArchiveError: there is no copy, or the cluster has no administrator yet, so that restoring the first user
             would lock this command out.
-        Refused: the first error for a role, user, token or schedule. It is raised after all others have been set.
+        Refused: the first error for a record. It is raised after all others have been set.
     """
     state, before = read_access_at(target, at_ms)
     moment = format_time(state["time_ms"])
@@ -50,6 +50,7 @@ async def restore_users(
             roles = await _restore_roles(client, state["roles"], refusals)
             users = await _set_all(others, lambda user: _put(client, "user", user, refusals))
             tokens = await _set_all(state["tokens"], lambda token: _restore_token(client, token, refusals))
+            issuers = await _set_all(state.get("issuers", []), lambda issuer: _put(client, "issuer", issuer, refusals))
             schedules = [
                 each for each in state["schedules"] if await _restore_schedule(client, each, later, moment, refusals)
             ]
@@ -62,7 +63,9 @@ async def restore_users(
         if without:
             # An existing user keeps their current password.
             without -= {user["name"] for user in await client.users() if user["has_password"]}
-    restored = {"role": roles, "user": users, "token": tokens, "schedule": schedules}
+    restored = {"role": roles, "user": users, "token": tokens, "schedule": schedules} | (
+        {"issuer": issuers} if issuers else {}
+    )
     counts = ", ".join(format_count(len(each), what) for what, each in restored.items())
     show(f"{counts}, as they were at {moment}")
     if before and at_ms is None:
@@ -184,7 +187,7 @@ def _keep_ms(backup: dict[str, Any]) -> int:
 
 
 async def _put(client: AsyncClient, kind: str, record: dict[str, Any], refusals: list[Refused]) -> bool:
-    """Set a role, a user or a token, and return whether the cluster accepted it.
+    """Set a role, user, token or issuer, and return whether the cluster accepted it.
 
     A rejection is printed and added to `refusals`, so that one record does not prevent the later ones from being
     restored.

@@ -99,11 +99,12 @@ def check_size_quotas(cluster: ClusterFacts) -> Iterator[Finding]:
 def check_throttled_tenants(cluster: ClusterFacts) -> Iterator[Finding]:
     for (kind, name), count in [*cluster.throttled.items()][:THROTTLED_TENANTS_LISTED_MAX]:
         tenant = f"{kind}s that you may not see" if name is None else f"the {kind} {name}"
+        command = "issuer add" if kind == "issuer" else "quota set"
         yield Finding(
             "notice",
             "quota_throttling",
             f"A quota has recently delayed or rejected {count} of the requests of {tenant}.",
-            "If the tenant needs more, raise its quota with `raftdoc quota set`.",
+            f"If the tenant needs more, raise its quota with `raftdoc {command}`.",
             database=name if kind == "database" else None,
         )
 

@@ -1,0 +1,151 @@
+"""Issuers: the identity providers whose tokens a cluster accepts, as an administrator describes them.
+
+    {"issuer": "https://login.example.com", "audience": "board", "roles": ["member"]}
+
+The users of an issuer are not stored. They are called `ISSUER:SUBJECT`. Neither a local user nor an issuer can have a
+colon in its name, so two different users never have the same name.
+
+The issuer `anonymous` has no provider. Its roles are those of *visitors*: requests without a credential.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+from urllib.parse import urlsplit
+
+import orjson
+
+from raftdoc.access.quotas import USER_LIMITS, Quota, parse_quota_change
+from raftdoc.access.roles import parse_roles
+from raftdoc.errors import InvalidName, InvalidRequest, format_for_message, invalid_field_error
+
+ANONYMOUS_ISSUER: Final = "anonymous"
+VISITOR_NAME: Final = f"{ANONYMOUS_ISSUER}:visitor"
+"""All visitors are one user. Only their `user_quota` is counted by address."""
+
+PROVIDER_FIELDS: Final = ("issuer", "audience", "jwks")
+ISSUER_FIELDS: Final = (*PROVIDER_FIELDS, "roles", "quota", "user_quota")
+AUDIENCES_MAX: Final = 16
+STRING_CHARS_MAX: Final = 512
+
+DEFAULT_QUOTA: Final = Quota(requests_per_s=2000, connections=5000)
+"""For all users of an issuer together. A small cluster can serve this, and still has capacity for its local users."""
+DEFAULT_USER_QUOTA: Final = Quota(requests_per_s=100, connections=50)
+"""Enough for a page that loads dozens of images, in several tabs. A browser opens six connections to a node."""
+
+_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
+
+
+class PublicKey(NamedTuple):
+    """A key that signs an issuer's tokens."""
+
+    digest: str
+    """Identifies the key, even if the provider gives it no id or reuses one."""
+    id: str | None
+    algorithms: tuple[str, ...]
+    jwk: bytes
+    """The key as a JWK, without optional fields such as certificates."""
+
+
+class Issuer(NamedTuple):
+    """The settings of an issuer."""
+
+    url: str
+    """The exact `iss` of its tokens. Empty for the anonymous issuer."""
+    audiences: tuple[str, ...]
+    roles: tuple[str, ...]
+    quota: Quota
+    user_quota: Quota
+    fixed_keys: tuple[PublicKey, ...] = ()
+    """The keys given as `jwks`. If there are none, the keys come from the provider."""
+
+    @staticmethod
+    def from_fields(fields: tuple[Any, ...]) -> Issuer:
+        """Restore the types of an issuer that was encoded as nested tuples."""
+        url, audiences, roles, quota, user_quota, keys = fields
+        return Issuer(url, audiences, roles, Quota(*quota), Quota(*user_quota), tuple([PublicKey(*k) for k in keys]))
+
+    @property
+    def uses_discovery(self) -> bool:
+        return bool(self.url) and not self.fixed_keys
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the settings in the form that users write."""
+        fields: dict[str, Any] = {"issuer": self.url, "audience": [*self.audiences]} if self.url else {}
+        if self.fixed_keys:
+            fields["jwks"] = {"keys": [orjson.loads(key.jwk) for key in self.fixed_keys]}
+        fields["roles"] = [*self.roles]
+        for name, quota in (("quota", self.quota), ("user_quota", self.user_quota)):
+            fields[name] = {limit: getattr(quota, limit) for limit in USER_LIMITS}
+        return fields
+
+
+def parse_issuer_name(text: str) -> str:
+    """Validate the name of an issuer and return it."""
+    if _NAME_PATTERN.fullmatch(text) is None:
+        raise InvalidName(
+            f"the name of an issuer must match {_NAME_PATTERN.pattern}, and {format_for_message(text)} does not"
+        )
+    return text
+
+
+def issuer_of(user: str) -> str:
+    """Return the name of a user's issuer, or an empty string for a local user."""
+    issuer, colon, _ = user.partition(":")
+    return issuer if colon else ""
+
+
+def network_of(address: str) -> str:
+    """Return what the quota of a visitor is counted by: an IPv4 address, or the /64 that one IPv6 client controls."""
+    try:
+        ip = ipaddress.IPv6Address(address)
+    except ValueError:
+        return address
+    return str(ip.ipv4_mapped or ipaddress.IPv6Network((int(ip), 64), strict=False))
+
+
+def parse_issuer(name: str, body: Mapping[str, Any], fixed_keys: tuple[PublicKey, ...]) -> Issuer:
+    """Parse the settings of an issuer. `fixed_keys` is the parsed `jwks`.
+
+    Raises:
+        InvalidRequest: a field is missing or invalid. The error has a JSON pointer to it.
+    """
+    roles = parse_roles(body.get("roles"))
+    quota, user_quota = (
+        default.with_change(parse_quota_change(body.get(field, {}), USER_LIMITS, field))
+        for field, default in (("quota", DEFAULT_QUOTA), ("user_quota", DEFAULT_USER_QUOTA))
+    )
+    if name == ANONYMOUS_ISSUER:
+        if field := next((field for field in PROVIDER_FIELDS if field in body), None):
+            detail = f"the issuer {name} stands for visitors without a token, so it has no {field}"
+            raise InvalidRequest(detail, pointer=f"/{field}")
+        return Issuer("", (), roles, quota, user_quota)
+    url, audience = body.get("issuer"), body.get("audience")
+    if not isinstance(url, str) or not _is_plain_string(url):
+        raise invalid_field_error("issuer", "the URL of the provider, exactly as in the claim iss", url)
+    if not fixed_keys and (not is_secure_url(url, allows_loopback=True) or "?" in url or "#" in url):
+        raise invalid_field_error("issuer", "an https URL without a query (http is allowed on loopback)", url)
+    audiences: list[Any] = audience if isinstance(audience, list) else [audience]
+    if not 1 <= len(audiences) <= AUDIENCES_MAX or not all(map(_is_plain_string, audiences)):
+        raise invalid_field_error("audience", f"a value of the claim aud, or a list of up to {AUDIENCES_MAX}", audience)
+    return Issuer(url, tuple(dict.fromkeys(audiences)), roles, quota, user_quota, fixed_keys)
+
+
+def _is_plain_string(value: object) -> bool:
+    return isinstance(value, str) and 1 <= len(value) <= STRING_CHARS_MAX and value.isprintable()
+
+
+def is_secure_url(url: str, *, allows_loopback: bool) -> bool:
+    """Return whether keys may be fetched from a URL: with HTTPS, or with HTTP from this machine."""
+    try:
+        parts = urlsplit(url)
+        if not parts.hostname or parts.port == 0 or "@" in parts.netloc or " " in url or not url.isprintable():
+            return False
+        if parts.scheme != "http" or not allows_loopback:
+            return parts.scheme == "https"
+        return parts.hostname == "localhost" or ipaddress.ip_address(parts.hostname).is_loopback
+    except ValueError:
+        return False
