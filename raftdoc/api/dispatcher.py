@@ -24,6 +24,7 @@ from raftdoc.api.legacy import LegacyForwarder, is_forwarded
 from raftdoc.api.operation import EVENT_STREAM, JSON, PATCH_MEDIA, Audience, BodyKind, Operation
 from raftdoc.api.protocol.bodies import (
     check_length,
+    defer_until_body_starts,
     discard_body,
     has_body,
     is_body_buffered,
@@ -115,6 +116,8 @@ JSON_ONLY: Final = (JSON,)
 HTTP_VERSIONS: Final = ("1.1", "1.0")
 _BODY_HEADERS: Final = frozenset({b"accept", b"content-length", b"idempotency-key", b"transfer-encoding"})
 """The headers that are checked in a request without a body."""
+_SLOW_BODY_HEADERS: Final = frozenset({b"content-encoding", b"expect"})
+"""The headers that may need a response before the body arrives."""
 TIMEOUT_NS_MAX: Final = REQUEST_TIMEOUT_MS_MAX * NS_PER_MS
 IDENTITY_CODING: Final = AcceptedCoding(None, False)
 STREAMED_BODIES: Final = frozenset({BodyKind.DOCUMENTS, BodyKind.LINES, BodyKind.FILE})
@@ -558,6 +561,14 @@ class Dispatcher:
             limit, room = self._body_bytes_max, self._body_room
         else:
             room = 0
+        if call.payload.is_awaiting_data and _SLOW_BODY_HEADERS.isdisjoint(fields):
+            # Fast path: many clients send a small body in a second packet, right after the head.
+            check_length(call, limit, room)
+            take: Callable[[], Any] = partial(self._take_body_and_handle, call, route, limit, room)
+            return defer_until_body_starts(call, self._now_ns, take)
+        return self._take_body_and_handle(call, route, limit, room)
+
+    def _take_body_and_handle(self, call: Call, route: Route, limit: int, room: int) -> HandlerResult:
         if is_body_buffered(call):
             call.body = take_buffered_body(call, limit, room)
             return self._handle_with_body(call, route)

@@ -86,20 +86,21 @@ class BodyBuffer:
     async def wait(self) -> None:
         """Wait until data is buffered, or the body has ended or failed. Consume nothing."""
         while self.is_awaiting_data:
-            assert self._flow is not None, "a body without an end needs a connection"
-            assert self._waiter is None, "somebody else reads this body"
-            self._waiter = self._flow.create_future()
-            try:
-                await self._waiter
-            finally:
-                self._waiter = None
+            await self.watch()
+
+    def watch(self) -> Future[None]:
+        """Return a future that is done when more data has arrived, or when the body has ended or failed."""
+        assert self._flow is not None, "a body without an end needs a connection"
+        assert self._waiter is None or self._waiter.done(), "somebody else reads this body"
+        self._waiter = self._flow.create_future()
+        return self._waiter
 
     # Called by the parser ---------------------------------------------------------------------------
 
     def feed(self, piece: bytes) -> None:
         self._pieces.append(piece)
         self._size += len(piece)
-        self._wake_reader()
+        self.wake_reader()
         if self._size > self._bytes_max and not self._is_full and self._flow is not None:
             self._is_full = True
             self._flow.pause_reading()
@@ -109,19 +110,20 @@ class BodyBuffer:
         if self._is_full:
             # Further bytes belong to the next message, which need not wait until this body is consumed.
             self._resume_reading()
-        self._wake_reader()
+        self.wake_reader()
 
     def fail(self, fault: Exception) -> None:
         """End the body with an error. A waiting reader gets it now, and otherwise the next read does."""
         self.fault = fault.with_traceback(None)
-        self._wake_reader()
+        self.wake_reader()
 
     def _resume_reading(self) -> None:
         assert self._flow is not None, "it was paused"
         self._is_full = False
         self._flow.resume_reading()
 
-    def _wake_reader(self) -> None:
+    def wake_reader(self) -> None:
+        """Complete the future of `watch`, if there is one."""
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 

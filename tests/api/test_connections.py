@@ -189,11 +189,23 @@ async def test_100_continue_is_omitted_if_the_body_has_already_arrived(shop: Api
     assert (await wire.read_response()).status == 201
 
 
+@pytest.mark.parametrize("pieces", [[b'{"n":1}'], [b'{"n"', b":1}"]])
+async def test_body_may_arrive_after_its_head(shop: Api, wire: Wire, pieces: list[bytes]) -> None:
+    await wire.send(put(b'{"n":1}').removesuffix(b'{"n":1}'))
+    for piece in pieces:
+        # A round trip on another connection lets the server read what was sent so far.
+        assert (await shop("GET", f"{DOCS}/1")).status == 404
+        await wire.send(piece)
+    assert (await wire.read_response()).status == 201
+    assert (await shop("GET", f"{DOCS}/1")).json() == {"_id": "1", "n": 1}
+
+
+@pytest.mark.parametrize("start", ["", "{"])
 async def test_incomplete_body_times_out_with_504_and_is_not_applied(
-    shop: Api, wire: Wire, database: ObservedDatabase
+    shop: Api, wire: Wire, database: ObservedDatabase, start: str
 ) -> None:
     written = len(database.requests)
-    await wire.send(f"PUT {DOCS}/1 {HOST}{JSON}Raftdoc-Timeout: 20ms\r\nContent-Length: 10\r\n\r\n{{".encode())
+    await wire.send(f"PUT {DOCS}/1 {HOST}{JSON}Raftdoc-Timeout: 20ms\r\nContent-Length: 10\r\n\r\n{start}".encode())
     answer = await wire.read_response()
     assert (answer.status, answer.code, answer.json()["outcome"]) == (504, "deadline_exceeded", "not_applied")
     assert len(database.requests) == written

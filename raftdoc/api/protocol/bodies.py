@@ -25,6 +25,7 @@ from raftdoc.errors import (
 from raftdoc.http.codings import CodingError, StreamDecompressor
 from raftdoc.limits import BODY_DEPTH_MAX, DOCUMENT_DEPTH_MAX, NS_PER_S, QUERY_BODY_BYTES_MAX
 from raftdoc.node.tenants import yield_to_others
+from raftdoc.routing.fast_path import DeferredResult
 
 T = TypeVar("T")
 
@@ -56,6 +57,18 @@ async def wait_for_body_start(call: Call, now_ns: Callable[[], int]) -> None:
     if waits_for_continue(call):
         call.channel.write_continue()
     await _await_with_deadline(call, call.payload.wait(), now_ns)
+
+
+def defer_until_body_starts(call: Call, now_ns: Callable[[], int], proceed: Callable[[], T]) -> DeferredResult[T]:
+    """Call `proceed` when the first bytes of the body have arrived, or at the deadline. This needs no task."""
+    arrival = call.payload.watch()
+    timer = arrival.get_loop().call_later((call.request.deadline_ns - now_ns()) / NS_PER_S, call.payload.wake_reader)
+
+    def finish(_: None) -> T:
+        timer.cancel()
+        return proceed()
+
+    return DeferredResult(arrival, finish)
 
 
 def take_buffered_body(call: Call, limit: int, room: int = 0) -> bytes:

@@ -22,9 +22,15 @@ class Outbox:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._holders: list[FlushableConnection] = []
+        self._last_holder_id = 0
 
     def add(self, holder: FlushableConnection) -> None:
         """Call the connection's `flush` after all the input that has arrived so far has been handled."""
+        if id(holder) == self._last_holder_id and not self._holders:
+            # Fast path: no other connection was served since this one's last response, so there is nothing to wait for.
+            holder.flush()
+            return
+        self._last_holder_id = id(holder)
         if not self._holders:
             self._loop.call_soon(self._flush)
         self._holders.append(holder)
