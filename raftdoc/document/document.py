@@ -4,7 +4,7 @@ Two ids are equal if their keys are. 1 and 1.0 are the same id, even inside an o
 2, "a": 1}` are different ids. A document stores its id as it was written.
 
 A document is stored as *normal* bytes: canonical JSON as `json_writer` writes it, with `_id` first. Input that is
-already in this form (`strict_json.parse_canonical`) is used as is, and only needs a check for reserved names.
+already in this form (`strict_json.try_parse_canonical`) is used as is, and only needs a check for reserved names.
 
 The size of a document is the length of its normal bytes without the `_id`, because a request can also give the id in
 its path. So any document that can be read can be written back through any API. At the highest size limit, a document
@@ -26,14 +26,14 @@ from raftdoc.document.legacy import RESERVED_NAMES, UNTAGGED_SUFFIX, tag_at_vers
 from raftdoc.document.number_forms import with_plain_longs, with_stored_numbers
 from raftdoc.document.pieces import SINGLE_DECODE_BYTES_MAX, decode_json
 from raftdoc.document.strict_json import (
-    NOT_CANONICAL,
+    WHITE_SPACE,
     NestingTooDeep,
     is_surely_within_limits,
     is_too_deep,
     may_have_large_integers,
-    parse_canonical,
     parse_json,
     parse_strictly,
+    try_parse_canonical,
 )
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.types import check_tagged
@@ -75,7 +75,6 @@ It cannot match inside a string: a name follows `{` or `,`, while a quotation ma
 """
 _LOOKAHEAD_BYTES_MAX: Final = 64
 """The maximum distance that `_DOLLAR_NAME_PATTERN` looks ahead."""
-_WHITE_SPACE: Final = b" \t\r\n"
 
 
 RESERVED_NAME_PHRASE: Final = "is reserved"
@@ -141,7 +140,7 @@ def check_text_length(text: bytes, bytes_max: int, what: str = "the document") -
         return
     if len(text) <= bytes_max + input_slack_bytes(bytes_max):
         # Discount white space and escapes. A Unicode escape takes six bytes, and stands for at least one.
-        excess -= len(text) - len(text.translate(None, _WHITE_SPACE)) + 5 * text.count(b"\\u") + text.count(b"\\/")
+        excess -= len(text) - len(text.translate(None, WHITE_SPACE)) + 5 * text.count(b"\\u") + text.count(b"\\/")
     if excess > 0:
         raise TooLarge(what, limit=bytes_max, came=len(text))
 
@@ -212,9 +211,8 @@ def validate_changed_documents(texts: list[bytes], *, bytes_max: int, level: int
 
 
 def _parse_to_canonical(body: bytes) -> tuple[JsonValue, bytes]:
-    value = parse_canonical(body)
-    if value is not NOT_CANONICAL:
-        return value, body
+    if (parsed := try_parse_canonical(body)) is not None:
+        return parsed
     try:
         value = parse_strictly(body)
     except NestingTooDeep as error:

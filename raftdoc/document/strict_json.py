@@ -30,6 +30,7 @@ from raftdoc.errors import MalformedJson
 from raftdoc.limits import DOCUMENT_DEPTH_MAX
 
 ERROR_SEARCH_CHARS_MAX: Final = 64 * 1024
+WHITE_SPACE: Final = b" \t\n\r"
 _SINGLE_CALL_PAIRS_MAX: Final = 10_000
 """A larger object is built by a Python loop, which lets other threads acquire the GIL."""
 _NON_BRACKET_BYTES: Final = bytes(byte for byte in range(256) if chr(byte) not in '[]{}"')
@@ -38,9 +39,6 @@ _INTEGER_OUTLINE_TABLE: Final = DIGITS_TO_ZEROS.translate(bytes.maketrans(b",[-"
 """Turns each digit into a zero, and each byte that can precede the digits of an integer into a colon."""
 _SAFE_INTEGER_LENGTH_MAX: Final = 18
 """An integer token of at most this length always fits in an int64."""
-
-
-NOT_CANONICAL: Final = object()
 
 
 class NestingTooDeep(MalformedJson):
@@ -58,25 +56,32 @@ def parse_json(body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> JsonValue
         NestingTooDeep: the text is JSON, but has more than depth_max levels. This is a subclass of MalformedJson.
         MalformedJson: the text is invalid. Line and column are 1-based, and count characters.
     """
-    value = parse_canonical(body, depth_max=depth_max)
-    return parse_strictly(body, depth_max=depth_max) if value is NOT_CANONICAL else value
+    parsed = try_parse_canonical(body, depth_max=depth_max)
+    return parse_strictly(body, depth_max=depth_max) if parsed is None else parsed[0]
 
 
-def parse_canonical(body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> Any:
-    """Fast path: parse a text that is in the canonical form of `json_writer`, or return NOT_CANONICAL if it is not.
+def try_parse_canonical(body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> tuple[JsonValue, bytes] | None:
+    """Fast path: return the value and the canonical form (`json_writer`) of a text that differs only in white space.
 
     A text that re-encodes to itself cannot contain anything that orjson silently accepts: a duplicate name, or an
     integer of 2^64 or more, would be encoded differently. That leaves only the depth, and integers between int64 and
-    2^64, to check.
+    2^64, to check. Return None for any other text.
     """
+    is_short = len(body) <= SINGLE_DECODE_BYTES_MAX
     try:
-        value = orjson.loads(body) if len(body) <= SINGLE_DECODE_BYTES_MAX else decode_in_chunks(body)
+        value = orjson.loads(body) if is_short else decode_in_chunks(body)
     except ValueError:
-        return NOT_CANONICAL
+        return None
     # Check the depth first, because orjson can read deeper nesting than it can write.
-    if is_too_deep(value, body, depth_max=depth_max) or encode_json(value) != body or may_have_large_integers(body):
-        return NOT_CANONICAL
-    return value
+    if is_too_deep(value, body, depth_max=depth_max) or may_have_large_integers(body):
+        return None
+    normal = encode_json(value)
+    if normal == body:
+        return value, body
+    if is_short and normal.translate(None, WHITE_SPACE) == body.translate(None, WHITE_SPACE):
+        # Copy the text, because orjson overallocates its buffer by kilobytes.
+        return value, b"%b" % normal
+    return None
 
 
 def may_have_large_integers(normal: bytes) -> bool:

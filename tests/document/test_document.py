@@ -22,7 +22,7 @@ from raftdoc.document import (
     parse_name,
     with_id,
 )
-from raftdoc.document.strict_json import ERROR_SEARCH_CHARS_MAX, is_too_deep
+from raftdoc.document.strict_json import ERROR_SEARCH_CHARS_MAX, is_too_deep, parse_strictly
 from raftdoc.document.tagged import date_ms_of
 from raftdoc.document.value import NULL_ID
 from raftdoc.errors import InvalidDocument, InvalidId, InvalidName, InvalidRequest, MalformedJson, TooLarge
@@ -196,8 +196,14 @@ def _result_or_error(parse):
 def test_fast_path_accepts_what_the_strict_parser_accepts(value, space) -> None:
     body = f'{{"x":{space}{value}}}'.encode()
     assert _result_or_error(lambda: parse_document(body).normal) == _result_or_error(
-        lambda: encode_json(parse_json(body))
+        lambda: encode_json(parse_strictly(body))
     )
+
+
+@pytest.mark.parametrize("value", ['{"a b": 1, "a b": 1}', "[1, 18446744073709551616]", "[1, 9223372036854775808]"])
+def test_white_space_does_not_hide_what_orjson_silently_accepts(value: str) -> None:
+    with pytest.raises(MalformedJson):
+        parse_document(f'{{"x": {value}}}'.encode())
 
 
 def test_escaped_surrogate_pair_is_accepted() -> None:

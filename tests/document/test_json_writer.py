@@ -24,7 +24,7 @@ from raftdoc.document.json_writer import (
     format_double,
     format_string,
 )
-from raftdoc.document.strict_json import NOT_CANONICAL, parse_canonical
+from raftdoc.document.strict_json import try_parse_canonical
 
 from .values import json_values
 
@@ -132,4 +132,4 @@ def test_encode_each_matches_encoding_the_values_one_by_one(values: list[object]
     [(b"[0.0012345678901234567]", True), (b"[0.0012345678901234567,9223372036854775808]", False)],
 )
 def test_long_fraction_is_not_mistaken_for_an_oversized_integer(body: bytes, is_quick: bool) -> None:
-    assert (parse_canonical(body) is not NOT_CANONICAL) == is_quick
+    assert (try_parse_canonical(body) is not None) == is_quick
