@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Coroutine, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 import orjson
 
@@ -65,6 +65,7 @@ from raftdoc.query.collections.options import (
     keeps_insertion_order,
     required_cluster_version,
 )
+from raftdoc.query.filters.named import extract_filter_id
 from raftdoc.query.indexes.definition import EXPIRY_INDEX_NAME, IndexFields
 from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.reads.answers import ReadWork, make_find_work
@@ -72,7 +73,7 @@ from raftdoc.query.reads.prepared import PreparedRead, needs_default_collation
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.query.sort import replace_natural_sort
 from raftdoc.query.spill import RequestSpillFiles
-from raftdoc.query.values.collation import is_simple
+from raftdoc.query.values.collation import contains_string, is_simple
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await, start_eagerly
 from raftdoc.routing.requests import Request
@@ -83,6 +84,7 @@ from raftdoc.statemachine.documents.update_steps import BulkMode, ChangeKind, St
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome, StoredDocument
 
 ResultT = TypeVar("ResultT")
+KeyLookup: TypeAlias = MaybeAwaitable[list[StoredDocument] | None]
 
 REPOLL_INTERVAL_NS_MIN: Final = 5 * NS_PER_MS
 """The minimum time between two reads of a waiting cursor. Writes to other collections could otherwise wake it
@@ -253,6 +255,37 @@ class DocumentStore:
         Return normally if another attempt has decided first.
         """
         await self.components.transactions.record_rejection(request, database, error)
+
+    def find_by_key(self, request: Request, database: str, collection: str, filter: dict[str, JsonValue]) -> KeyLookup:
+        """Fast path of a find whose filter names one id, or one key of a unique index. It needs no query plan.
+
+        Return the matching documents, or None if the caller must run the query. A missing collection has no documents.
+        """
+        id = extract_filter_id(filter) if len(filter) == 1 and "_id" in filter else None
+        if id is None:
+            return self.get_by_unique(request, database, collection, filter)
+        if contains_string(id) and self.collations.has_default(database, collection):
+            return None
+        try:
+            found = self.get_document(request, database, collection, id)
+        except NotFound:
+            return []
+        if found is None or isinstance(found, tuple):
+            return [] if found is None else [found]
+        return self._finish_find_by_id(found, database, collection, id)
+
+    async def _finish_find_by_id(
+        self, found: Awaitable[StoredDocument | None], database: str, collection: str, id: DocumentId
+    ) -> list[StoredDocument] | None:
+        try:
+            if (document := await found) is not None:
+                return [document]
+        except IsView:
+            return None
+        except NotFound:
+            pass
+        # The node may not have known about a default collation, under which another id could be equal to this one.
+        return None if contains_string(id) and self.collations.has_default(database, collection) is not False else []
 
     def get_by_unique(
         self, request: Request, database: str, collection: str, filter: Mapping[str, JsonValue]

@@ -89,6 +89,15 @@ async def test_a_collection_is_cloned_or_converted_to_a_capped_one(client: Any) 
     assert (await collect_ids(shop.newest.find()), await collect_ids(shop.all.find())) == (IDS[3:], IDS)
 
 
+async def test_find_by_id_returns_all_documents_of_a_view_that_have_the_id(shop: Any) -> None:
+    await shop.orders.insert_one({"_id": 1, "line": ["pen", "ink"]})
+    lines = await shop.create_collection("lines", viewOn="orders", pipeline=[{"$unwind": "$line"}])
+    expected = [{"_id": 1, "line": "pen"}, {"_id": 1, "line": "ink"}]
+    assert await lines.find({"_id": 1}).to_list() == expected
+    async with shop.client.start_session() as session, await session.start_transaction():
+        assert await lines.find({"_id": 1}, session=session).to_list() == expected
+
+
 async def test_a_view_is_read_like_a_collection_also_through_views_and_joins(shop: Any) -> None:
     await shop.orders.insert_many([{"_id": n, "next": n + 1, "secret": 1} for n in range(6)])
     await shop.create_collection("open", viewOn="orders", pipeline=[{"$unset": "secret"}])

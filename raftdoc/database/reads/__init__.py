@@ -13,6 +13,7 @@ Where to find the logic for:
 
 - whether this node may serve a read from its own state: `documents.DocumentReads.read_barrier`;
   `_confirm_lease_read` for the fast paths `get`, `get_by_unique` and `try_get_leader_machine`
+- whether a find needs no query plan: `DocumentStore.find_by_key`
 - what the reads of a session wait for: `documents.DocumentReads._wait_for_consistency`
 - whether this node's state is too old for a `stale` read: `documents.DocumentReads._check_staleness`
 - where a cancelled query stops: `queries.QueryRunner.run_steps`

@@ -14,6 +14,7 @@ from bson.int64 import Int64
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import follows_files
 from raftdoc.database.database import Database
+from raftdoc.database.store import KeyLookup
 from raftdoc.document import DocumentId, JsonValue, encode_json, id_to_json_value
 from raftdoc.errors import Compacted, IsView, NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
@@ -87,7 +88,6 @@ from raftdoc.query.stages.stage import MALFORMED_STAGE_CODE
 from raftdoc.query.values.collation import contains_string
 from raftdoc.read_sets.dependencies import joined_collections
 from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await
-from raftdoc.statemachine.outcome import StoredDocument
 
 Q = TypeVar("Q")
 T = TypeVar("T")
@@ -178,17 +178,27 @@ class ReadCommands:
             return self._find_any_chunk(command, collection)
         if not isinstance(filter_, dict) or not _has_only_filter(command.body) or command.reads_snapshot:
             return self._start_find(command, collection, filter_, projection, limit)
-        id = extract_filter_id(filter_) if len(filter_) == 1 and "_id" in filter_ else None
         if command.is_in_transaction and (transaction := self._transactions.get_for_running_command(command)):
+            id = extract_filter_id(filter_) if len(filter_) == 1 else None
             if id is None:
                 return self._find_by_unique_in_transaction(transaction, command, collection, filter_, limit)
-            return self._find_by_id_in_transaction(transaction, command, collection, id)
-        if id is not None:
-            return self._find_by_id(command, collection, id)
-        found = self._database.get_by_unique(command.request, command.database, collection, filter_)
+            return self._find_by_id_in_transaction(transaction, command, collection, filter_, limit, id)
+        found = self._database.find_by_key(command.request, command.database, collection, filter_)
         if found is None:
             return self._start_find(command, collection, filter_, projection, limit)
-        return self._respond_with_document(command, collection, found[0] if found else None)
+        if isinstance(found, list) and (not found or len(found[0].body) <= INLINE_CONVERSION_BYTES_MAX):
+            batch: list[Any] | DocumentArray = self._converter.convert_one(found[0].body) if found else []
+            return _build_single_batch_response(command.namespace(collection), batch)
+        return self._finish_find_by_key(command, collection, filter_, limit, found)
+
+    async def _finish_find_by_key(
+        self, command: MongoCommand, collection: str, filter_: JsonValue, limit: int, started: KeyLookup
+    ) -> Body:
+        found = await maybe_await(started)
+        if found is None:
+            return await self._find(command, collection, filter_, None, limit)
+        documents = await self.convert_to_batch(command, [document.body for document in found])
+        return _build_single_batch_response(command.namespace(collection), documents)
 
     async def _find_any_chunk(self, command: MongoCommand, collection: str) -> Body:
         """Run the check for an empty bucket that PyMongo sends before every upload, for a caller with hidden files.
@@ -202,16 +212,20 @@ class ReadCommands:
         )
 
     async def _find_by_id_in_transaction(
-        self, transaction: OpenTransaction, command: MongoCommand, collection: str, id: DocumentId
+        self,
+        transaction: OpenTransaction,
+        command: MongoCommand,
+        collection: str,
+        filter_: JsonValue,
+        limit: int,
+        id: DocumentId,
     ) -> Body:
         if contains_string(id) and await self._pending.default_collation(transaction, command, collection):
-            return await self._find(
-                command, collection, command.get_json("filter"), None, command.get_integer("limit", 0)
-            )
+            return await self._find(command, collection, filter_, None, limit)
         try:
             got = await self._pending.get_and_record(transaction, command.request, collection, id, None)
         except IsView:
-            got = None
+            return await self._find(command, collection, filter_, None, limit)
         if got is None:
             return await self._find(command, collection, {"_id": id_to_json_value(id)}, None, 1)
         documents = await self.convert_to_batch(command, [] if got.text is None else [got.text])
@@ -355,46 +369,6 @@ class ReadCommands:
         # A collection that the transaction creates is missing if none of its documents matches. It was not dropped.
         is_new = page is None and transaction is not None and collection in transaction.written
         return _build_complete_result([]) if is_new else page
-
-    def _find_by_id(self, command: MongoCommand, collection: str, id: DocumentId) -> CommandResult:
-        """Fast path of `_find` for a filter on a single id. It needs no query plan, and at the leader no task."""
-        if contains_string(id) and self._database.collations.has_default(command.database, collection):
-            return self._find(command, collection, command.get_json("filter"), None, command.get_integer("limit", 0))
-        try:
-            found = self._database.get_document(command.request, command.database, collection, id)
-        except NotFound:
-            found = None
-        return self._respond_with_document(command, collection, found)
-
-    def _respond_with_document(
-        self, command: MongoCommand, collection: str, found: MaybeAwaitable[StoredDocument | None]
-    ) -> CommandResult:
-        namespace = command.namespace(collection)
-        if found is None:
-            return _build_single_batch_response(namespace, [])
-        if isinstance(found, tuple) and len(found.body) <= INLINE_CONVERSION_BYTES_MAX:
-            return _build_single_batch_response(namespace, self._converter.convert_one(found.body))
-        return self._finish_find_by_id(command, namespace, found)
-
-    async def _finish_find_by_id(
-        self, command: MongoCommand, namespace: str, found: StoredDocument | Awaitable[StoredDocument | None]
-    ) -> Body:
-        try:
-            document = found if isinstance(found, tuple) else await found
-        except NotFound:
-            document = None
-        except IsView:
-            return await self._find(command, command.collection_name(), command.get_json("filter"), None, 1)
-        if document is None and contains_string(filter_ := command.get_json("filter")):
-            # The node may not have known about a default collation, under which another id could be equal to this one.
-            collection = command.collection_name()
-            if self._database.collations.has_default(command.database, collection) is not False:
-                return await self._find(command, collection, filter_, None, command.get_integer("limit", 0))
-        if document is not None and len(document.body) > INLINE_CONVERSION_BYTES_MAX:
-            return _build_single_batch_response(namespace, await self.convert_to_batch(command, [document.body]))
-        return _build_single_batch_response(
-            namespace, [] if document is None else self._converter.convert_one(document.body)
-        )
 
     async def run_query(
         self,
