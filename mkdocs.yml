@@ -83,6 +83,7 @@ nav:
       - Read consistency: reference/http-consistency.md
       - Idempotency keys: reference/http-idempotency.md
       - Change feeds: reference/http-changes.md
+      - Live queries: reference/http-live.md
       - Files: reference/http-files.md
       - Databases and collections: reference/http-databases.md
       - Users and access: reference/http-access.md

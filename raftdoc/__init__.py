@@ -39,6 +39,7 @@ if TYPE_CHECKING:
         Untrusted,
         WrongCluster,
     )
+    from raftdoc.client.live import LiveState
     from raftdoc.client.opening import open as open  # noqa: A004
     from raftdoc.client.opening import open_async
     from raftdoc.client.operations import DeleteMany, DeleteOne, InsertOne, ReplaceOne, UpdateMany, UpdateOne
@@ -73,6 +74,7 @@ __all__ = [
     "InvalidAnswer",
     "InvalidRequest",
     "InvalidUse",
+    "LiveState",
     "LoginRequired",
     "Long",
     "Lost",
@@ -107,6 +109,7 @@ _EXPORT_MODULES: Final = {
     "AsyncTransaction": "raftdoc.client.transaction",
     "CallOptions": "raftdoc.client.options",
     "Change": "raftdoc.client.watch",
+    "LiveState": "raftdoc.client.live",
     "Client": "raftdoc.client.blocking",
     "ClientOptions": "raftdoc.client.options",
     "Collection": "raftdoc.client.blocking",

@@ -352,6 +352,8 @@ class Feature:
     """Transactions that wait for the same document can share a two-phase commit."""
     PINNED_UPDATES: Final = 5
     """The primary shard can record only the id that an update by filter has found. The write then runs by that id."""
+    LIVE_QUERIES: Final = 5
+    """A feed can report all changes of collections and indexes, which live queries need."""
     NORMALIZED_SEARCH: Final = 5
     """Search indexes find words without their accents and compounds by their parts, and have an Arabic analyzer."""
     ISSUERS: Final = 5

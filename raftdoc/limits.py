@@ -294,6 +294,16 @@ VALIDATION_BYTES_MAX: Final = 256 * MIB
 validation examines more.
 """
 
+# Live queries -----------------------------------------------------------------------------------
+LIVE_QUERIES_MAX: Final = 256
+"""The queries of one stream. A page shares one stream among all its components."""
+LIVE_DOCUMENTS_MAX: Final = 5000
+LIVE_RESULT_BYTES_MAX: Final = 4 * MIB
+"""The size of one result, which is computed again and compared after every write that may affect it."""
+LIVE_RUN_MS_MAX: Final = 2000
+LIVE_NODE_BYTES_MAX: Final = 256 * MIB
+"""The memory of all live queries on a node, with their results."""
+
 # Entries and proposals --------------------------------------------------------------------------
 ENTRY_COMMANDS_MAX: Final = 256
 ENTRY_BYTES_MAX: Final = 128 * KIB

@@ -13,6 +13,8 @@ Public API:
     tables           query results for Arrow, pandas and Polars
     transaction      optimistic transactions: the commit, and the retries after a conflict
     watch            change feeds
+    live             live queries
+    reconnection     when a stream that has ended is opened again
     files            uploads and downloads
     blocking         blocking versions of these classes, for code without asyncio
     opening          `open` and `open_async`; `folders` has their clients; `lease` starts or joins a folder's node
@@ -75,7 +77,7 @@ Where to find the logic for:
 - which calls share a request: `get_queue` and `submit` in `batches`
 - whether a transaction is retried: `commit` and `has_stale_reads` in `transaction`
 - whether a write sets or widens a schema: `collection_schemas`
-- whether a watch resumes: `_can_resume` in `watch`
+- whether a watch or a live query resumes: `Reconnection`
 - how many documents are requested per page: `pages` in `cursor`
 - what a session has seen, and what its reads wait for: `options.Session`
 - how a UUID, a decimal or a date is sent: `values.encode`; `typed`

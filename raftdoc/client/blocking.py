@@ -11,10 +11,12 @@ import os
 import sys
 import threading
 from collections.abc import (
+    AsyncGenerator,
     AsyncIterator,
     Awaitable,
     Callable,
     Coroutine,
+    Generator,
     Iterable,
     Iterator,
     Mapping,
@@ -37,6 +39,7 @@ from raftdoc.client.errors import InvalidUse
 from raftdoc.client.exchange import Projection
 from raftdoc.client.files import AsyncDownload, FileInfo, UploadBody, UploadContent
 from raftdoc.client.frames import is_frame
+from raftdoc.client.live import LiveState
 from raftdoc.client.models import is_model
 from raftdoc.client.notebooks import ROWS_MAX, render_html_table
 from raftdoc.client.options import CallOptions, ClientOptions, Session
@@ -398,15 +401,19 @@ class Watch(Generic[DocumentT]):
         return self._inner.token_after(self._change_count)
 
     def __iter__(self) -> Iterator[Change[DocumentT]]:
-        changes = aiter(self._inner)
-        try:
-            while True:
-                change = self._portal.run(anext(changes))
+        with closing(_iter_endless(self._portal, aiter(self._inner))) as changes:
+            for change in changes:
                 self._change_count += 1
                 yield change
-        finally:
-            # The stream never ends by itself, so leaving the loop must end it.
-            self._portal.leave(_close_async_generator(changes))
+
+
+def _iter_endless(portal: Portal, items: AsyncGenerator[T, None]) -> Generator[T, None, None]:
+    try:
+        while True:
+            yield portal.run(anext(items))
+    finally:
+        # The stream never ends by itself, so leaving the loop must end it.
+        portal.leave(_close_async_generator(items))
 
 
 class Download:
@@ -654,6 +661,10 @@ class Database(PymongoHintsMixin):
     ) -> Watch[Document]:
         """Return a change feed for all collections; see `AsyncCollection.watch`."""
         return Watch(self._portal, self._inner.watch(filter, snapshot=snapshot, resume_after=resume_after))
+
+    def live(self, queries: Mapping[str, Mapping[str, Any]]) -> Generator[LiveState, None, None]:
+        """Yield the states of several queries, indefinitely; see `AsyncDatabase.live`."""
+        return _iter_endless(self._portal, aiter(self._inner.live(queries)))
 
     def download(self, name: str, *, start: int = 0, revision: str | None = None) -> Download:
         """Download a file, starting at byte offset `start`. Iterate over the result, or call its `read` method.

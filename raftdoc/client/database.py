@@ -13,6 +13,7 @@ from raftdoc.client.collection import AsyncCollection
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.exchange import to_list_checked
 from raftdoc.client.files import AsyncDownload, FileInfo, UploadContent
+from raftdoc.client.live import AsyncLiveQueries
 from raftdoc.client.models import model_class
 from raftdoc.client.options import CallOptions
 from raftdoc.client.pymongo_names import PymongoHintsMixin
@@ -100,6 +101,14 @@ class AsyncDatabase(PymongoHintsMixin):
             snapshot=snapshot,
             resume_after=resume_after,
         )
+
+    def live(self, queries: Mapping[str, Mapping[str, Any]]) -> AsyncLiveQueries:
+        """Keep the results of several queries current. Iterate over the return value to get their states.
+
+        Each query has a `collection`, and either a `pipeline`, or any of `filter`, `sort`, `projection`, `skip` and
+        `limit`. All results of a state are from one point in time.
+        """
+        return AsyncLiveQueries(self._caller, self.name, self._options, queries)
 
     async def transaction(
         self, function: Callable[[AsyncTransaction], Awaitable[T]], *, isolation: Isolation = "serializable"

@@ -237,6 +237,15 @@ class Session:
                 groups[group] = None
                 self._indexes[group] = max(int(index), self._indexes.get(group, 0))
 
+    def is_included_in(self, token: str, database: str) -> bool:
+        """Return whether a snapshot of a database has everything that this session has written or read there."""
+        reached = {int(group): int(index) for group, index in indexes_of_documents(token).items()}
+        # A group that the snapshot lacks is either the catalog, or was replaced by a group with a higher id.
+        return all(
+            reached[int(group)] >= self._indexes[group] if int(group) in reached else int(group) < max(reached)
+            for group in [*self._groups.get(database, ())]
+        )
+
     def note_change(self, database: str) -> None:
         """Record that a watch has delivered a change from this database."""
         self._watched.add(database)

@@ -5,31 +5,23 @@ If a stream ends for any reason, the watch reconnects and resumes after the last
 
 from __future__ import annotations
 
-import asyncio
-import logging
-import math
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from dataclasses import dataclass
-from random import Random
 from typing import Any, Final, Generic, cast
 
 import orjson
 
-from raftdoc.client.backoff import can_retry, retry_delay_s
 from raftdoc.client.call import NDJSON, build_query_string
 from raftdoc.client.caller import RequestSender
-from raftdoc.client.errors import DeadlineExceeded, InvalidAnswer, InvalidUse, Lost, RaftdocError, error_of_problem
+from raftdoc.client.errors import InvalidAnswer, InvalidUse, RaftdocError, error_of_problem
 from raftdoc.client.exchange import filter_document
 from raftdoc.client.models import document_to_model
 from raftdoc.client.options import CallOptions
+from raftdoc.client.reconnection import Reconnection
 from raftdoc.client.typed import decode_typed
 from raftdoc.client.values import DocumentId, DocumentT, encode
 from raftdoc.http.lines import LineSplitter
 
-log = logging.getLogger("raftdoc.client")
-
-OUTAGE_WARNING_S: Final = 30.0
-"""A watch that has failed for this long logs a warning. A failover takes far less."""
 HEARTBEAT_TIMEOUT_S: Final = 8.0
 """A node sends the feed's position every 5 s as a heartbeat. After this long without a line, the client reconnects.
 
@@ -94,15 +86,12 @@ class AsyncWatch(Generic[DocumentT]):
             self._filter = encode(filter_document(filter), typed=options.typed).decode()
         self._snapshot = snapshot
         self._kind = kind
-        self._random = Random()
         self._is_started = False
         self.token = resume_after
         """The resume token for the current position, or None if nothing has arrived yet. Heartbeats also advance it."""
         self._token_before = resume_after
         """The position before the last change."""
         self._change_count = 0
-        self._warning_due_s: float | None = None
-        """When to log the outage warning, or None if no stream has failed since the last line arrived."""
 
     def token_after(self, change_count: int) -> str | None:
         """Return the resume token for a reader in another thread that has received `change_count` changes.
@@ -116,14 +105,11 @@ class AsyncWatch(Generic[DocumentT]):
         if self._is_started:
             raise InvalidUse("a watch can be read only once: call watch again")
         self._is_started = True
-        attempt, is_known = 0, False
-        loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + self._options.timeout_s
+        reconnection = Reconnection(f"the watch of {self._path}", self._options.timeout_s)
         while True:
             try:
                 async for line in self._stream_lines():
-                    attempt, is_known = 0, True
-                    self._warning_due_s = None
+                    reconnection.on_line()
                     change = self._parse_change(line)
                     if change.operation == "token":
                         self.token = change.token
@@ -136,26 +122,9 @@ class AsyncWatch(Generic[DocumentT]):
                     self.token = change.token
                     yield change
             except RaftdocError as error:
-                # Before the first line, a watch fails like any other read, because the caller has no position to resume
-                # from. A lost stream is then retried only until the call's deadline.
-                may_go_on = is_known or (isinstance(error, Lost) and loop.time() < deadline_s)
-                if not may_go_on or not (isinstance(error, DeadlineExceeded) or _can_resume(error)):
-                    raise
-                self._warn_of_outage(error, loop.time())
-                pause_s = max(retry_delay_s(attempt, error, self._random), error.retry_after_s)
+                await reconnection.wait(error)
             else:
-                # The stream ended cleanly, so the node is shutting down. Resume on another node.
-                pause_s = 0.0 if attempt == 0 else 0.1
-            attempt += 1
-            await asyncio.sleep(pause_s)
-
-    def _warn_of_outage(self, error: RaftdocError, now_s: float) -> None:
-        """Log a long outage once, because to the caller it looks like a period without changes."""
-        if self._warning_due_s is None:
-            self._warning_due_s = now_s + OUTAGE_WARNING_S
-        if now_s >= self._warning_due_s:
-            log.warning("the watch of %s cannot continue, and keeps trying: %s", self._path, error)
-            self._warning_due_s = math.inf
+                await reconnection.wait(None)
 
     async def _stream_lines(self) -> AsyncIterator[dict[str, Any]]:
         """Yield the lines of one stream, until it ends or reports an error."""
@@ -176,7 +145,7 @@ class AsyncWatch(Generic[DocumentT]):
         splitter = LineSplitter()
         async for piece in stream:
             for text in splitter.feed(piece):
-                line = _parse_line(text)
+                line = parse_line(text)
                 if "$error" in line:
                     problem = line["$error"]
                     raise error_of_problem(int(problem["status"]), problem)
@@ -206,15 +175,11 @@ class AsyncWatch(Generic[DocumentT]):
         return decode_typed(value) if self._options.typed else value
 
 
-def _can_resume(error: RaftdocError) -> bool:
-    return can_retry(error, is_safe=True, is_alone=False)
-
-
-def _parse_line(text: bytes) -> dict[str, Any]:
+def parse_line(text: bytes) -> dict[str, Any]:
     try:
         line = orjson.loads(text)
     except ValueError as error:
-        raise InvalidAnswer(f"a change is not JSON: {error}") from None
+        raise InvalidAnswer(f"an event is not JSON: {error}") from None
     if not isinstance(line, dict):
-        raise InvalidAnswer(f"a change is not a JSON object: {text[:60]!r}")
+        raise InvalidAnswer(f"an event is not a JSON object: {text[:60]!r}")
     return line

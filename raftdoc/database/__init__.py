@@ -5,7 +5,8 @@ modules that are listed below it.
 
     assembly               builds a whole node, for the server, the simulation and the tests
     erasure                erases the data of the replicas that have left this node
-    database               `Database`: a `DocumentStore` plus files, outputs and cluster administration
+    database               `Database`: a `DocumentStore` plus files, outputs, live queries and cluster administration
+    live                   live queries
     files                  files of any size (GridFS)
     outputs                `$out` and `$merge`
     read_set               the data that a query in a transaction has read, and therefore depends on

@@ -101,6 +101,7 @@ class DatabaseComponents:
         releases: ReleaseTracker,
     ) -> None:
         self.node, self.directory, self.random = node, directory, platform.random
+        self.registry = platform.registry
         self.background_tasks = BackgroundTasks(node.clock.now_ns, platform.registry, platform.on_bug)
         self.status = StatusReporter(
             node,

@@ -15,6 +15,7 @@ from raftdoc.database import rpcs
 from raftdoc.database.components import DatabaseComponents
 from raftdoc.database.descriptions import DatabaseInfo
 from raftdoc.database.files.files import FileService
+from raftdoc.database.live.streams import LiveQueries
 from raftdoc.database.outputs.outputs import PipelineOutputWriter
 from raftdoc.database.reads.cursors import CursorKey, get_cursor_key
 from raftdoc.database.resharding.layouts import combine_inventories
@@ -30,7 +31,7 @@ from raftdoc.statemachine.resharding.inventory import InventoryCollection, decod
 
 
 class Database(DocumentStore):
-    """A `DocumentStore` plus files, pipeline outputs, and the administration of databases and nodes.
+    """A `DocumentStore` plus files, pipeline outputs, live queries, and the administration of databases and nodes.
 
     This is a subclass because `FileService` and `PipelineOutputWriter` depend on the store and are attributes here. A
     single class would cause an import cycle, and a wrapper would add a call to every request.
@@ -47,6 +48,7 @@ class Database(DocumentStore):
         self.tenants = components.node.tenants
         self.files = FileService(self, components.random)
         self.outputs = PipelineOutputWriter(self)
+        self.live = LiveQueries(self, components.registry)
         # The operations that one component does on its own.
         self.record_restore = components.restores.record_progress
         self.list_records = components.catalog.list_records

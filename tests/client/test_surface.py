@@ -55,6 +55,7 @@ REACHED_BY: dict[str, list[object]] = {
     "get_documents": [AsyncCollection.get_many],
     "follow_collection": [AsyncCollection.watch],
     "follow_database": [AsyncDatabase.watch],
+    "follow_queries": [AsyncDatabase.live],
     "list_files": [AsyncDatabase.files],
     "get_file": [AsyncDatabase.download],
     "put_file": [AsyncDatabase.upload],

@@ -102,7 +102,7 @@ async def test_a_watch_continues_at_a_node_that_has_joined_during_its_stream() -
 async def test_each_long_outage_of_a_watch_is_logged_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, outage_s: int, count: int
 ) -> None:
-    monkeypatch.setattr("raftdoc.client.watch.OUTAGE_WARNING_S", outage_s)
+    monkeypatch.setattr("raftdoc.client.reconnection.OUTAGE_WARNING_S", outage_s)
     script = ScriptedFeed(
         [HEAD, http_chunk(insert_event(1)), None],
         [HEAD, http_chunk('{"op":"ins'), None],

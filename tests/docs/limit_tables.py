@@ -101,6 +101,16 @@ LIMITS: dict[str, list[tuple[str, ...]]] = {
         ("Result of a `distinct`", format_size(limits.DISTINCT_BYTES_MAX)),
         ("Idempotency key", format_size(limits.IDEMPOTENCY_KEY_BYTES_MAX)),
     ],
+    "live queries": [
+        HEAD,
+        ("Queries of a stream", format_count(limits.LIVE_QUERIES_MAX)),
+        (
+            "One result",
+            f"{format_count(limits.LIVE_DOCUMENTS_MAX)} documents, and {format_size(limits.LIVE_RESULT_BYTES_MAX)}",
+        ),
+        ("One run of a query", f"{limits.LIVE_RUN_MS_MAX // 1000} s"),
+        ("All queries and results of a node", format_size(limits.LIVE_NODE_BYTES_MAX)),
+    ],
     "transactions": [
         ("Limit", "Value", "Below cluster version 3"),
         ("Writes", format_count(LARGE_LIMITS.write_count), format_count(SMALL_LIMITS.write_count)),

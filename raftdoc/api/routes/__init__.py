@@ -21,6 +21,7 @@ The resources:
     queries           lists, queries and pipelines
     indexes           indexes and the progress of their builds
     feeds             change feeds
+    live              live queries
     files             uploads and downloads
     cluster           status, groups, leader transfer and upgrade
     members           joining, draining, removing and rebalancing

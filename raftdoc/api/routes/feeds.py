@@ -55,6 +55,7 @@ IDLE_LINE_AGE_NS_MAX: Final = NS_PER_S
 """The maximum age of a cached idle line, and so of the position that an idle feed sends."""
 NO_BUFFERING_HEADER: Final = "X-Accel-Buffering: no\r\n"
 """Without this header, nginx buffers several KiB before it sends anything (its `proxy_buffering` setting)."""
+EVENT_STREAM_HEADERS: Final = f"Content-Type: {EVENT_STREAM}\r\n{NO_BUFFERING_HEADER}"
 POLL_MARGIN_MS: Final = 500
 """A poll for one batch is answered this long before its deadline."""
 PIECE_BYTES: Final = MIB
@@ -239,6 +240,7 @@ class FeedRoutes:
     def end_streams(self) -> None:
         self._is_ending = True
         self._database.end_feeds()
+        self._database.live.shut_down()
         ended, self._waiting = self._waiting, set()
         for waiting in ended:
             waiting.cancel()
@@ -272,7 +274,7 @@ class FeedRoutes:
             if error.retryable and EVENT_STREAM.encode() in call.fields.get(b"accept", b"").lower():
                 # Send the error as an event with status 200. A browser reconnects automatically after a stream ends,
                 # but never after another status (HTML, 9.2.3: an EventSource fails the connection).
-                return Response(200, f"Content-Type: {EVENT_STREAM}\r\n", _format_sse_error(error))
+                return Response(200, f"Content-Type: {EVENT_STREAM}\r\n", format_sse_error(error))
             raise
         if media == NDJSON:
             return StreamedResponse(
@@ -280,8 +282,8 @@ class FeedRoutes:
                 NDJSON_HEADER + NO_BUFFERING_HEADER,
                 self._stream(call, feed, result, _format_ndjson, _format_ndjson_error),
             )
-        fields = f"Content-Type: {EVENT_STREAM}\r\n{NO_BUFFERING_HEADER}"
-        return StreamedResponse(200, fields, self._stream(call, feed, result, _format_sse_events, _format_sse_error))
+        events = self._stream(call, feed, result, _format_sse_events, format_sse_error)
+        return StreamedResponse(200, EVENT_STREAM_HEADERS, events)
 
     def _parse_start_position(self, call: Call, feed: FeedSubscription) -> FeedStart:
         """Return where a feed begins.
@@ -534,5 +536,5 @@ def _format_ndjson_error(error: RaftdocError) -> bytes:
     return orjson.dumps({"$error": describe_error(error)}) + b"\n"
 
 
-def _format_sse_error(error: RaftdocError) -> bytes:
+def format_sse_error(error: RaftdocError) -> bytes:
     return b"event: problem\ndata: %b\n\n" % orjson.dumps(describe_error(error))

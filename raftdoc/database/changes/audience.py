@@ -1,17 +1,17 @@
 """An index of the waiting feeds of a group, used to find the feeds that a change is relevant to. No I/O.
 
-Feeds with the same scope share one `Subscription`, so their filter is evaluated once. If the filter tests a field for
-equality, as `{"customer": "ada"}` does, the interest is indexed by that value. All other interests are evaluated for
-every change in their collection.
+Feeds with the same scope share one `Subscription`, so their filter is evaluated once. If the filter requires one of a
+few values, as `{"customer": "ada"}` does, the subscription is indexed by those values. All other subscriptions are
+evaluated for every change in their collection. Live queries keep their read sets in the same kind of index.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Hashable, Iterable, Sequence
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from raftdoc.database.changes.batches import BATCH_BYTES, EVENT_OVERHEAD_BYTES, ChangeFeedEvent, build_event
-from raftdoc.database.changes.scope import FeedScope
+from raftdoc.database.changes.scope import DocumentParser, FeedScope, FieldKeys
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import InvalidQuery, NotIndexable, QueryOverBudget
 from raftdoc.levels import CLUSTER_VERSION_MIN
@@ -22,19 +22,19 @@ from raftdoc.statemachine.changes.log import LoggedChange
 
 Waiter = TypeVar("Waiter", bound=Hashable)
 SubscriptionsByScope: TypeAlias = "dict[bytes, Subscription[Any]]"
-INDEXED_PATHS_MAX: Final = 8
-"""The maximum number of indexed paths per collection. Interests in other paths are evaluated for every change."""
+INDEXED_PATHS_MAX: Final = 32
+"""The maximum number of indexed paths per collection. Filters on other paths are evaluated for every change."""
 
 
 class Subscription(Generic[Waiter]):
     """The waiting feeds that have the same scope."""
 
-    __slots__ = ("byte_count", "events", "path", "scope", "value", "waiters")
+    __slots__ = ("byte_count", "events", "keys", "scope", "waiters")
 
-    def __init__(self, scope: FeedScope, path: str | None, value: bytes) -> None:
+    def __init__(self, scope: FeedScope, keys: FieldKeys | None) -> None:
         self.scope = scope
-        self.path = path
-        self.value = value
+        self.keys = keys
+        """The keys under which the subscription is indexed, or None if it is not."""
         self.waiters: dict[Waiter, None] = {}
         self.events: list[ChangeFeedEvent] = []
         self.byte_count = 0
@@ -69,52 +69,66 @@ class Subscription(Generic[Waiter]):
 
 
 class _CollectionSubscriptions:
-    """The interests in one collection, or those that cover all collections."""
+    """The subscriptions to one collection, or those that cover all collections."""
 
-    __slots__ = ("by_path", "unindexed")
+    __slots__ = ("_by_path", "_unindexed", "members")
 
     def __init__(self) -> None:
-        self.unindexed: SubscriptionsByScope = {}
-        self.by_path: dict[str, tuple[KeyMaker, dict[bytes, SubscriptionsByScope]]] = {}
+        self.members: SubscriptionsByScope = {}
+        self._unindexed: SubscriptionsByScope = {}
+        self._by_path: dict[str, tuple[KeyMaker, dict[bytes, SubscriptionsByScope]]] = {}
 
-    def bucket_for(self, path: str | None, value: bytes) -> SubscriptionsByScope:
-        """Return the dict that holds the interests in `value` at `path`."""
-        return self.unindexed if path is None else self.by_path[path][1].setdefault(value, {})
+    def add(self, scope: FeedScope) -> Subscription[Any]:
+        # Choose the least crowded keys. In `{"done": false, "team": 7}`, only the team narrows the candidates.
+        keys = min(filter(self._can_index, scope.key_choices), key=self._count_subscriptions, default=None)
+        subscription: Subscription[Any] = Subscription(scope, keys)
+        self.members[scope.name] = subscription
+        if keys is None:
+            self._unindexed[scope.name] = subscription
+        for path, key in keys or ():
+            if path not in self._by_path:
+                self._by_path[path] = parse_index_definition({"fields": {path: 1}}).create_key_maker(), {}
+            self._by_path[path][1].setdefault(key, {})[scope.name] = subscription
+        return subscription
 
-    def discard(self, interest: Subscription[Any]) -> None:
-        path, value = interest.path, interest.value
-        names = self.bucket_for(path, value)
-        names.pop(interest.scope.name, None)
-        if path is not None and not names:
-            del self.by_path[path][1][value]
-            if not self.by_path[path][1]:
-                del self.by_path[path]
+    def discard(self, subscription: Subscription[Any]) -> None:
+        name = subscription.scope.name
+        del self.members[name]
+        self._unindexed.pop(name, None)
+        for path, key in subscription.keys or ():
+            by_key = self._by_path[path][1]
+            del by_key[key][name]
+            if not by_key[key]:
+                del by_key[key]
+            if not by_key:
+                del self._by_path[path]
 
-    def iter_candidates(self, change: LoggedChange, parsed: ParsedDocumentCache) -> Iterator[Subscription[Any]]:
-        """Yield the interests that a change may be relevant to."""
-        yield from self.unindexed.values()
-        if not self.by_path:
-            return
-        if change.old is None and change.operation != "insert":
-            # The old version of the document is unknown, so it may have matched any feed's filter.
-            for _, by_value in self.by_path.values():
-                yield from _flatten_buckets(by_value).values()
-            return
-        documents = [parsed(body) for body in (change.document, change.old) if body is not None]
-        for maker, by_value in self.by_path.values():
-            found: SubscriptionsByScope = {}
-            try:
-                # This runs on the event loop, so use the lower work limits of the oldest cluster version.
-                for document in documents:
-                    for value in maker.build_entries(document, IndexingBudget(None, CLUSTER_VERSION_MIN)).entries:
-                        found |= by_value.get(value, {})
-            except NotIndexable:
-                found = _flatten_buckets(by_value)
-            yield from found.values()
+    def find_candidates(self, bodies: Sequence[bytes], parse: DocumentParser) -> Iterable[Subscription[Any]]:
+        """Return the subscriptions whose filter may match one of the documents. Without documents, return all."""
+        if not bodies:
+            return self.members.values()
+        found = {**self._unindexed}
+        try:
+            for maker, by_key in self._by_path.values():
+                for body in bodies:
+                    # This runs on the event loop, so use the lower work limits of the oldest cluster version.
+                    for key in maker.build_entries(parse(body), IndexingBudget(None, CLUSTER_VERSION_MIN)).entries:
+                        found |= by_key.get(key, {})
+        except NotIndexable:
+            return self.members.values()
+        return found.values()
 
+    def _can_index(self, keys: FieldKeys) -> bool:
+        new_paths = {path for path, _ in keys} - self._by_path.keys()
+        try:
+            for path in new_paths:
+                parse_index_definition({"fields": {path: 1}})
+        except InvalidQuery:
+            return False
+        return len(self._by_path) + len(new_paths) <= INDEXED_PATHS_MAX
 
-def _flatten_buckets(by_value: dict[bytes, SubscriptionsByScope]) -> SubscriptionsByScope:
-    return {name: interest for names in by_value.values() for name, interest in names.items()}
+    def _count_subscriptions(self, keys: FieldKeys) -> int:
+        return sum([len(self._by_path[path][1].get(key, ())) for path, key in keys if path in self._by_path])
 
 
 class ParsedDocumentCache:
@@ -145,7 +159,8 @@ class SubscriptionIndex(Generic[Waiter]):
     def add(self, scope: FeedScope, waiter: Waiter) -> None:
         interest = self._interests.get(scope.name)
         if interest is None:
-            interest = self._interests[scope.name] = self._create_subscription(scope)
+            listeners = self._listeners.setdefault(scope.collection, _CollectionSubscriptions())
+            interest = self._interests[scope.name] = listeners.add(scope)
         interest.waiters[waiter] = None
 
     def discard(self, scope: FeedScope, waiter: Waiter) -> None:
@@ -160,7 +175,7 @@ class SubscriptionIndex(Generic[Waiter]):
         del self._interests[interest.scope.name]
         listeners = self._listeners[interest.scope.collection]
         listeners.discard(interest)
-        if not listeners.unindexed and not listeners.by_path:
+        if not listeners.members:
             del self._listeners[interest.scope.collection]
 
     def list_subscriptions(self) -> list[Subscription[Waiter]]:
@@ -168,32 +183,24 @@ class SubscriptionIndex(Generic[Waiter]):
 
     def dispatch_change(self, change: LoggedChange, parsed: ParsedDocumentCache) -> list[Subscription[Waiter]]:
         """Offer a change to the interests that it may be relevant to, and return those that accepted it."""
-        # A change that names no collection applies to all collections.
-        listening: Iterable[_CollectionSubscriptions | None] = self._listeners.values()
-        if change.collection:
-            names = [change.collection, None]
-            if change.new_name:
-                names.append(change.new_name)
-            listening = [self._listeners.get(collection) for collection in names]
-        found = [
-            interest for each in listening if each is not None for interest in each.iter_candidates(change, parsed)
-        ]
+        # If the old version of a changed document is unknown, it may have matched any filter.
+        is_known = change.old is not None or change.operation == "insert"
+        bodies = [body for body in (change.document, change.old) if body is not None] if is_known else []
+        found = self.find_candidates(change.collection, change.new_name, bodies, parsed)
         return [interest for interest in found if interest.collect_if_in_scope(change, parsed)]
 
-    def _create_subscription(self, scope: FeedScope) -> Subscription[Waiter]:
-        listeners = self._listeners.setdefault(scope.collection, _CollectionSubscriptions())
-        path, value = None, b""
-        for its_path, its_value in scope.equality_conditions:
-            if its_path not in listeners.by_path:
-                if len(listeners.by_path) == INDEXED_PATHS_MAX:
-                    continue
-                try:
-                    maker = parse_index_definition({"fields": {its_path: 1}}).create_key_maker()
-                except InvalidQuery:
-                    continue  # this path cannot be indexed
-                listeners.by_path[its_path] = maker, {}
-            path, value = its_path, its_value
-            break
-        interest: Subscription[Waiter] = Subscription(scope, path, value)
-        listeners.bucket_for(path, value)[scope.name] = interest
-        return interest
+    def covers(self, collection: str, new_name: str) -> bool:
+        """Return whether `find_candidates` can find anything for a change in this collection."""
+        return not collection or not self._listeners.keys().isdisjoint((collection, None, new_name))
+
+    def find_candidates(
+        self, collection: str, new_name: str, bodies: Sequence[bytes], parse: DocumentParser
+    ) -> list[Subscription[Waiter]]:
+        """Return the subscriptions that a change may be relevant to. `bodies` are the versions of its document.
+
+        A change that names no collection applies to all collections, and one without `bodies` to all filters.
+        """
+        listening: Iterable[_CollectionSubscriptions | None] = self._listeners.values()
+        if collection:
+            listening = map(self._listeners.get, [collection, None, new_name] if new_name else [collection, None])
+        return [interest for each in listening if each is not None for interest in each.find_candidates(bodies, parse)]

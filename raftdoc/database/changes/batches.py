@@ -401,7 +401,7 @@ def build_event(
         change.transaction,
         change.old if scope.subject.with_old else None,
         change.over_groups,
-        change.new_name if operation == "rename" else "",
+        change.new_name if operation in ("rename", "rename_collection") else "",
         change.order if is_shown else 0,
         change.session,
     )

@@ -32,8 +32,9 @@ def _decode_batch(value: MsgpackValue) -> FeedBatch:
 
 def _encode_feed_arguments(arguments: Sequence[Any]) -> MsgpackValue:
     scope, *rest = arguments
-    # Omit the last field if it is empty, because nodes at cluster version 2 do not accept it.
-    return scope.subject if scope.subject.marks else scope.subject[:-1], *rest
+    # Omit the last fields if they are unset, because nodes of earlier releases do not accept them.
+    subject = scope.subject
+    return subject if subject.with_schema else subject[:-1] if subject.marks else subject[:-2], *rest
 
 
 def _decode_feed_arguments(arguments: Sequence[Any]) -> Sequence[Any]:

@@ -20,15 +20,21 @@ from raftdoc.document.pieces import decode_json
 from raftdoc.errors import InvalidQuery
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.ids import GroupId, Index
+from raftdoc.query.filters.ast import And, FilterNode, Or
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.filters.portable import is_portable
 from raftdoc.query.plans.bounds import conjunction_of
+from raftdoc.query.plans.intervals import are_points
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.statemachine.changes.log import FOR_DATABASE_FEEDS, LoggedChange
 from raftdoc.statemachine.changes.retention import entry_end_position
 
 SCOPE_HASH_BYTES: Final = 8
 DocumentParser: TypeAlias = Callable[[bytes], Any]
+FieldKeys: TypeAlias = frozenset[tuple[str, bytes]]
+"""Values of fields, each as a path and an index key."""
+LISTED_KEYS_MAX: Final = 1000
+"""A longer list of values is not indexed, because a feed is added to the index again after each of its batches."""
 WRITE_OPERATIONS: Final = frozenset({"insert", "update", "replace", "delete"})
 SCHEMA_CHANGES: Final = {"drop_collection": "drop", "rename_collection": "rename"}
 """The feed's operation name for each collection-level change. Other changes to collections are not reported."""
@@ -55,12 +61,14 @@ class FeedScopeParameters(NamedTuple):
     """True if this group's initial snapshot is deferred until other groups have finished theirs."""
     marks: RangeWatermarks = ()
     """What the snapshot had reported before the last split."""
+    with_schema: bool = False
+    """Whether the feed reports every change of a collection or an index, from each group, under its name in the log."""
 
 
 class FeedScope:
     """Which changes a feed reports. `name` is the same for feeds with the same scope."""
 
-    __slots__ = ("_values", "collection", "filter", "name", "needs_old", "subject")
+    __slots__ = ("_key_choices", "collection", "filter", "name", "needs_old", "subject")
 
     def __init__(self, subject: FeedScopeParameters) -> None:
         """Parse the parameters of a feed.
@@ -82,22 +90,17 @@ class FeedScope:
         text = encode_json([subject.collection, subject.filter if self.filter else None, *[True] * subject.with_old])
         if subject.shard_count:
             text += b"%d" % subject.shard_count
+        if subject.with_schema:
+            text += b"schema"
         self.name = hashlib.sha256(text).digest()[:SCOPE_HASH_BYTES]
-        self._values: tuple[tuple[str, bytes], ...] | None = None
+        self._key_choices: list[FieldKeys] | None = None
 
     @property
-    def equality_conditions(self) -> tuple[tuple[str, bytes], ...]:
-        """The filter's equality conditions, as (path, index key). Only documents with these values can match."""
-        if self._values is None:
-            conditions = () if self.filter is None else conjunction_of(self.filter.root).conditions
-            self._values = tuple(
-                [
-                    (".".join(condition.path), condition.intervals[0].low.key)
-                    for condition in conditions
-                    if condition.implies_presence and len(condition.intervals) == 1 and condition.intervals[0].is_point
-                ]
-            )
-        return self._values
+    def key_choices(self) -> list[FieldKeys]:
+        """The ways to index the filter. A matching document has at least one key of every choice."""
+        if self._key_choices is None:
+            self._key_choices = [] if self.filter is None else _find_key_choices(self.filter.root)
+        return self._key_choices
 
     def end_position(self, group: GroupId) -> int | None:
         """Return the position in a group at which the feed ends, or None if it does not end."""
@@ -135,7 +138,7 @@ class FeedScope:
         if operation not in WRITE_OPERATIONS:
             if operation == "align":
                 return operation if self.subject.shard_count else None
-            return SCHEMA_CHANGES.get(operation)
+            return operation if self.subject.with_schema else SCHEMA_CHANGES.get(operation)
         if self.filter is None:
             return operation
         is_meant = change.document is not None and self.matches_filter(change.document, parse)
@@ -146,3 +149,18 @@ class FeedScope:
         if change.old is not None and not self.matches_filter(change.old, parse):
             return None
         return operation if operation == "delete" else "leave"
+
+
+def _find_key_choices(node: FilterNode) -> list[FieldKeys]:
+    if isinstance(node, And):
+        return [keys for child in node.children for keys in _find_key_choices(child)]
+    if isinstance(node, Or):
+        branches = [_find_key_choices(child) for child in node.children]
+        return [frozenset().union(*[choices[0] for choices in branches])] if all(branches) else []
+    return [
+        frozenset([(".".join(condition.path), interval.low.key) for interval in condition.intervals])
+        for condition in conjunction_of(node).conditions
+        if condition.implies_presence
+        and len(condition.intervals) <= LISTED_KEYS_MAX
+        and are_points(condition.intervals)
+    ]

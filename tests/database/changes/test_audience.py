@@ -29,7 +29,14 @@ CONDITIONS = st.one_of(
     VALUES.map(lambda value: {"$ne": value}),
     VALUES.map(lambda value: {"$elemMatch": {"0": value}}),
 )
-FILTERS = st.dictionaries(st.sampled_from(["a", "b", "a.b", "a.0", "_id"]), CONDITIONS, max_size=2)
+PLAIN_FILTERS = st.dictionaries(st.sampled_from(["a", "b", "a.b", "a.0", "_id"]), CONDITIONS, max_size=2)
+FILTERS = st.recursive(
+    PLAIN_FILTERS,
+    lambda inner: st.dictionaries(
+        st.sampled_from(["$and", "$or"]), st.lists(inner, min_size=1, max_size=2), min_size=1
+    ),
+    max_leaves=4,
+)
 
 
 def change_of(operation: str, document: Any, old: Any, collection: str = "orders") -> LoggedChange:
@@ -90,6 +97,22 @@ def test_feeds_with_an_equality_filter_are_not_evaluated_for_other_values(monkey
     )
     assert [list(interest.waiters) for interest in found] == [[7]]
     assert len(asked) == 2
+
+
+@pytest.mark.parametrize(
+    "filter_of",
+    [
+        lambda n: {"done": False, "team": n},
+        lambda n: {"team": {"$in": [n, -n - 1]}},
+        lambda n: {"$and": [{"$or": [{"owner": n}, {"team": {"$in": [n]}}]}, {"done": False}]},
+    ],
+)
+def test_a_filter_is_indexed_by_the_values_that_tell_it_from_others(filter_of: Any) -> None:
+    audience: SubscriptionIndex[int] = SubscriptionIndex()
+    for number in range(100):
+        audience.add(FeedScope(FeedScopeParameters("orders", filter_of(number))), number)
+    found = audience.find_candidates("orders", "", [b'{"_id":1,"done":false,"team":7}'], ParsedDocumentCache())
+    assert {7} <= {number for each in found for number in each.waiters} <= {0, 7}
 
 
 def test_discarding_all_waiters_leaves_the_audience_empty() -> None:

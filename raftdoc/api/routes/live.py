@@ -1,0 +1,151 @@
+"""Live queries, as server-sent events."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import aclosing
+from typing import Final
+
+import orjson
+
+from raftdoc.api.operation import DATABASE_PATH, EVENT_STREAM, AccessKind, Audience, BodyKind, Operation, ResponseSpec
+from raftdoc.api.protocol.bodies import parse_object
+from raftdoc.api.protocol.errors import describe_error
+from raftdoc.api.protocol.exchange import Call, Reply, StreamedResponse
+from raftdoc.api.protocol.names import validate_database_name
+from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.feeds import EVENT_STREAM_HEADERS, format_sse_error
+from raftdoc.api.routes.openapi_schemas import (
+    COLLATION,
+    COUNT_SCHEMA,
+    RESULT_PROBLEM,
+    STRING_SCHEMA,
+    Schema,
+    array_of,
+    object_of,
+    optional_object_of,
+    ref,
+)
+from raftdoc.database.live.queries import NamedQueries, parse_live_request
+from raftdoc.database.live.streams import LiveState
+from raftdoc.errors import Fatal, RaftdocError
+from raftdoc.levels import Feature
+from raftdoc.limits import BODY_DEPTH_MAX, KIB, LIVE_QUERIES_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
+
+PIECE_BYTES: Final = 64 * KIB
+"""A state is written in pieces of about this size, so a slow client holds no copy of a result that streams share."""
+KEEP_ALIVE: Final = b":\n\n"
+
+_OBJECT: Final[Schema] = {"type": "object"}
+SCHEMAS: Final[dict[str, Schema]] = {
+    "LiveRequest": object_of(
+        {
+            "queries": _OBJECT
+            | {"additionalProperties": ref("LiveQuery"), "minProperties": 1, "maxProperties": LIVE_QUERIES_MAX}
+        }
+    ),
+    "LiveQuery": optional_object_of(
+        {
+            "collection": STRING_SCHEMA,
+            "filter": _OBJECT,
+            "sort": _OBJECT,
+            "projection": _OBJECT,
+            "skip": COUNT_SCHEMA,
+            "limit": COUNT_SCHEMA,
+            "pipeline": array_of(_OBJECT) | {"description": "Stages instead of a filter, without `$out` and `$merge`."},
+            "collation": COLLATION,
+            "hint": {"type": ["string", "object"]},
+            "require_index": {"type": "boolean"},
+        },
+        required=("collection",),
+    ),
+    "LiveState": object_of(
+        {
+            "index": STRING_SCHEMA | {"description": "The point in time of all results, like `Raftdoc-Index`."},
+            "results": _OBJECT
+            | {
+                "additionalProperties": array_of({"type": ["object", "array"]}),
+                "description": "The results that have changed. `[start, stop]` is a slice of the previous result.",
+            },
+            "errors": _OBJECT | {"additionalProperties": RESULT_PROBLEM},
+        },
+        optional=("errors",),
+    ),
+}
+
+
+class LiveRoutes:
+    def __init__(self, dependencies: RouteDependencies) -> None:
+        self._live = dependencies.database.live
+        self._parser = dependencies.parser
+
+    @Operation(
+        id="follow_queries",
+        method="POST",
+        path=DATABASE_PATH + "/live",
+        summary="Keep the results of several queries current.",
+        access=AccessKind.READ,
+        needs=Audience.SIGHTED,
+        body=BodyKind.OBJECT,
+        request="LiveRequest",
+        responses=(
+            ResponseSpec(200, "An endless stream of states.", "LiveState", (EVENT_STREAM,), ("X-Accel-Buffering",)),
+        ),
+        level=Feature.LIVE_QUERIES,
+    )
+    async def follow(self, call: Call) -> Reply:
+        database, request = validate_database_name(call.parameters[0]), call.request
+        queries = await self._parser.parse(
+            _parse_body, call.body, request.deadline_ns, at_once_bytes=QUERY_PARSED_AT_ONCE_BYTES_MAX
+        )
+        states = self._live.follow(request, database, queries)
+        # Wait for the first state, so that a missing database or leader gets an error status.
+        first = await anext(states)
+        request.indexes = () if first is None else first.snapshot
+        return StreamedResponse(200, EVENT_STREAM_HEADERS, _stream_events(call, first, states))
+
+
+def _parse_body(body: bytes) -> NamedQueries:
+    # A query is two levels deeper here than in a request of its own.
+    return parse_live_request(parse_object(body, depth_max=BODY_DEPTH_MAX + 2))
+
+
+async def _stream_events(
+    call: Call, state: LiveState | None, states: AsyncGenerator[LiveState | None, None]
+) -> AsyncIterator[bytes]:
+    async with aclosing(states):
+        while True:
+            call.is_resting = True
+            for piece in [KEEP_ALIVE] if state is None else _join_pieces(_format_state(state)):
+                yield piece
+            del state
+            try:
+                # An operator's cancellation is also noticed here, within a heartbeat.
+                state = await anext(states)
+            except Fatal:
+                raise
+            except RaftdocError as error:
+                yield format_sse_error(error)
+                return
+
+
+def _format_state(state: LiveState) -> Iterator[bytes]:
+    """Yield the fragments of an event. No fragment ends inside a document."""
+    yield b'event: state\ndata: {"index":"%b","results":{' % b",".join([b"%d:%d" % each for each in state.snapshot])
+    for number, (name, edits) in enumerate(state.edits.items()):
+        yield b"%b%b:[" % (b"," if number else b"", orjson.dumps(name))
+        for position, edit in enumerate(edits):
+            yield b"," + edit if position else edit
+        yield b"]"
+    problems = {name: describe_error(error) for name, error in state.errors.items()}
+    yield b'},"errors":%b}\n\n' % orjson.dumps(problems) if problems else b"}}\n\n"
+
+
+def _join_pieces(fragments: Iterator[bytes]) -> Iterator[bytes]:
+    piece = bytearray()
+    for fragment in fragments:
+        if len(piece) >= PIECE_BYTES:
+            yield bytes(piece)
+            piece.clear()
+        piece += fragment
+    yield bytes(piece)

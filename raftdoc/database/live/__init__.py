@@ -1,0 +1,24 @@
+"""Live queries: streams that keep the results of several queries current. Any node serves them.
+
+    streams      one client's queries: follows its rights, and turns results into states
+    hub          follows one database for all streams on this node, and decides which queries run again
+    evaluation   runs one query in a snapshot, and reports its read set
+    queries      parses the queries of a stream
+    edits        describes a result by its difference from the previous one
+
+The hub reads one change feed, and matches each change with the read sets of all results. A match invalidates that
+result, and its streams request a *round*. In a round, the hub takes a snapshot, reads the feed up to exactly that
+snapshot, and gives each waiting stream a *run* for each of its queries: the existing one if it is still valid, or else
+a new one in the snapshot. The hub never waits for a run, so a slow query delays only the streams that have it.
+
+Invariants:
+
+1. A valid run has the result that its query has at the feed's position. So all runs of one round have their results in
+   that round's snapshot, although most were computed in earlier ones.
+2. A run's read set is known only when it has finished. Until then the hub watches its *cover*: a wider read set that is
+   derived from the query. If the cover turns out to be wrong, as for a view, the result is discarded.
+3. Streams share a run only if their queries and their row filters are identical.
+4. Nothing is queued for a stream. It requests a round only after its client has read the previous state.
+5. The first snapshot of a stream is taken after the stream has opened, so a client that reconnects never goes back in
+   time.
+"""

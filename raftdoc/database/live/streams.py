@@ -1,0 +1,241 @@
+"""One client's live queries: follows its rights, and turns the runs of each round into a state."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from typing import Final, NamedTuple
+
+from raftdoc.access.caller import has_same_rights
+from raftdoc.database.live.edits import build_edits
+from raftdoc.database.live.evaluation import build_scopes, derive_cover
+from raftdoc.database.live.hub import LiveHub, LiveResources, Run, Subscriber, WantedQuery, build_memory_error
+from raftdoc.database.live.queries import LiveQuery, NamedQueries
+from raftdoc.database.store import DocumentStore
+from raftdoc.database.transaction_snapshots import Snapshot
+from raftdoc.document import encode_json
+from raftdoc.errors import AccessDenied, Draining, RaftdocError, Unavailable
+from raftdoc.limits import KIB, LIVE_NODE_BYTES_MAX, NS_PER_MS, NS_PER_S
+from raftdoc.primitives.shared_budget import SharedBudget
+from raftdoc.routing.pacing import Throttle
+from raftdoc.routing.requests import Request
+from raftdoc.telemetry.metrics import Registry
+
+HEARTBEAT_NS: Final = 2 * NS_PER_S
+"""A stream yields at least this often. It also checks its credential and its rights each time."""
+FAILURES_MAX: Final = 8
+BACKOFF_NS_MIN: Final = 10 * NS_PER_MS
+"""The backoff after a round without a state doubles from this value, so FAILURES_MAX rounds outlast an election."""
+QUERY_OVERHEAD_BYTES: Final = 2 * KIB
+PARSED_SIZE_FACTOR: Final = 8
+"""A parsed query takes about QUERY_OVERHEAD_BYTES, and this multiple of the length of its JSON."""
+
+
+class LiveState(NamedTuple):
+    snapshot: Snapshot
+    edits: dict[str, list[bytes]]
+    """The queries whose result has changed: see `edits`."""
+    errors: dict[str, RaftdocError]
+    """The queries that have begun to fail, or fail for another reason."""
+
+
+class LiveQueries:
+    """The live queries of a node."""
+
+    def __init__(self, store: DocumentStore, registry: Registry) -> None:
+        runs = registry.counter("raftdoc_live_runs_total", "Executions of live queries.")
+        self._resources = LiveResources(store, SharedBudget(), Throttle(store.now_ns), runs)
+        self._hubs: dict[str, LiveHub] = {}
+        self._is_ending = False
+        registry.gauge("raftdoc_live_streams", "Open streams of live queries.", self._count_streams)
+        registry.gauge(
+            "raftdoc_live_bytes", "Memory of live queries and their results.", lambda: self._resources.memory.used
+        )
+
+    async def follow(
+        self, request: Request, database: str, queries: NamedQueries
+    ) -> AsyncGenerator[LiveState | None, None]:
+        """Yield the states of a stream, or None as a sign of life while the next one is being computed.
+
+        Raises:
+            LoginRequired: the caller's credential has expired, or was revoked.
+            NotFound: the database does not exist.
+            Unavailable, DeadlineExceeded: this node cannot keep the results current. Another node may.
+        """
+        memory, user = self._resources.memory, request.user
+        valid = [query for query in queries.values() if isinstance(query, LiveQuery)]
+        byte_count = len(queries) * QUERY_OVERHEAD_BYTES + PARSED_SIZE_FACTOR * sum([len(each.json) for each in valid])
+        if self._is_ending:
+            raise Draining("this node is stopping: open the stream on another one")
+        if not memory.admits_user(user, byte_count, LIVE_NODE_BYTES_MAX):
+            raise build_memory_error()
+        hub = self._hubs.get(database)
+        if hub is None or hub.error is not None:
+            hub = self._hubs[database] = LiveHub(self._resources, database)
+            self._resources.store.components.transaction_janitor.start_task(hub.follow())
+        subscriber = Subscriber(request.caller)
+        hub.subscribers[subscriber] = None
+        memory.take(user, byte_count)
+        try:
+            stream = _Stream(self._resources, hub, subscriber, request, database, queries)
+            while True:
+                yield await stream.advance()
+        finally:
+            memory.release(user, byte_count)
+            hub.remove(subscriber)
+            if not hub.subscribers and self._hubs.get(database) is hub:
+                del self._hubs[database]
+
+    def shut_down(self) -> None:
+        """End all streams, because this node is stopping."""
+        self._is_ending = True
+        for hub in self._hubs.values():
+            hub.end(Draining("this node is stopping: open the stream on another one"))
+
+    def _count_streams(self) -> int:
+        return sum([len(hub.subscribers) for hub in self._hubs.values()])
+
+
+class _Stream:
+    def __init__(
+        self,
+        resources: LiveResources,
+        hub: LiveHub,
+        subscriber: Subscriber,
+        request: Request,
+        database: str,
+        queries: NamedQueries,
+    ) -> None:
+        self._store, self._throttle, self._now_ns = resources.store, resources.throttle, resources.store.now_ns
+        self._hub = hub
+        self._subscriber = subscriber
+        self._request = request
+        self._database = database
+        self._queries = queries
+        self._rejected: dict[str, RaftdocError] = {}
+        """The queries that do not run, because they are invalid or the caller lacks a right."""
+        self._sent: dict[str, Run] = {}
+        """The runs whose results the client has."""
+        self._sent_errors: dict[str, RaftdocError] = {}
+        self._is_resolved = False
+        """Whether `Subscriber.wanted` reflects the caller's current rights."""
+        self._is_in_round = False
+        self._round_due_ns: int | None = 0
+        """When to request the next round, or None if the client's results are current."""
+        self._failure_count = 0
+
+    async def advance(self) -> LiveState | None:
+        """Return the next state, or None if it is not ready when a heartbeat is due."""
+        subscriber, heartbeat_ns = self._subscriber, self._now_ns() + HEARTBEAT_NS
+        while True:
+            subscriber.woken.clear()
+            await self._throttle.wait()
+            await self._renew_caller()
+            if not self._is_in_round:
+                await self._request_round_if_due()
+            elif subscriber.snapshot and all(run.task.done() for run in subscriber.runs.values()):
+                self._is_in_round = False
+                if self._can_show_round():
+                    return self._build_state()
+                continue
+            left_ns = heartbeat_ns - self._now_ns()
+            if left_ns <= 0:
+                is_current = self._round_due_ns is None and not self._is_in_round
+                return LiveState(self._hub.snapshot, {}, {}) if is_current else None
+            if self._round_due_ns is not None:
+                left_ns = min(left_ns, self._round_due_ns - self._now_ns())
+            timer = asyncio.get_running_loop().call_later(left_ns / NS_PER_S, subscriber.woken.set)
+            try:
+                await subscriber.woken.wait()
+            finally:
+                timer.cancel()
+
+    async def _renew_caller(self) -> None:
+        """Raise if the stream must end. Otherwise note any change of the caller's rights."""
+        request, access = self._request, self._store.access
+        request.check_not_cancelled()
+        # A node that is cut off only from the catalog's leader would miss a revocation.
+        request.deadline_ns = self._now_ns() + HEARTBEAT_NS
+        await access.refresh_for_request(request)
+        if self._hub.error is not None:
+            raise self._hub.error.copy()
+        earlier, request.caller = request.caller, access.renew_caller(request.caller)
+        if request.caller is not earlier and not has_same_rights(request.caller, earlier):
+            self._is_resolved = False
+            if request.caller is not None and not request.caller.rights.can_see(self._database):
+                raise request.caller.rights.build_denied_error(f"has no right in {self._database}")
+
+    async def _request_round_if_due(self) -> None:
+        subscriber, now_ns = self._subscriber, self._now_ns()
+        for run in subscriber.runs.values():
+            if run.is_valid and run.expires_ns is not None and run.expires_ns <= now_ns:
+                self._hub.invalidate(run)
+        if self._round_due_ns is None:
+            rests_ns = [run.rest_until_ns for run in subscriber.runs.values() if not run.is_valid]
+            self._round_due_ns = max(rests_ns, default=None) if self._is_resolved else now_ns
+        if self._round_due_ns is not None and self._round_due_ns <= now_ns:
+            if not self._is_resolved:
+                await self._resolve_queries()
+            subscriber.caller, self._round_due_ns, self._is_in_round = self._request.caller, None, True
+            self._hub.request_round(subscriber)
+
+    async def _resolve_queries(self) -> None:
+        """Combine the queries with the caller's row filters."""
+        self._subscriber.wanted, self._rejected, self._is_resolved = {}, {}, True
+        for name, query in self._queries.items():
+            if isinstance(query, RaftdocError):
+                self._rejected[name] = query
+                continue
+            try:
+                cover = derive_cover(self._request, self._database, query.collection, query.read.body)
+            except AccessDenied as error:
+                self._rejected[name] = error.copy()
+                continue
+            await self._throttle.wait()
+            scopes = await self._store.aside_if_large(0, build_scopes, cover, is_brief=query.work.can_run_inline)
+            # The cover has the row filter of each collection that the query names.
+            key = query.json, encode_json([*map(list, cover)])
+            self._subscriber.wanted[name] = WantedQuery(key, query, cover, scopes)
+
+    def _can_show_round(self) -> bool:
+        """Return whether the client may get the runs of the last round. If not, schedule another round."""
+        subscriber, is_usable, failure = self._subscriber, self._is_resolved, None
+        for name, run in subscriber.runs.items():
+            if run.task.result().is_personal and not has_same_rights(self._request.caller, run.caller):
+                # Safety: no other stream has this key, and new rights get a new one.
+                subscriber.wanted[name], is_usable = subscriber.wanted[name]._replace(key=object()), False
+            else:
+                failure = failure or run.failure
+        if failure is not None and self._failure_count == FAILURES_MAX:
+            raise Unavailable(f"this node cannot keep the results current: {failure.detail}")
+        if failure is not None or not is_usable:
+            self._round_due_ns = self._now_ns() + (BACKOFF_NS_MIN << self._failure_count if failure else 0)
+        self._failure_count = 0 if failure is None else self._failure_count + 1
+        return self._round_due_ns is None
+
+    def _build_state(self) -> LiveState:
+        subscriber, errors = self._subscriber, {**self._rejected}
+        edits: dict[str, list[bytes]] = {}
+        sent, self._sent = self._sent, {}
+        for name, run in subscriber.runs.items():
+            if (error := run.task.result().error) is not None:
+                errors[name] = error
+                continue
+            self._sent[name] = run
+            if (its_edits := _find_edits(sent.get(name), run)) is not None:
+                edits[name] = its_edits
+        known, self._sent_errors = self._sent_errors, errors
+        new_errors = {name: each for name, each in errors.items() if name not in known or known[name].args != each.args}
+        self._hub.hold(subscriber, subscriber.runs.values())
+        return LiveState(subscriber.snapshot, edits, new_errors)
+
+
+def _find_edits(sent: Run | None, run: Run) -> list[bytes] | None:
+    """Return the edits from the result that the client has to a run's result, or None if the two are equal."""
+    documents = run.task.result().documents
+    if sent is None or sent is run:
+        return documents if sent is None else None
+    if run.edits[0] != sent.number:
+        previous = sent.task.result().documents
+        run.edits = sent.number, None if previous == documents else build_edits(previous, documents)
+    return run.edits[1]

@@ -1,0 +1,361 @@
+"""Which writes make a live query run again, who shares its runs, and how streams fail and end."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from raftdoc.access.grants import Grant, Verb
+from raftdoc.database.live import evaluation, hub, streams
+from raftdoc.errors import (
+    TRANSIENT_ERRORS,
+    AccessDenied,
+    Draining,
+    InvalidQuery,
+    InvalidRequest,
+    LoginRequired,
+    NotFound,
+    OverBudget,
+    QueryOverBudget,
+    TooLarge,
+    UnknownOption,
+)
+from raftdoc.ids import NodeId
+from tests.database.live.readers import open_live, request_of
+from tests.database.resharding.shop import ShopFixture
+from tests.database.virtual_time import let_pass
+from tests.database.world import InProcessCluster
+from tests.gateway.users import add_user, admin_request
+
+ALL = {"all": {"collection": "orders"}}
+
+
+class Shop(ShopFixture):
+    def request(self, key: str | None = None, *, is_fresh: bool = False) -> Any:
+        return admin_request(self.world)
+
+    def metric(self, name: str) -> int:
+        lines = self.world.processes[NodeId("n2")].registry.format_exposition().splitlines()
+        return next(int(line.split()[1]) for line in lines if line.startswith(f"raftdoc_live_{name} "))
+
+    async def grant(self, user: str, filter: Any, collection: str = "*") -> None:
+        if self.database.access.is_open:
+            await add_user(self.world, "ada", "root")
+        grants = (Grant("shop", collection, {Verb.READ: filter}),)
+        is_new = user not in self.world.processes[NodeId("n1")].directory.catalog.access.users
+        await add_user(self.world, user, grants=grants, password="correct horse" if is_new else None)
+
+    async def create_view(self, name: str, source: str, stages: list[Any]) -> None:
+        await self.database.create_collection(self.request(), "shop", name, {"view_on": source, "pipeline": stages})
+
+
+@pytest_asyncio.fixture(params=[1, 2], ids=["unsharded", "sharded"])
+async def shop(request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
+    async with InProcessCluster() as world:
+        shop = Shop(world)
+        await shop.create(request.param)
+        yield shop
+        assert (shop.metric("streams"), shop.metric("bytes")) == (0, 0)
+
+
+# Runs -----------------------------------------------------------------------------------------------
+
+
+async def test_only_a_write_within_the_read_set_makes_a_query_run_again(shop: Shop) -> None:
+    for n in range(5):
+        await shop.put(f"o{n}", team="red", n=n, buyer="bob")
+    join = {"$lookup": {"from": "people", "localField": "buyer", "foreignField": "_id", "as": "people"}}
+    queries = {
+        "top": {"collection": "orders", "filter": {"team": "red"}, "sort": {"n": -1}, "limit": 2},
+        "joined": {"collection": "orders", "pipeline": [{"$match": {"_id": "o4"}}, join]},
+    }
+    async with open_live(shop.world, queries) as reader:
+        before = shop.metric("runs_total")
+        await shop.put("o9", team="blue", n=9)
+        await shop.put("o0", team="red", n=1)
+        await shop.put("cy", "people")
+        await shop.put("o1", "carts", team="red", n=9)
+        await let_pass(2)
+        # Only the creation of `people` counts.
+        while (await reader.read_state()).edits:
+            continue
+        assert shop.metric("runs_total") == before + 1
+        await shop.put("di", "people")
+        await shop.put("bob", "people")
+        assert (await reader.read_change())["joined"][0]["people"] == [{"_id": "bob"}]
+        assert shop.metric("runs_total") == before + 2
+
+
+async def test_a_heartbeat_shows_that_the_stream_has_a_write_that_affects_no_query(shop: Shop) -> None:
+    async with open_live(shop.world, ALL) as reader:
+        write = shop.request()
+        await shop.put("c1", "carts", write)
+        assert not reader.has_write(write)
+        assert (await reader.read_state()).edits == {}
+        assert reader.has_write(write)
+
+
+async def test_a_reader_that_pauses_causes_no_runs_and_gets_one_state(shop: Shop) -> None:
+    async with open_live(shop.world, ALL) as reader:
+        for n in range(30):
+            await shop.put("o1", n=n)
+        assert await reader.read_change() == {"all": [{"_id": "o1", "n": 29}]}
+        assert shop.metric("runs_total") == 2
+
+
+async def test_equal_queries_share_a_run_only_under_equal_row_filters(shop: Shop) -> None:
+    await shop.put("o1", team="red")
+    await shop.put("o2", team="blue")
+    for user, team in (("bob", "red"), ("cy", "red"), ("di", "blue")):
+        await shop.grant(user, {"team": team})
+    async with AsyncExitStack() as stack:
+        users = ("bob", "cy", "di", "ada")
+        readers = [await stack.enter_async_context(open_live(shop.world, ALL, user=user)) for user in users]
+        assert [reader.ids("all") for reader in readers] == [["o1"], ["o1"], ["o2"], ["o1", "o2"]]
+        assert shop.metric("runs_total") == 3
+
+
+async def test_row_filters_on_joined_collections_and_behind_views_keep_results_apart(shop: Shop) -> None:
+    await shop.put("o1", "orders")
+    for person in ("bob", "cy"):
+        await shop.put(person, "people")
+    await shop.create_view("everyone", "people", [])
+    await add_user(shop.world, "ada", "root")
+    for user in ("bob", "cy"):
+        grants = [Grant("shop", name, {Verb.READ: None}) for name in ("orders", "everyone")]
+        await add_user(shop.world, user, grants=(*grants, Grant("shop", "people", {Verb.READ: {"_id": "$user.name"}})))
+    queries = {
+        "union": {"collection": "orders", "pipeline": [{"$unionWith": "people"}]},
+        "view": {"collection": "everyone"},
+    }
+    async with open_live(shop.world, queries, user="bob") as bob, open_live(shop.world, queries, user="cy") as cy:
+        assert [bob.ids("union"), bob.ids("view")] == [["o1", "bob"], ["bob"]]
+        assert [cy.ids("union"), cy.ids("view")] == [["o1", "cy"], ["cy"]]
+
+
+async def test_a_result_that_depends_on_the_clock_changes_without_a_write(shop: Shop) -> None:
+    await shop.put("o1")
+    async with open_live(shop.world, {"now": {"collection": "orders", "projection": {"now": "$$NOW"}}}) as reader:
+        first = dict(reader.results)
+        assert await reader.read_change() != first
+
+
+# Collections and databases --------------------------------------------------------------------------
+
+
+async def test_a_query_follows_its_collection_name_through_creation_rename_and_drop(shop: Shop) -> None:
+    async with open_live(shop.world, ALL) as reader:
+
+        async def wait_for(ids: list[str]) -> None:
+            while reader.ids("all") != ids:
+                await reader.read_change()
+
+        assert reader.results == {"all": []}
+        await shop.put("o1")
+        await wait_for(["o1"])
+        await shop.put("d1", "drafts")
+        await shop.database.rename_collection(shop.request(), "shop", "drafts", "orders", drop_target=True)
+        await wait_for(["d1"])
+        await shop.database.drop_collection(shop.request(), "shop", "orders")
+        await wait_for([])
+
+
+async def test_a_query_of_a_view_follows_its_source_and_its_definition(shop: Shop) -> None:
+    await shop.put("o1", paid=True)
+    await shop.put("c1", "carts")
+    async with open_live(shop.world, {"view": {"collection": "paid"}}) as reader:
+        await shop.create_view("paid", "orders", [{"$match": {"paid": True}}])
+        await reader.read_change()
+        assert reader.ids("view") == ["o1"]
+        await shop.put("o2", paid=True)
+        await reader.read_change()
+        assert reader.ids("view") == ["o1", "o2"]
+        await shop.database.set_collection_options(shop.request(), "shop", "paid", {"view_on": "carts", "pipeline": []})
+        await reader.read_change()
+        assert reader.ids("view") == ["c1"]
+
+
+async def test_a_default_collation_applies_to_the_result_and_to_the_read_set(shop: Shop) -> None:
+    await shop.database.create_collection(
+        shop.request(), "shop", "orders", {"collation": {"locale": "en", "strength": 1}}
+    )
+    async with open_live(shop.world, {"red": {"collection": "orders", "filter": {"team": "red"}}}) as reader:
+        await shop.put("o1", team="RED")
+        await reader.read_change()
+        assert reader.ids("red") == ["o1"]
+
+
+async def test_a_stream_survives_the_deletion_of_the_change_log(shop: Shop) -> None:
+    async with open_live(shop.world, ALL) as reader:
+        await shop.database.disable_change_log(shop.request(), "shop")
+        await shop.put("o1")
+        assert await reader.read_change() == {"all": [{"_id": "o1"}]}
+
+
+async def test_a_stream_ends_with_its_database_or_its_node(shop: Shop) -> None:
+    async with open_live(shop.world, ALL) as reader, open_live(shop.world, ALL, on="n3") as other:
+        shop.world.database("n3").live.shut_down()
+        with pytest.raises(Draining):
+            await other.read_change()
+        await shop.database.drop_database(shop.request(), "shop")
+        with pytest.raises(NotFound):
+            await reader.read_change()
+
+
+async def test_a_node_that_is_cut_off_ends_its_streams(shop: Shop) -> None:
+    async with open_live(shop.world, ALL) as reader:
+        for other in ("n1", "n3"):
+            shop.world.hub.cut(NodeId("n2"), NodeId(other))
+        with pytest.raises(TRANSIENT_ERRORS):
+            await reader.read_change()
+
+
+# Rights ---------------------------------------------------------------------------------------------
+
+
+async def test_changed_rights_apply_to_a_running_stream(shop: Shop) -> None:
+    await shop.put("o1", team="red")
+    await shop.put("o2", team="blue")
+    await shop.grant("bob", {"team": "red"})
+    async with open_live(shop.world, ALL, user="bob") as reader:
+        await shop.grant("bob", {"team": "blue"})
+        await reader.read_change()
+        assert reader.ids("all") == ["o2"]
+        await shop.grant("bob", None, "carts")
+        assert isinstance((await reader.read_change())["all"], AccessDenied)
+        await shop.grant("bob", None)
+        await reader.read_change()
+        assert reader.ids("all") == ["o1", "o2"]
+        await shop.database.accounts.drop_user(shop.request(), "bob")
+        await shop.put("o3")
+        with pytest.raises(LoginRequired):
+            await reader.read_change()
+
+
+async def test_a_write_to_a_hidden_document_causes_no_run(shop: Shop) -> None:
+    await shop.put("o1", team="red")
+    await shop.grant("bob", {"team": "red"})
+    async with open_live(shop.world, ALL, user="bob") as reader:
+        await shop.put("o2", team="blue")
+        await reader.read_state()
+        assert shop.metric("runs_total") == 1
+
+
+async def test_a_result_is_not_shared_if_another_node_has_run_it_with_newer_rights(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await shop.put("o1", team="red")
+    await shop.put("o2", team="blue")
+    for user in ("bob", "cy"):
+        await shop.grant(user, {"team": "red"})
+    run_as_given, database = shop.world.database("n2").run_as_given, shop.world.database("n2")
+
+    async def promote_and_run_elsewhere(request: Any, *rest: Any, **options: Any) -> Any:
+        monkeypatch.undo()
+        await shop.grant(request.user, None)
+        elsewhere = request_of(shop.world, request.user)
+        elsewhere.at = request.at
+        return await run_as_given(elsewhere, *rest, **options)
+
+    async def read_first(user: str) -> list[str]:
+        async with open_live(shop.world, ALL, user=user) as reader:
+            return reader.ids("all")
+
+    monkeypatch.setattr(database, "run_as_given", promote_and_run_elsewhere)
+    assert await asyncio.gather(read_first("bob"), read_first("cy")) == [["o1", "o2"], ["o1"]]
+
+
+# Bad queries ----------------------------------------------------------------------------------------
+
+
+async def test_a_bad_query_is_rejected_by_its_name_and_the_others_go_on(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(evaluation, "LIVE_DOCUMENTS_MAX", 2)
+    for n in range(3):
+        await shop.put(f"o{n}", n=n)
+    bad = {
+        "operator": ({"collection": "orders", "filter": {"n": {"$bogus": 1}}}, InvalidQuery),
+        "field": ({"collection": "orders", "cursor": "x"}, UnknownOption),
+        "writes": ({"collection": "orders", "pipeline": [{"$out": "copy"}]}, InvalidRequest),
+        "nameless": ({"filter": {}}, InvalidRequest),
+        "large": ({"collection": "orders"}, TooLarge),
+        "data": (
+            {"collection": "orders", "pipeline": [{"$limit": 1}, {"$set": {"x": {"$divide": [1, "$n"]}}}]},
+            InvalidQuery,
+        ),
+    }
+    queries = {name: query for name, (query, _) in bad.items()} | {"good": {"collection": "orders", "limit": 1}}
+    async with open_live(shop.world, queries) as reader:
+        assert all(isinstance(reader.results[name], error) for name, (_, error) in bad.items()), reader.results
+        assert reader.ids("good") == ["o0"]
+        await shop.database.delete_document(shop.request(), "shop", "orders", "o0", if_match=None)
+        await reader.read_change()
+        assert [reader.ids(name) for name in ("good", "large", "data")] == [["o1"], ["o1", "o2"], ["o1"]]
+        assert reader.state.errors == {}
+
+
+async def test_a_query_that_takes_too_long_is_rejected_and_not_repeated_for_each_write(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await shop.insert_orders(300)
+    monkeypatch.setattr(evaluation, "LIVE_RUN_MS_MAX", 30)
+    square = {
+        "$lookup": {
+            "from": "orders",
+            "let": {"n": "$n"},
+            "pipeline": [{"$match": {"$expr": {"$gte": [{"$abs": "$n"}, "$$n"]}}}],
+            "as": "x",
+        }
+    }
+    queries = {
+        "slow": {"collection": "orders", "pipeline": [square, {"$unwind": "$x"}, {"$count": "n"}]},
+        "one": {"collection": "orders", "filter": {"_id": "new"}},
+    }
+    async with open_live(shop.world, queries) as reader:
+        assert isinstance(reader.results["slow"], QueryOverBudget)
+        await shop.put("new", n=1)
+        await reader.read_change()
+        assert (reader.ids("one"), shop.metric("runs_total")) == (["new"], 3)
+
+
+async def test_a_slow_query_does_not_delay_other_streams(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    evaluate, may_finish = hub.evaluate, asyncio.Event()
+
+    async def hold_carts(store: Any, request: Any, database: str, query: Any, cover: Any) -> Any:
+        if query.collection == "carts":
+            await may_finish.wait()
+        return await evaluate(store, request, database, query, cover)
+
+    async def read_both() -> dict[str, Any]:
+        async with open_live(shop.world, ALL | {"carts": {"collection": "carts"}}) as reader:
+            return reader.results
+
+    monkeypatch.setattr(hub, "evaluate", hold_carts)
+    slow = asyncio.ensure_future(read_both())
+    await shop.world.wait_until("both queries run", lambda: shop.metric("runs_total") == 2)
+    async with open_live(shop.world, ALL) as reader:
+        await shop.put("o1")
+        assert await reader.read_change() == {"all": [{"_id": "o1"}]}
+        may_finish.set()
+        # The slow stream still gets both results from its own, earlier snapshot.
+        assert await slow == {"all": [], "carts": []}
+
+
+async def test_a_full_node_rejects_results_by_name_and_then_new_streams(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await shop.put("o1", text="x" * 20_000)
+    for module in (hub, streams):
+        monkeypatch.setattr(module, "LIVE_NODE_BYTES_MAX", 10_000)
+    async with open_live(shop.world, ALL | {"none": {"collection": "carts"}}) as reader:
+        assert isinstance(reader.results["all"], OverBudget)
+        assert reader.results["none"] == []
+        with pytest.raises(OverBudget):
+            async with open_live(shop.world, ALL):
+                pass
