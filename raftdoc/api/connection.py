@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-from collections import deque
 from collections.abc import AsyncIterator
 from time import perf_counter_ns
 from typing import Any, Final, Protocol, cast
@@ -83,10 +82,10 @@ class Connection(asyncio.Protocol):
         self._loop = loop
         self._standstills_before = host.pause_detector.count
         self._parser = RequestParser(self)
-        self.create_future = loop.create_future
         self.departure: asyncio.Future[None] = loop.create_future()
         self._transport: asyncio.Transport | None = None
-        self._waiting: deque[tuple[RequestHead, BodyBuffer]] = deque()
+        self._waiting: list[tuple[RequestHead, BodyBuffer]] = []
+        """Pipelined requests, oldest first. An empty deque would take 760 bytes of every connection."""
         self._payload: BodyBuffer = NO_BODY
         """The body of the newest request, which may still be arriving."""
         self._fault = refusal
@@ -209,8 +208,10 @@ class Connection(asyncio.Protocol):
         self._wake_writer()
         if self._watched is not None:
             self._watched.cancel()
-            # Break a reference cycle: the traceback of the future's error refers to this connection.
-            self._watched = None
+        # Break reference cycles, which would outlive a long connection until a full garbage collection. The parser and
+        # the body refer to this connection, and so does the traceback of the future's error.
+        del self._parser
+        self._payload, self._watched = NO_BODY, None
         self._host.on_connection_lost(self)
 
     def pause_writing(self) -> None:
@@ -232,7 +233,10 @@ class Connection(asyncio.Protocol):
         if not self._payload.is_whole:
             self._payload.fail(MalformedHttp(detail))
 
-    # Callbacks for the request body, in addition to create_future -----------------------------------
+    # Callbacks for the request body -----------------------------------------------------------------
+
+    def create_future(self) -> asyncio.Future[Any]:
+        return self._loop.create_future()
 
     def pause_reading(self) -> None:
         self._is_payload_full = True
@@ -281,7 +285,7 @@ class Connection(asyncio.Protocol):
         """Start handling the next request. Return False if there is none."""
         if self._waiting and not self.close_if_process_paused():
             self.is_busy = True
-            message, payload = self._waiting.popleft()
+            message, payload = self._waiting.pop(0)
             self._host.dispatcher.serve(message, payload, self)
             return True
         fault, self._fault = self._fault, None

@@ -276,7 +276,7 @@ class Dispatcher:
             self._audit.record_response(call, status)
         took_ns = self._now_ns() - call.started_ns
         self._metrics.record_response(call.route.id, status, took_ns)
-        if took_ns >= self._slow.after_ns:
+        if took_ns >= self._slow.after_ns and not call.request.has_only_queued:
             record_slow_call(self._slow, call, status, took_ns)
         span = call.request.span
         if span is not None and (isinstance(content, bytes) or EVENT_STREAM in call.route.media):
@@ -644,6 +644,8 @@ class Dispatcher:
         except Fatal as error:
             return self._build_internal_error_response(call, error)
         except RaftdocError as error:
+            # Break a reference cycle: the traceback has this frame, which refers to the task that has the error.
+            error.__traceback__ = None
             # Safety: forward only if nothing was applied, or the other node would repeat what the request wrote here.
             may_go_on = isinstance(error, NotHosted) and error.outcome == "not_applied"
             if may_go_on and call.route.has_database and call.route.body not in STREAMED_BODIES:

@@ -82,19 +82,21 @@ class HttpServer:
         )
         database.diagnostics.activity.doors.append(self.dispatcher.in_flight)
         self.heads = ResponseHeadCache(database.node)
-        self.outbox = Outbox(asyncio.get_running_loop())
+        loop = asyncio.get_running_loop()
+        self.outbox = Outbox(loop)
         self.linger_s = settings.linger_s_max
         self.trusted_proxies = settings.trusted_proxies
         self.is_closing = False
         self.tls = tls or ClientTls()
         self.pause_detector = PauseDetector(database.now_ns, self._drop_connections_after_pause)
         self._listener = ClientListener[Connection](
-            lambda refusal: Connection(self, asyncio.get_running_loop(), refusal),
+            lambda refusal: Connection(self, loop, refusal),
             self.tls,
             without_tls=TlsRequired,
             connections_max=settings.connections_max,
             linger_s=settings.linger_s_max,
             failures=self._metrics.failed_handshakes,
+            count_connection=database.admission.count_connection,
         )
         self._metrics.connections.read = lambda: self.connection_count
         self._timers: list[asyncio.TimerHandle] = []

@@ -36,8 +36,8 @@ HTTP_REJECTION_RESPONSE: Final = (
 class GatewayConnectionHost(Protocol):
     """What a connection needs from its server."""
 
-    def on_connection_opened(self, connection: GatewayConnection) -> RaftdocError | None:
-        """Register a new connection. Return the reason for refusing it, or None to accept it."""
+    def on_connection_opened(self, connection: GatewayConnection) -> None:
+        """Register a new connection."""
 
     def on_connection_lost(self, connection: GatewayConnection) -> None:
         """Unregister a connection. This may be called more than once."""
@@ -94,9 +94,7 @@ class GatewayConnection(asyncio.Protocol):
             self.is_closing = True
             self._host.on_client_refused(self.session.address, self._refusal.detail)
             return
-        refusal = self._host.on_connection_opened(self)
-        if refusal is not None:
-            self._close_with_reason(refusal.detail)
+        self._host.on_connection_opened(self)
 
     def data_received(self, data: bytes) -> None:
         if self._refusal is not None and self._transport is not None:
@@ -187,7 +185,9 @@ class GatewayConnection(asyncio.Protocol):
                 # Requeue the request for the next streamed response. Like any message, it is served only while the
                 # client reads its responses.
                 self._data[:0] = self._last
-        if self.is_closing:
+        if self.session.refusal is not None:
+            self._close_with_reason(self.session.refusal)
+        elif self.is_closing:
             self._transport.close()
         else:
             self._serve_buffered_messages()

@@ -12,7 +12,15 @@ from typing import Final
 from raftdoc.access.grants import Verb
 from raftdoc.auth.audit import AuditLog
 from raftdoc.database.database import Database
-from raftdoc.errors import AccessDenied, Cancelled, DeadlineExceeded, LoginRequired, RaftdocError, StalenessNotMet
+from raftdoc.errors import (
+    AccessDenied,
+    Cancelled,
+    DeadlineExceeded,
+    LoginRequired,
+    OverBudget,
+    RaftdocError,
+    StalenessNotMet,
+)
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.gateway.accounts.roles import RoleCommands
 from raftdoc.gateway.accounts.unenforced import UnenforcedUsers
@@ -366,6 +374,9 @@ class CommandDispatcher:
         # Safety: a client with `w=0` would not learn of a rejection, and may leave before its write has begun.
         is_queued = command.name in QUEUED_COMMANDS and command.is_answered
         if is_queued and (not command.is_in_transaction or body.get("startTransaction")):
+            if command.session.over_limit is not None:
+                command.session.refusal = command.session.over_limit
+                raise OverBudget(command.session.over_limit)
             lane, command.request.departure = command.name, command.session.departure
         # A read through the gateway costs about as much as a write over HTTP.
         due = self._database.admission.admit(command.request, lane, WRITE_COST_NS)

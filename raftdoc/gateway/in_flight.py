@@ -82,7 +82,7 @@ class InFlightCommands:
         took_ns = now_ns - command.started_ns
         if took_ns >= DELAYED_NS_MIN and command.account is not None:
             command.account.count_if_delayed(took_ns)
-        is_slow = took_ns >= self._slow.after_ns
+        is_slow = took_ns >= self._slow.after_ns and not command.request.has_only_queued
         if self._profiler.should_record(command.database, is_slow=is_slow) and _is_profiled(command):
             self._profiler.record_command(
                 _describe_request(command), took_ns, answer.get("code", 0), _to_http_query(command, PROFILER_OPTIONS)

@@ -102,6 +102,7 @@ class GatewayServer:
             failures=metrics.counter(
                 "raftdoc_mongo_tls_failures_total", "Connections of MongoDB clients that ended without a TLS handshake."
             ),
+            count_connection=database.admission.count_connection,
         )
         connections = self._listener.connections
         metrics.gauge("raftdoc_mongo_connections", "Open connections of MongoDB clients.", lambda: len(connections))
@@ -163,14 +164,14 @@ class GatewayServer:
 
     # Callbacks for connections ----------------------------------------------------------------------
 
-    def on_connection_opened(self, connection: GatewayConnection) -> RaftdocError | None:
+    def on_connection_opened(self, connection: GatewayConnection) -> None:
         self._pause_detector.check_for_pause()
         self._usage.connection_count += 1
         connection.session.departure = asyncio.get_running_loop().create_future()
         connection.session.on_login = partial(self._listener.on_login, connection)
         over_limit = self._listener.on_opened(connection, has_users=not self._gate.is_open)
         # In a cluster with users, the login decides: the client may be an administrator.
-        return over_limit if self._gate.is_open else None
+        connection.session.over_limit = over_limit.detail if over_limit is not None and self._gate.is_open else None
 
     def on_connection_lost(self, connection: GatewayConnection) -> None:
         self._listener.on_lost(connection)

@@ -38,6 +38,7 @@ _FAST_PATH_REQUEST_LINE: Final = re.compile(
 _REQUEST_LINE_PREFIX: Final = re.compile(rb"[A-Z-]{1,16}(?: ([\x21-\x7e]*+)(?: [HTP/\d.]{0,8})?)?\r?")
 _ABSOLUTE_TARGET_PATTERN: Final = re.compile(rb"[A-Za-z][A-Za-z0-9+.-]*+://[^/?#]")
 _HEAD_TERMINATOR: Final = b"\r\n\r\n"
+_EMPTY_HEADER: Final = parse_header(b"")
 
 
 class RequestHead(NamedTuple):
@@ -85,7 +86,7 @@ class RequestParser:
         """The raw bytes of a header that the next request may repeat. `_header` is its parsed form."""
         self._around_traceparent: tuple[bytes, bytes] | None = None
         """Replaces `_repeated` if that header has a traceparent: the bytes before and after its value."""
-        self._header = parse_header(b"")
+        self._header = _EMPTY_HEADER
         self._is_last = False
         """True if the latest request is the last one on this connection."""
         self.is_over = False

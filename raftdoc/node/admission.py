@@ -8,6 +8,10 @@ its caller departs, or if it has waited too long. HTTP, the gateway and the RPC 
     ...
     admission.finish(request)                            # however the request ends, also while it waits
 
+Rejecting a request costs a quarter as much as a small write, and accepting its connection as much again. So both are
+rationed under overload. Further rejections are delayed, which slows down callers that retry immediately, and further
+connections wait in the kernel.
+
 Only requests for documents have a lane. Raft's messages, health checks, metrics, logins and administration never wait
 here, and neither does the rest of work that has begun: a cursor's next batch, or a transaction's later statements.
 """
@@ -15,8 +19,10 @@ here, and neither does the rest of work that has begun: a cursor's next batch, o
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
+import math
+from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple, Protocol
@@ -30,10 +36,10 @@ from raftdoc.limits import (
     TICK_INTERVAL_MS,
     UNCOMMITTED_BYTES_MAX_NODE,
 )
-from raftdoc.node.lanes import Lane
+from raftdoc.node.lanes import BURST_NS_MAX, PATIENCE_NS_MIN, Lane
 from raftdoc.node.metrics import NodeMetrics
 from raftdoc.node.replica import Replica
-from raftdoc.node.tenants import CURRENT_TENANT, CpuLedger, Tenant
+from raftdoc.node.tenants import CURRENT_TENANT, RECENT_WINDOW_NS, CpuLedger, Tenant
 from raftdoc.telemetry.tracing import Span, child_span
 
 BUSY_LAG_NS_MIN: Final = 3 * NS_PER_MS
@@ -51,6 +57,14 @@ Requests that finish without waiting occupy no slot, but thousands in one iterat
 """
 PROBE_INTERVAL_NS: Final = 200 * NS_PER_MS
 """A full lane gets one more slot this often if nothing finishes and nobody gives up: the next request may be short."""
+ALLOWANCE_MIN: Final = 8
+ALLOWANCE_MAX: Final = 256
+WORK_NS_PER_ALLOWANCE: Final = 200_000
+"""Under overload, a tick allows ALLOWANCE_MIN rejections and connections, and one more of each for this much work.
+
+The two together take about 0.15 ms, so they get less than half of the CPU time. Admitted work earns the allowance, and
+so cannot be starved on a slow machine either. ALLOWANCE_MAX rejections block the event loop for about one tick.
+"""
 SWEEP_TICKS: Final = 200
 REJECTIONS_KEPT_NS: Final = 60 * NS_PER_S
 """Every SWEEP_TICKS (5 s), the lanes that are unused are dropped, unless they have rejected a request this recently."""
@@ -96,6 +110,11 @@ class RequestQueue:
     rejected_count: int = 0
     rejected_ns: int = -REJECTIONS_KEPT_NS
 
+    def is_overloaded(self, now_ns: int) -> bool:
+        """Return whether the queue rejects requests, or is so long that callers may leave."""
+        is_long = self.lane.expected_wait_ns(len(self.waiters)) > PATIENCE_NS_MIN
+        return is_long or now_ns - self.rejected_ns < BURST_NS_MAX
+
 
 class RequestAdmission:
     def __init__(self, ledger: CpuLedger, now_ns: Callable[[], int], metrics: NodeMetrics) -> None:
@@ -106,6 +125,10 @@ class RequestAdmission:
         self._queues: dict[tuple[Tenant, str], RequestQueue] = {}
         self._waiting: dict[RequestQueue, None] = {}
         """The queues that have waiters, in the order in which they are served."""
+        self._rejections_left = ALLOWANCE_MAX
+        self._connections_left = math.inf
+        self._held: deque[asyncio.Future[None]] = deque()
+        """The rejections that wait for a later tick's allowance, oldest first."""
         self._is_scheduled = False
         self._saturated_ticks = 0
         self._tick_count = 0
@@ -138,8 +161,12 @@ class RequestAdmission:
 
     async def _wait(self, request: AdmittedRequest, tenant: Tenant, due: Awaitable[None] | None, cost_ns: int) -> None:
         if due is not None:
-            with child_span(request.span, "queue"):
-                await due
+            try:
+                with child_span(request.span, "queue"):
+                    await due
+            finally:
+                # Break a reference cycle: the future has the error, whose traceback has this frame.
+                del due
         if tenant.backlog is not None and not tenant.backlog.try_spend(cost_ns):
             with child_span(request.span, "fair_share"):
                 await tenant.backlog.wait(cost_ns)
@@ -164,7 +191,7 @@ class RequestAdmission:
             self._schedule_starts()
 
     def tick(self, now_ns: int, lag_ns: int) -> None:
-        """Sample whether the node is saturated, and widen the lanes whose requests wait for something else."""
+        """Sample the saturation, widen the lanes that wait for something else, and renew the allowance."""
         is_busy = lag_ns >= BUSY_LAG_NS_MIN or self._ledger.thread_job_count > 0
         self._saturated_ticks = SATURATED_TICKS if is_busy else max(0, self._saturated_ticks - 1)
         self._lagging_after_ns = now_ns + ITERATION_NS_MAX
@@ -175,6 +202,7 @@ class RequestAdmission:
             elif now_ns - max(queue.advanced_ns, queue.rejected_ns) > PROBE_INTERVAL_NS and lane.is_patient:
                 lane.limit = max(lane.limit, lane.running_count + 1)
             self._schedule_starts()
+        self._renew_allowance(now_ns)
         self._tick_count += 1
         if not self._tick_count % SWEEP_TICKS:
             self._queues = {
@@ -182,6 +210,11 @@ class RequestAdmission:
                 for key, queue in self._queues.items()
                 if queue.lane.running_count or queue.waiters or now_ns - queue.rejected_ns < REJECTIONS_KEPT_NS
             }
+
+    def count_connection(self) -> bool:
+        """Count an accepted connection, and return whether another may be accepted in this loop iteration."""
+        self._connections_left -= 1
+        return self._connections_left > 0
 
     def count_requests(self) -> int:
         """Return how many requests have a slot or wait for one."""
@@ -193,7 +226,7 @@ class RequestAdmission:
         recent = [queue for queue in self._queues.values() if queue.rejected_count and queue.rejected_ns > oldest_ns]
         return sorted(recent, key=lambda queue: -queue.rejected_count)[:REJECTING_LISTED_MAX]
 
-    def _enqueue(self, queue: RequestQueue, request: AdmittedRequest, now_ns: int) -> asyncio.Future[None]:
+    def _enqueue(self, queue: RequestQueue, request: AdmittedRequest, now_ns: int) -> Awaitable[None]:
         lane, left_ns = queue.lane, request.deadline_ns - now_ns
         if request.departure is not None and request.departure.done():
             self._metrics.abandoned_requests.value += 1
@@ -201,6 +234,10 @@ class RequestAdmission:
         if not queue.waiters:
             queue.since_ns = queue.advanced_ns = now_ns
         if lane.should_reject(len(queue.waiters), now_ns - queue.since_ns, left_ns):
+            if not self._rejections_left:
+                request.queued_ns = now_ns
+                return self._reject_later(queue, left_ns * 3 // 4)
+            self._rejections_left -= 1
             raise self._count_rejection(queue, now_ns)
         timer = self._loop.call_later(lane.wait_ns_max(left_ns) / NS_PER_S, self._reject_waiter, queue, request)
         waiter = _Waiter(request, self._loop.create_future(), timer, partial(self._on_departure, request))
@@ -212,6 +249,27 @@ class RequestAdmission:
         self._waiting[queue] = None
         self._schedule_starts()
         return waiter.due
+
+    async def _reject_later(self, queue: RequestQueue, wait_ns_max: int) -> None:
+        self._held.append(due := self._loop.create_future())
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_ns_max / NS_PER_S):
+                await due
+        raise self._count_rejection(queue, self._now_ns())
+
+    def _renew_allowance(self, now_ns: int) -> None:
+        """Set how many rejections and connections this tick allows, and release the oldest held rejections."""
+        if self._saturated_ticks and (self._held or any(queue.is_overloaded(now_ns) for queue in self._waiting)):
+            recent_ns = sum([tenant.recent_ns for tenant in self._ledger.active])
+            work_ns = recent_ns * TICK_INTERVAL_MS * NS_PER_MS // RECENT_WINDOW_NS
+            count = min(ALLOWANCE_MIN + work_ns // WORK_NS_PER_ALLOWANCE, ALLOWANCE_MAX)
+            self._rejections_left = self._connections_left = count
+        else:
+            self._rejections_left, self._connections_left = ALLOWANCE_MAX, math.inf
+        while self._held and self._rejections_left:
+            if not (due := self._held.popleft()).done():
+                due.set_result(None)
+                self._rejections_left -= 1
 
     def _schedule_starts(self) -> None:
         if not self._is_scheduled:

@@ -173,6 +173,11 @@ class Request(ResponseMetadata):
         """Whether an administrator has cancelled the request. A client that disconnects does not count."""
         return self.cancellation is not None and self.cancellation.is_requested
 
+    @property
+    def has_only_queued(self) -> bool:
+        """Whether the request has waited, but never started. The slow log omits these: they would evict all others."""
+        return self.queued_ns > 0 and not self.started_ns
+
     def min_index_of(self, group: GroupId) -> Index:
         """Return the index that the session token requires of a group, or 0."""
         return max((index for named, index in self.min_index if named == group), default=Index(0))

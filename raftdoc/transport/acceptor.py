@@ -28,6 +28,12 @@ from raftdoc.transport.tasks import spawn
 log = logging.getLogger("raftdoc.transport")
 
 ACCEPT_RETRY_S: Final = 0.1
+THROTTLED_S_MAX: Final = 0.25
+THROTTLED_BACKLOG: Final = 128
+"""A backlog that has been throttled for THROTTLED_S_MAX is shortened to this, until it is empty.
+
+In a long one, every client would time out before it is accepted. The kernel ignores the other clients, at no cost.
+"""
 ALL_ADDRESSES: Final = "*"
 """The host that stands for all IPv4 and IPv6 addresses of this machine."""
 TLS_HANDSHAKE: Final = 0x16
@@ -38,19 +44,29 @@ class Acceptor:
     """Accepts connections and passes each to `adopt` to get a protocol. An OSError from it closes the connection."""
 
     def __init__(
-        self, adopt: Callable[[socket.socket], Awaitable[None]], *, arriving_max: int, at_once_max: int = 1
+        self,
+        adopt: Callable[[socket.socket], Awaitable[None]],
+        *,
+        arriving_max: int,
+        at_once_max: int = 1,
+        count_connection: Callable[[], bool] = lambda: True,
     ) -> None:
         """If more than `arriving_max` connections are waiting in `adopt`, the oldest is closed.
 
-        At most `at_once_max` connections are accepted per loop iteration.
+        At most `at_once_max` connections are accepted per loop iteration, and no more once `count_connection`, which is
+        called for each, returns False.
         """
         self._adopt = adopt
         self._arriving_max = arriving_max
         self._at_once_max = at_once_max
+        self._count_connection = count_connection
         self._arriving: dict[asyncio.Task[None], bool] = {}
         """The tasks running `adopt`, oldest first, and whether each may be cancelled."""
         self._unwanted: dict[socket.socket, int] = {}
         """The listening sockets whose backlog must still be dropped, and how many connections each may hold."""
+        self._backlog = 0
+        self._throttled_s: dict[socket.socket, float] = {}
+        """Since when `count_connection` has kept each listening socket's backlog from being emptied."""
         self._gate = RepeatSuppressor()
         self._local: set[socket.socket] = set()
         """The listening sockets that are local sockets."""
@@ -81,6 +97,7 @@ class Acceptor:
         else:
             opened = await _listen_on_all_addresses(host, port, backlog, is_shared)
         self.sockets += opened
+        self._backlog = backlog
         for listening in opened:
             listening.setblocking(False)
             self._watch(listening)
@@ -95,6 +112,7 @@ class Acceptor:
             asyncio.get_running_loop().remove_reader(listening)
             listening.close()
             self.sockets.remove(listening)
+            self._throttled_s.pop(listening, None)
 
     async def close(self, grace_s: float = 0) -> None:
         """Stop listening, and close the connections that still have no protocol after `grace_s`.
@@ -128,7 +146,7 @@ class Acceptor:
         # Safety: don't cancel from here on. uvloop may already have called `connection_made`, and would never call
         # `connection_lost`.
         self._arriving[task] = False
-        await asyncio.get_running_loop().connect_accepted_socket(make, connection)
+        await task.get_loop().connect_accepted_socket(make, connection)
 
     def _cancel(self, task: asyncio.Task[None]) -> None:
         if self._arriving[task]:
@@ -148,6 +166,13 @@ class Acceptor:
     def _accept(self, listening: socket.socket) -> None:
         for _ in range(self._at_once_max):
             if not self._accept_one(listening):
+                if self._throttled_s.pop(listening, None) is not None:
+                    listening.listen(self._backlog)
+                return
+            if not self._count_connection():
+                now_s = asyncio.get_running_loop().time()
+                if now_s - self._throttled_s.setdefault(listening, now_s) >= THROTTLED_S_MAX:
+                    listening.listen(THROTTLED_BACKLOG)
                 return
 
     def _accept_one(self, listening: socket.socket) -> bool:
@@ -155,7 +180,6 @@ class Acceptor:
 
         If no descriptor is free, pause accepting and retry later. Existing connections are unaffected.
         """
-        loop = asyncio.get_running_loop()
         try:
             if listening in self._unwanted:
                 self._drop_backlog(listening)
@@ -165,6 +189,7 @@ class Acceptor:
         except OSError as error:
             if self._gate.should_log("accept", str(error), time.monotonic_ns()):
                 log.error("cannot accept connections address=%s reason=%s", self.address, error)
+            loop = asyncio.get_running_loop()
             loop.remove_reader(listening)
             loop.call_later(ACCEPT_RETRY_S, self._watch, listening)
             return False

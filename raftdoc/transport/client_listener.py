@@ -13,8 +13,10 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from errno import EMFILE
+from functools import partial
 from ipaddress import ip_address
 from typing import Final, Generic, Protocol, TypeVar
+from weakref import WeakSet
 
 from raftdoc.errors import OverBudget, RaftdocError, TooManyConnections
 from raftdoc.limits import CLIENT_PROBE_IDLE_S, CLIENT_PROBE_INTERVAL_S, CLIENT_PROBES_MAX, HTTP_TLS_HANDSHAKE_S_MAX
@@ -39,6 +41,8 @@ HANDSHAKES_PER_ITERATION_MAX: Final = 8
 """The first step of a TLS handshake takes up to 2 ms on the event loop. A thousand at once would cause an election."""
 GUESTS_MAX: Final = 64
 """How many connections above the limit may wait for their request, which may be a health check or a login."""
+GUEST_DESCRIPTORS: Final = 2 * GUESTS_MAX
+"""The last descriptors are left to the guests of both ports, which can run out of them below their own limits."""
 ADMINISTRATOR_CONNECTIONS: Final = 4
 """How many connections an administrator gets however full the port is. A shell or a GUI opens a few."""
 
@@ -76,10 +80,12 @@ class ClientListener(Generic[G]):
         connections_max: int,
         linger_s: float,
         failures: Counter,
+        count_connection: Callable[[], bool] = lambda: True,
     ) -> None:
         """`make` returns the protocol for a connection. If it is given an error, that connection is rejected with it.
 
-        `without_tls` returns the error for a client that does not use TLS on a TLS port.
+        `without_tls` returns the error for a client that does not use TLS on a TLS port. `count_connection` lets an
+        overloaded node slow down accepting: see `node.admission`.
         """
         self._make = make
         self._tls = tls
@@ -87,11 +93,18 @@ class ClientListener(Generic[G]):
         self._linger_s = linger_s
         self._failures = failures
         self._connections_max = connections_max
-        self._acceptor = Acceptor(self._adopt, arriving_max=connections_max, at_once_max=ACCEPTS_PER_ITERATION_MAX)
+        self._acceptor = Acceptor(
+            self._adopt,
+            arriving_max=connections_max,
+            at_once_max=ACCEPTS_PER_ITERATION_MAX,
+            count_connection=count_connection,
+        )
         self.connections: set[G] = set()
         """The open connections. They register themselves by calling `on_opened` and `on_lost`."""
         self._guests: dict[G, None] = {}
         """The connections above the limit, oldest first."""
+        self._on_last_descriptors = WeakSet[object]()
+        """The connections that have one of the GUEST_DESCRIPTORS."""
         self._handshakes = asyncio.Semaphore(HANDSHAKES_PER_ITERATION_MAX)
         self._users: dict[G, str] = {}
         self._logins = SharedBudget()
@@ -117,7 +130,7 @@ class ClientListener(Generic[G]):
         opened = await self._acceptor.open(host, port, backlog=BACKLOG, is_shared=is_shared)
         for listening in opened:
             if is_tcp(listening):
-                _enable_keepalive(listening)
+                _set_inherited_options(listening)
         return opened
 
     def stop_listening(self, sockets: list[socket.socket]) -> None:
@@ -139,14 +152,17 @@ class ClientListener(Generic[G]):
         If the cluster has users, the reserve is open too, and `on_login` decides who may stay in it.
         """
         self.connections.add(connection)
-        if len(self.connections) <= (add_reserve(self._connections_max) if has_users else self._connections_max):
+        limit, is_short = self._connections_max, connection in self._on_last_descriptors
+        if not is_short and len(self.connections) <= (add_reserve(limit) if has_users else limit):
             return None
         if len(self._guests) >= GUESTS_MAX:
             oldest = next(iter(self._guests))
             del self._guests[oldest]
             oldest.close()
         self._guests[connection] = None
-        return OverBudget(f"this node is at its limit of {self._connections_max} connections (http_connections_max)")
+        if is_short:
+            return OverBudget(LOW_DESCRIPTORS_MESSAGE)
+        return OverBudget(f"this node is at its limit of {limit} connections (http_connections_max)")
 
     def on_login(self, connection: G, user: str, is_administrator: bool = False) -> None:
         """Count a connection toward the share of a user.
@@ -159,6 +175,8 @@ class ClientListener(Generic[G]):
         self._release_login(connection)
         limit, held = self._connections_max, self._logins.held_by(user) + 1
         is_exempt = is_administrator and held <= ADMINISTRATOR_CONNECTIONS
+        if not is_exempt and connection in self._on_last_descriptors:
+            raise TooManyConnections(LOW_DESCRIPTORS_MESSAGE)
         if not (is_exempt or is_within_share(held=held, used=len(self.connections), limit=limit)):
             raise TooManyConnections(
                 f"this node is at its limit of {limit} connections (http_connections_max), and {user} has its share"
@@ -207,33 +225,37 @@ class ClientListener(Generic[G]):
 
         On a TLS port, do the handshake, and send a plaintext caller an error in its protocol.
         """
-        address = "localhost"
-        if is_tcp(connection):
-            # asyncio does not set this on sockets that it did not accept itself.
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            address = str(connection.getpeername()[0])
-        if is_reserved(connection.fileno()):
-            self.note(address, LOW_DESCRIPTORS_MESSAGE)
+        is_short = is_reserved(connection.fileno() + GUEST_DESCRIPTORS)
+        if is_short and is_reserved(connection.fileno()):
+            self.note(_peer_host(connection), LOW_DESCRIPTORS_MESSAGE)
             raise OSError(EMFILE, LOW_DESCRIPTORS_MESSAGE)
+        make = self._make_guest if is_short else partial(self._make, None)
         if self._tls.clients is None:
-            await self._acceptor.attach_protocol(lambda: self._make(None), connection)
+            await self._acceptor.attach_protocol(make, connection)
             return
+        address = _peer_host(connection)
         # A caller that sends nothing, as some health checks do, is not worth a log line.
         async with asyncio.timeout(HTTP_TLS_HANDSHAKE_S_MAX):
             has_tls = await speaks_tls(connection)
         if has_tls:
-            await self._tls_handshake(connection, address)
+            await self._tls_handshake(make, connection, address)
             return
         refusal = self._without_tls()
         self.note(address, refusal.detail)
         await self._acceptor.attach_protocol(lambda: self._make(refusal), connection)
 
-    async def _tls_handshake(self, connection: socket.socket, address: str) -> None:
+    def _make_guest(self) -> asyncio.Protocol:
+        self._on_last_descriptors.add(protocol := self._make(None))
+        return protocol
+
+    async def _tls_handshake(
+        self, make: Callable[[], asyncio.Protocol], connection: socket.socket, address: str
+    ) -> None:
         async with self._handshakes:
             await asyncio.sleep(0)
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
-                lambda: self._make(None),
+                make,
                 connection,
                 ssl=self._tls.clients,
                 ssl_handshake_timeout=HTTP_TLS_HANDSHAKE_S_MAX,
@@ -257,11 +279,18 @@ def is_local(transport: asyncio.BaseTransport) -> bool:
     return address == own[0] or ip_address(address).is_loopback
 
 
-def _enable_keepalive(listening: socket.socket) -> None:
-    """Enable TCP keepalive, so that connections to vanished machines are closed. Connections inherit these options.
+def _peer_host(connection: socket.socket) -> str:
+    return str(connection.getpeername()[0]) if is_tcp(connection) else "localhost"
 
-    MongoDB drivers keep idle connections open indefinitely, so nothing else would ever close them.
+
+def _set_inherited_options(listening: socket.socket) -> None:
+    """Set the options that connections inherit.
+
+    TCP keepalive closes connections to vanished machines. MongoDB drivers keep idle connections open indefinitely, so
+    nothing else would ever close them.
     """
+    # asyncio does not set this on sockets that it did not accept itself.
+    listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     system.enable_keepalive(
         listening, idle_s=CLIENT_PROBE_IDLE_S, interval_s=CLIENT_PROBE_INTERVAL_S, probe_count=CLIENT_PROBES_MAX
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Final
 
 from raftdoc.limits import DESCRIPTORS_MIN, DESCRIPTORS_RESERVED, HTTP_CONNECTIONS_MAX, STATE_OPEN_FILES_MAX
@@ -19,7 +20,10 @@ def count_table_descriptors() -> int:
 
     Open tables and the reserve for them can each take this many descriptors, and a third share is left for clients.
     """
-    limit = system.descriptor_limit()
+    return _count_table_descriptors(system.descriptor_limit())
+
+
+def _count_table_descriptors(limit: int | None) -> int:
     spare = 3 * TABLE_DESCRIPTORS_MAX if limit is None else limit - 2 * HTTP_CONNECTIONS_MAX
     return max(STATE_OPEN_FILES_MAX, min(spare // 3, TABLE_DESCRIPTORS_MAX))
 
@@ -47,7 +51,8 @@ def is_reserved(descriptor: int) -> bool:
     return limit is not None and descriptor >= _first_reserved(limit)
 
 
+@cache
 def _first_reserved(limit: int) -> int:
     # RocksDB opens most tables on their first read, and a failure stops the node. With a low limit, reserve fewer,
     # because the tables that are already open would otherwise leave none for clients.
-    return limit - DESCRIPTORS_RESERVED - min(count_table_descriptors(), max(0, limit - DESCRIPTORS_MIN))
+    return limit - DESCRIPTORS_RESERVED - min(_count_table_descriptors(limit), max(0, limit - DESCRIPTORS_MIN))

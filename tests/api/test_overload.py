@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from contextlib import AsyncExitStack, contextmanager
 from random import Random
 from uuid import UUID
@@ -12,10 +13,13 @@ import pytest_asyncio
 from aiohttp import encode_basic_auth
 from bson import Binary, Int64
 
+from raftdoc.api.connection import Connection
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.database.rpcs import QUERY
 from raftdoc.database.store import get_document_or_none
+from raftdoc.errors import OverBudget
+from raftdoc.gateway.connection import GatewayConnection
 from raftdoc.gateway.protocol.framing import MORE_TO_COME
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
@@ -23,6 +27,7 @@ from raftdoc.node import admission
 from raftdoc.node.lanes import USUAL_LIMIT
 from raftdoc.routing.requests import Request
 from raftdoc.telemetry.metrics import Registry
+from raftdoc.transport import client_listener
 from tests.database.world import InProcessCluster
 from tests.gateway.users import PASSWORD, add_user
 from tests.gateway.wire import WireClient, body_section, op_msg
@@ -138,6 +143,50 @@ async def test_write_that_cannot_meet_its_deadline_is_rejected_as_retryable(over
     assert not await overload.is_applied()
     report = await overload.world.database(overload.via).diagnostics.health.evaluate(overload.world.request())
     assert [finding.node for finding in report.findings if finding.code == "node_overloaded"] == [overload.node.node]
+
+
+@pytest.mark.parametrize("kind", ["http", "driver"])
+@pytest.mark.parametrize("overload", ["local"], indirect=True)
+async def test_request_rejected_in_the_queue_is_freed_without_gc_and_is_not_logged_as_slow(overload, kind, monkeypatch):
+    def count_objects():
+        return sum(type(each) in (Connection, GatewayConnection, OverBudget) for each in gc.get_objects())
+
+    slow = overload.world.database(overload.via).diagnostics.slow
+    monkeypatch.setattr(slow, "after_ns", 0)
+    monkeypatch.setattr(slow, "record_slow_request", lambda *_, status, **__: statuses.append(status))
+    statuses = []
+    gc.disable()
+    try:
+        count = count_objects()
+        with overload.full_lanes():
+            wire = await overload.send_update(kind)
+            (queue,) = overload.node.admission._waiting
+            queue.lane.patience_ns, queue.lane.limit = -1, USUAL_LIMIT + 1
+            await wire.read_response()
+        await wire.close()
+        await wait_until(lambda: count_objects() <= count)
+    finally:
+        gc.enable()
+    assert not statuses
+
+
+@pytest.mark.parametrize("overload", ["local"], indirect=True)
+@pytest.mark.parametrize("lacks", ["connections", "descriptors"])
+async def test_full_ports_serve_health_checks_but_no_documents(overload, lacks, monkeypatch):
+    if lacks == "connections":
+        overload.http._listener._connections_max = overload.gateway._listener._connections_max = 0
+    else:
+        monkeypatch.setattr(client_listener, "GUEST_DESCRIPTORS", 1 << 30)
+    detail = "http_connections_max" if lacks == "connections" else "LimitNOFILE"
+    assert (await (await overload.connect("http")).call("GET", "/livez")).status == 200
+    answer = await (await overload.connect("http")).call("POST", UPDATE_PATH, UPDATE_BODY)
+    assert (answer.status, detail in answer.json()["detail"]) == (503, True)
+    driver = await overload.connect("driver")
+    assert (await driver.command(hello=1))["ok"] == (await driver.command(ping=1))["ok"] == 1
+    response = await driver.command(**UPDATE)
+    assert (response["code"], detail in response["errmsg"]) == (462, True)
+    await wait_until(lambda: not overload.gateway._listener.connections)
+    assert not await overload.is_applied()
 
 
 async def test_batch_keeps_its_slot_until_its_lines_have_run(overload, monkeypatch):

@@ -27,8 +27,9 @@ DEFAULT_TIMEOUT_S = 10
 class ModelNode:
     """Like a write, a request that has begun uses its CPU time even if its caller leaves."""
 
-    def __init__(self):
+    def __init__(self, rejection_ns=0):
         self.loop = asyncio.get_running_loop()
+        self.rejection_ns = rejection_ns
         self.ledger = CpuLedger(lambda: 0)
         self.ledger.add_database("shop", GroupId(1), [GroupId(1)], None)
         self.metrics = NodeMetrics(Registry())
@@ -42,11 +43,13 @@ class ModelNode:
         return NS_PER_S + self.loop.now_ns
 
     def _tick(self):
+        self.ledger.tick()
         self.admission.tick(self.now_ns(), 0)
         self.loop.call_later(TICK_INTERVAL_MS / 1000, self._tick)
 
     def _run_slice(self):
         left_s, done = self._runnable.popleft()
+        self.ledger.by_name["shop"].charge(int(SLICE_S * NS_PER_S))
         if left_s > SLICE_S * 1.5:
             self._runnable.append((left_s - SLICE_S, done))
         else:
@@ -68,6 +71,7 @@ class ModelNode:
                     self.loop.call_later(SLICE_S, self._run_slice)
                 await done
         except OverBudget:
+            self.loop.advance_time(self.rejection_ns)
             return "rejected"
         except Unavailable:
             return "dropped"
@@ -152,6 +156,44 @@ def test_load_that_a_node_can_serve_in_time_is_not_rejected(load):
         await load(node)
         await asyncio.gather(*node.tasks)
         assert node.counts.keys() == {"begun", "completed"}
+
+    in_virtual_time(scenario)
+
+
+@pytest.mark.parametrize(("rejection_us", "share_min"), [(100, 0.6), (400, 0.25)], ids=["usual", "slow machine"])
+def test_callers_that_retry_immediately_cannot_starve_admitted_requests(rejection_us, share_min):
+    async def scenario():
+        node = ModelNode(rejection_ns=rejection_us * 1000)
+        await node.repeat(1000, 3, SLICE_S, timeout_s=1, states_timeout=True)
+        assert node.counts["completed"] * SLICE_S / node.loop.time() > share_min
+
+    in_virtual_time(scenario)
+
+
+def test_delayed_rejection_arrives_before_the_deadline():
+    async def scenario():
+        node = ModelNode()
+        await asyncio.gather(*(node.call(0.1, timeout_s=60) for _ in range(USUAL_LIMIT)))
+        flood = asyncio.create_task(node.repeat(3000, 0.001, 0.1, timeout_s=60))
+        await let_pass(0.03)
+        began_s = node.loop.time()
+        assert await node.call(0.1, timeout_s=0.1, states_timeout=True) == "rejected"
+        assert 0.05 < node.loop.time() - began_s < 0.1
+        await flood
+
+    in_virtual_time(scenario)
+
+
+@pytest.mark.parametrize(("client_count", "is_rationed"), [(40, False), (400, True)])
+def test_connections_are_rationed_only_while_a_queue_is_long(client_count, is_rationed):
+    async def scenario():
+        node = ModelNode()
+        load = asyncio.create_task(node.repeat(client_count, 1, 0.004))
+        await let_pass(0.9)
+        assert all(node.admission.count_connection() for _ in range(1000)) != is_rationed
+        await load
+        await let_pass(0.05)
+        assert all(node.admission.count_connection() for _ in range(1000))
 
     in_virtual_time(scenario)
 

@@ -23,14 +23,20 @@ from .worlds import DEADLINE_S, N1
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="the system has its own times")
 @pytest.mark.parametrize("has_tls", [False, True])
-async def test_client_connections_have_tcp_keepalive_enabled(certificates: PeerCertificates, has_tls: bool) -> None:
-    options: asyncio.Future[tuple[int, int]] = asyncio.get_running_loop().create_future()
+async def test_client_connections_have_tcp_keepalive_and_no_delay(
+    certificates: PeerCertificates, has_tls: bool
+) -> None:
+    options: asyncio.Future[tuple[int, int, bool]] = asyncio.get_running_loop().create_future()
 
     class KeepaliveProbe(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
             get = transport.get_extra_info("socket").getsockopt
             options.set_result(
-                (get(socket.SOL_SOCKET, socket.SO_KEEPALIVE), get(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE))
+                (
+                    get(socket.SOL_SOCKET, socket.SO_KEEPALIVE),
+                    get(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE),
+                    bool(get(socket.IPPROTO_TCP, socket.TCP_NODELAY)),
+                )
             )
             transport.close()
 
@@ -48,7 +54,7 @@ async def test_client_connections_have_tcp_keepalive_enabled(certificates: PeerC
     found = await options
     writer.close()
     await entrance.close()
-    assert found == (1, CLIENT_PROBE_IDLE_S)
+    assert found == (1, CLIENT_PROBE_IDLE_S, True)
 
 
 @pytest.mark.parametrize("turn_count", range(8))
@@ -127,6 +133,29 @@ def test_burst_over_the_connection_limit_is_accepted_so_it_can_be_refused() -> N
 def test_a_burst_takes_the_last_descriptors_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acceptor, "is_reserved", lambda _: True)
     assert len(set(uvloop.run(record_accept_iterations(20, ClientTls())))) == 20
+
+
+async def test_throttled_backlog_is_accepted_one_by_one_and_is_short_until_it_is_empty(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    accepted: asyncio.Queue[None] = asyncio.Queue()
+    backlogs: list[int] = []
+
+    async def close(connection: socket.socket) -> None:
+        connection.close()
+        accepted.put_nowait(None)
+
+    allowances = iter([False, False, True])
+    gate = acceptor.Acceptor(close, arriving_max=8, at_once_max=8, count_connection=lambda: next(allowances))
+    await gate.open("127.0.0.1", 0, backlog=500)
+    monkeypatch.setattr(acceptor, "THROTTLED_S_MAX", 0)
+    monkeypatch.setattr(socket.socket, "listen", lambda _, backlog: backlogs.append(backlog))
+    with ExitStack() as stack:
+        for client in [socket.create_connection(gate.sockets[0].getsockname()) for _ in range(3)]:
+            stack.enter_context(client)
+            await accepted.get()
+    await gate.close()
+    assert backlogs == [acceptor.THROTTLED_BACKLOG, acceptor.THROTTLED_BACKLOG, 500]
 
 
 async def test_client_refused_for_lack_of_descriptors_is_not_served_when_one_frees_up(

@@ -138,6 +138,10 @@ class ConnectionSession:
 
     The connection is then closed, because drivers log in only on a new connection.
     """
+    over_limit: str | None = None
+    """Set if the connection is above the limit. It then serves pings and administration, but no documents."""
+    refusal: str | None = None
+    """The reason why the connection closes after the current response, if any."""
     departure: asyncio.Future[None] | None = None
     """Done once the connection is lost."""
     command: MongoCommand | None = None
