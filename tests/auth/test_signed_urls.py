@@ -56,14 +56,22 @@ async def sign(ask: SendHttpRequest, by: str = "bob", **terms: Any) -> str:
     return path
 
 
-def grant_files(filename: str) -> dict[str, Any]:
-    """Return the change that restricts a user to one file name."""
-    only = {"filter": {"filename": filename}}
+def grant_files(value: str, field: str = "filename") -> dict[str, Any]:
+    """Return the change that restricts a user to the files with this value in a field."""
+    only = {"filter": {field: value}}
     others = [
         {"database": "shop", "collection": name, "verbs": ["read", "write"]} for name in ("fs.chunks", "fs.upkeep")
     ]
     files = {"database": "shop", "collection": "fs.files", "verbs": {"read": only, "write": only}}
     return {"roles": [], "grants": [files, *others]}
+
+
+async def test_a_row_filter_on_the_folder_gives_each_user_their_own_files(shop: SendHttpRequest) -> None:
+    await shop("PATCH", "/v1/users/bob", grant_files("$user.name", "metadata.folder"), by="ada")
+    names = ("bob/a", "bob/a/b", "bob", "bobby/a", "ada/bob/a")
+    statuses = [(await shop("PUT", f"{FILES}/{name}", CONTENT, by="bob")).status for name in names]
+    assert statuses == [201, 201, 403, 403, 403]
+    assert [(await shop("GET", path, by="bob")).status for path in (f"{FILES}/bob/a", PATH)] == [200, 404]
 
 
 @pytest.mark.parametrize("node_count", [3])

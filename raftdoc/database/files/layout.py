@@ -1,7 +1,7 @@
 """The GridFS layout: how a file is stored in documents.
 
-    fs.files    {_id, length, chunkSize, uploadDate, filename, metadata: {contentType, sha256}}    one per version
-    fs.chunks   {_id, files_id, n, data}                                                           the contents
+    fs.files    {_id, length, chunkSize, uploadDate, filename, metadata: {contentType, sha256, folder}}  each version
+    fs.chunks   {_id, files_id, n, data}                                                                 the contents
 
 For files that raftdoc writes, the chunk ids are derived from the file id and `n`, so chunks can be read without a
 query. Drivers generate arbitrary chunk ids, so their chunks are looked up by `files_id` and `n`. Their files may also
@@ -95,6 +95,8 @@ class StoredFile(NamedTuple):
 
     def to_document(self) -> bytes:
         """Return the document of `fs.files`, in normal form."""
+        # A row filter can compare the top-level folder with a user's name or claim, but not a prefix of the name.
+        folder, slash, _ = self.name.partition("/")
         return encode_json(
             {
                 "_id": self.id,
@@ -102,7 +104,8 @@ class StoredFile(NamedTuple):
                 "chunkSize": self.chunk_bytes,
                 "uploadDate": tagged_date(self.uploaded_ms, ""),
                 "filename": self.name,
-                "metadata": {"contentType": self.media_type, "sha256": self.sha256},
+                "metadata": {"contentType": self.media_type, "sha256": self.sha256}
+                | ({"folder": folder} if slash else {}),
             }
         )
 
