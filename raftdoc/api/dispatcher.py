@@ -49,7 +49,7 @@ from raftdoc.api.protocol.idempotency import attach_idempotency_key
 from raftdoc.api.protocol.known_header import CachedHeader, RequestOptions
 from raftdoc.api.protocol.longs import apply_long_preference
 from raftdoc.api.protocol.names import validate_collection_name, validate_database_name
-from raftdoc.api.protocol.origin_checks import OriginChecks
+from raftdoc.api.protocol.origin_checks import PUBLIC_CORS_HEADER, OriginChecks
 from raftdoc.api.protocol.packing import compress_reply, should_compress
 from raftdoc.api.protocol.pretty import PRETTY_PARAMETER, extract_pretty_flag, prettify_reply
 from raftdoc.api.protocol.refusals import RejectionLog
@@ -268,7 +268,7 @@ class Dispatcher:
         if self._prefix:
             fields = fields.replace("Location: /v1/", f"Location: {self._prefix}/v1/")
         origin = call.fields.get(b"origin")
-        if origin is not None:
+        if origin is not None and PUBLIC_CORS_HEADER not in fields:
             fields += self._origin_checks.cors_headers(call, origin.decode("latin-1"))
         state = format_state_headers(call.request, self._renamed_at) + call.snapshot_header
         fields = f"{fields}{state}X-Request-Id: {call.request_id or self._assign_request_id(call)}\r\n"

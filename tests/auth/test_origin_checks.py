@@ -110,6 +110,13 @@ async def test_an_allowed_origin_gets_cors_headers(port: int) -> None:
     )
 
 
+@pytest.mark.parametrize("origin", [PAGE, "https://other.example"])
+async def test_any_origin_may_import_the_javascript_client(port: int, origin: str) -> None:
+    module = await send_request(port, "GET", "/ui/raftdoc.js", Origin=origin)
+    again = await send_request(port, "GET", "/ui/raftdoc.js", Origin=origin, If_None_Match=module["ETag"])
+    assert [(each.status, each["Access-Control-Allow-Origin"]) for each in (module, again)] == [(200, "*"), (304, "*")]
+
+
 def test_the_host_header_is_parsed_without_its_port() -> None:
     assert [parse_host_name(value) for value in ("A.b:1", "[::1]:2", "x.", "")] == ["a.b", "::1", "x", ""]
     assert not is_ip_or_local_name("localhost.example")

@@ -897,10 +897,11 @@ def test_silent_node_is_reported_as_not_responding(run: Any) -> None:
         store.set({isConnected: true});
         store.watch(["isConnected"], signal, ({isConnected}) => seen.push(isConnected));
         const node = {headers: {"Raftdoc-Node": "n1"}};
-        window.fetch = () => new Promise((resolve) => setTimeout(() => resolve(Response.json({}, node)), 20));
-        const asking = m.get("/v1/any", {silenceMs: 1});
-        window.fetch = fetch;
-        await asking;
+        window.fetch = () => {
+            window.fetch = fetch;
+            return new Promise((resolve) => setTimeout(() => resolve(Response.json({}, node)), 20));
+        };
+        await m.get("/v1/any", {silenceMs: 1});
         return seen;"""
     assert run_page_script(run, "core/api.js", script, {}) == [True, False, True]
 
@@ -999,12 +1000,12 @@ def test_import_recognizes_equal_ids_in_any_json_notation(run: Any) -> None:
 
 
 def test_export_result_mentions_its_filter(run: Any) -> None:
-    script = """window.fetch = async () =>
-      new Response('{}\\n{}\\n{"$end": {"count": 2, "cursor": null, "stats": {}}}\\n',
-            {headers: {"Raftdoc-Node": "n1"}});
-        const exporting = m.exportDocuments({database: "shop", name: "orders"}, new Map([["a", 1]]));
-        window.fetch = fetch;
-        await exporting;
+    script = """window.fetch = async () => {
+            window.fetch = fetch;
+            const body = '{}\\n{}\\n{"$end": {"count": 2, "cursor": null, "stats": {}}}\\n';
+            return new Response(body, {headers: {"Raftdoc-Node": "n1"}});
+        };
+        await m.exportDocuments({database: "shop", name: "orders"}, new Map([["a", 1]]));
         return find("[role=status]").textContent;"""
     told = run_page_script(run, "pages/data/export.js", script, {})
     assert told == '2 documents are in shop-orders-filtered.ndjson: only those that match {"a":1}.'

@@ -26,6 +26,8 @@ from raftdoc.transport.client_listener import NO_USERS_YET
 log = logging.getLogger("raftdoc.api")
 
 ANY_ORIGIN: Final = "*"
+PUBLIC_CORS_HEADER: Final = "Access-Control-Allow-Origin: *\r\n"
+"""Marks a response that pages of any origin may read. A browser rejects a second header of this name."""
 READ_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 ALLOWED_HEADERS: Final = (
     "Accept, Authorization, Content-Digest, Content-Encoding, Content-Type, Idempotency-Key, Idempotency-Scope, "

@@ -1,4 +1,4 @@
-"""Serves the files of the admin page, which ship with the package and are read on the first request.
+"""Serves the admin page and the JavaScript client, which ship with the package and are read on the first request.
 
 The page contains no data. It requests everything that it shows with its user's privileges. Its Content-Security-Policy
 prevents the browser from running other scripts and from contacting other hosts, whatever the data contains.
@@ -16,12 +16,15 @@ from typing import Final, NamedTuple
 import raftdoc
 from raftdoc.api.operation import FILE_SEGMENT, AccessKind, Audience, Operation, ResponseSpec
 from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.protocol.origin_checks import PUBLIC_CORS_HEADER
 from raftdoc.api.protocol.preconditions import parse_tags
 from raftdoc.api.protocol.request_fields import accepts_etag_coding
 from raftdoc.api.routes.dependencies import RouteDependencies
 from raftdoc.errors import NotFound
 
 ASSETS_DIRECTORY: Final = Path(raftdoc.__file__).parent / "ui" / "static"
+CLIENT_MODULE: Final = ASSETS_DIRECTORY.parent / "client" / "raftdoc.js"
+"""Served next to the page's own files. Pages of any origin may import it."""
 INDEX_FILE: Final = "index.html"
 CONTENT_SECURITY_POLICY: Final = "; ".join(
     (
@@ -63,12 +66,13 @@ _SECURITY_HEADER_NAMES: Final = ("Content-Security-Policy", "X-Content-Type-Opti
 class StaticFile(NamedTuple):
     tag: bytes
     """The file's entity tag, without quotes."""
+    cors_header: str
     response: Response
 
 
 class AdminPageRoutes:
     def __init__(self, dependencies: RouteDependencies) -> None:
-        self._files = cache(lambda: read_files(ASSETS_DIRECTORY))
+        self._files = cache(read_files)
 
     @Operation(
         id="find_page",
@@ -98,7 +102,7 @@ class AdminPageRoutes:
         id="get_page_file",
         method="GET",
         path=ADMIN_PAGE_PATH + FILE_SEGMENT,
-        summary="Get a file of the admin page. Its name may have slashes.",
+        summary="Get a file of the admin page, or the JavaScript client `raftdoc.js`. The name may have slashes.",
         access=AccessKind.LOCAL,
         needs=Audience.EVERYBODY,
         responses=(
@@ -119,20 +123,22 @@ class AdminPageRoutes:
         tags = () if known is None else parse_tags("If-None-Match", known) or ()
         for tag in tags:
             if tag.value.partition(b"-")[0] == file.tag and accepts_etag_coding(call.fields, tag.value):
-                return Response(304, f'ETag: "{tag.value.decode()}"\r\n', b"")
+                return Response(304, f'ETag: "{tag.value.decode()}"\r\n{file.cors_header}', b"")
         return file.response
 
 
-def read_files(folder: Path) -> Mapping[str, StaticFile]:
-    """Return all files under a folder, keyed by their relative POSIX paths."""
-    files = {}
-    for path in folder.rglob("*"):
-        if path.is_file():
-            body = path.read_bytes()
-            tag = sha256(body).hexdigest()[:16]
-            fields = f'Content-Type: {_media_type(path)}\r\nETag: "{tag}"\r\n{SECURITY_HEADERS}'
-            files[path.relative_to(folder).as_posix()] = StaticFile(tag.encode(), Response(200, fields, body))
-    return files
+def read_files() -> Mapping[str, StaticFile]:
+    """Return all files, keyed by their paths under `ADMIN_PAGE_PATH`."""
+    paths = [path for path in ASSETS_DIRECTORY.rglob("*") if path.is_file()]
+    files = {path.relative_to(ASSETS_DIRECTORY).as_posix(): _read_file(path) for path in paths}
+    return files | {CLIENT_MODULE.name: _read_file(CLIENT_MODULE, PUBLIC_CORS_HEADER)}
+
+
+def _read_file(path: Path, cors_header: str = "") -> StaticFile:
+    body = path.read_bytes()
+    tag = sha256(body).hexdigest()[:16]
+    fields = f'Content-Type: {_media_type(path)}\r\nETag: "{tag}"\r\n{SECURITY_HEADERS}{cors_header}'
+    return StaticFile(tag.encode(), cors_header, Response(200, fields, body))
 
 
 def _media_type(path: Path) -> str:

@@ -86,7 +86,7 @@ export function promptForLogin() {
       onclose: () => {
         pendingLogin = null;
         if (isDone) resolve();
-        else reject(new api.Problem(401, { detail: "You are not logged in.", code: "login_required" }));
+        else reject(new Error("You are not logged in."));
       },
     });
   });

@@ -162,7 +162,7 @@ export function helpFor({ code, message }) {
  */
 export function problemBox(error) {
   if (!(error instanceof Problem)) return h("div", { class: "problem" }, h("p", null, error instanceof Error ? error.message : String(error)));
-  const places = error.places.filter((each) => each.detail && each.detail !== error.message).slice(0, 5);
+  const places = error.errors.filter((each) => each.detail && each.detail !== error.message).slice(0, 5);
   const help = helpFor(error);
   return h(
     "div",

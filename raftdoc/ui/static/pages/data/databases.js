@@ -189,7 +189,7 @@ export function openRenameForm(path, present, linkTo, onRenamed) {
       keys.set(to, key);
       await api.call("POST", `${path}/rename`, { to }, { headers: { "Idempotency-Key": key } }).catch((error) => {
         // Drop the key: the cluster would replay the same error for it, even after the cause is gone.
-        if (error instanceof api.Problem && api.isStoredError(error)) keys.delete(to);
+        if (error instanceof api.Problem && error.isStored) keys.delete(to);
         throw error;
       });
       onRenamed?.(to);

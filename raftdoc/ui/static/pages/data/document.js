@@ -217,7 +217,7 @@ export class DocumentPanel {
   /** @param {unknown} error */
   showProblem(error) {
     this.errorBox.replaceChildren(problemBox(error));
-    const pointer = error instanceof api.Problem ? error.places[0]?.pointer : undefined;
+    const pointer = error instanceof api.Problem ? error.errors[0]?.pointer : undefined;
     if (pointer !== undefined) this.field.showError("", pointer);
   }
 
@@ -234,7 +234,7 @@ export class DocumentPanel {
     const response = await api.send("POST", path, { body, headers, once: true, key, onWait: this.showRetryStatus, signal: this.signal }).catch((error) => {
       if (error instanceof api.Problem && error.outcome === "unknown") this.pendingInsert = { body, key };
       // Drop the key: the cluster would replay the same error for it, even after the cause is gone.
-      else if (error instanceof api.Problem && api.isStoredError(error)) this.pendingInsert = null;
+      else if (error instanceof api.Problem && error.isStored) this.pendingInsert = null;
       throw error;
     });
     const { _id: id } = Object.fromEntries(parse(await response.text()));

@@ -159,7 +159,7 @@ async function fetchExistingIds(namespace, ids, signal) {
       if (!(error instanceof api.Problem)) throw error;
       if ([403, 404].includes(error.status)) break;
       // The node rejects a value that cannot be an id, such as an object that is too long. Drop that value and retry.
-      const invalid = /^\/ids\/(\d+)/.exec(error.places[0]?.pointer ?? "");
+      const invalid = /^\/ids\/(\d+)/.exec(error.errors[0]?.pointer ?? "");
       if (!invalid) throw error;
       remaining.splice(Number(invalid[1]), 1);
     }

@@ -306,7 +306,7 @@ function tally(result, line) {
 
 /** @param {unknown} error @param {number} begin */
 function problemText(error, begin) {
-  const fault = error instanceof api.Problem ? error.places[0] : undefined;
+  const fault = error instanceof api.Problem ? error.errors[0] : undefined;
   // Report a document number, not a line number: the file may have empty lines or a header, or be a JSON array.
   const where = fault?.line ? `Document ${count(begin + fault.line)}: ` : "";
   return where + rewordReservedTagError(fault?.detail ?? (error instanceof Error ? error.message : String(error)));

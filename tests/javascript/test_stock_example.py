@@ -1,4 +1,4 @@
-"""The JavaScript example passes the type checker, and keeps working when nodes fail."""
+"""The JavaScript example keeps working when nodes fail."""
 
 from __future__ import annotations
 
@@ -16,16 +16,9 @@ from raftdoc import Client
 from raftdoc.client.control import call
 from raftdoc.testing import LocalCluster
 
+from .conftest import REPOSITORY
+
 pytestmark = [pytest.mark.extended, pytest.mark.processes]
-REPOSITORY = Path(__file__).resolve().parents[2]
-EXAMPLE = REPOSITORY / "examples" / "javascript"
-COMPILER = REPOSITORY / "tests" / "ui" / "node_modules" / ".bin" / "tsc"
-
-
-@pytest.mark.skipif(not COMPILER.exists(), reason="needs TypeScript: npm ci --prefix tests/ui")
-def test_the_javascript_example_type_checks() -> None:
-    found = subprocess.run([COMPILER, "--project", EXAMPLE], capture_output=True, text=True, check=False)
-    assert (found.stdout, found.returncode) == ("", 0)
 
 
 @contextmanager
@@ -46,8 +39,8 @@ def response_dropping_proxy(url: str, statuses: list[int]) -> Iterator[str]:
             proxy.shutdown()
 
 
-@pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
-def test_a_write_with_a_lost_response_applies_once_and_the_feed_survives_node_loss() -> None:
+def test_a_write_with_a_lost_response_applies_once_and_the_feed_survives_node_loss(project: Path) -> None:
+    example = shutil.copy(REPOSITORY / "examples" / "javascript" / "stock.mjs", project)
     lost: list[int] = []
     with (
         LocalCluster(1) as cluster,
@@ -55,7 +48,7 @@ def test_a_write_with_a_lost_response_applies_once_and_the_feed_survives_node_lo
         response_dropping_proxy(cluster.urls[0], lost) as proxy,
     ):
         stock = client.create_database("shop")["stock"]
-        command = ["node", EXAMPLE / "stock.mjs", proxy, *cluster.urls]
+        command = ["node", example, proxy, *cluster.urls]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as program:
             try:
                 assert program.stdout is not None

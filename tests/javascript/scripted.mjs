@@ -1,0 +1,217 @@
+/** Tests the client against scripted responses, in virtual time. */
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { Client, sleep } from "../../raftdoc/ui/client/raftdoc.js";
+
+// The clock jumps to the next timer whenever nothing else is ready to run.
+let nowMs = 0;
+const timers = new Set();
+performance.now = () => nowMs;
+globalThis.clearTimeout = (timer) => timers.delete(timer);
+globalThis.setTimeout = (callback, ms = 0) => {
+  const timer = { callback, atMs: nowMs + ms };
+  timers.add(timer);
+  setImmediate(() => {
+    const [next] = [...timers].sort((one, other) => one.atMs - other.atMs);
+    if (!timers.delete(next)) return;
+    nowMs = next.atMs;
+    next.callback();
+  });
+  return timer;
+};
+
+const NODE = { "Raftdoc-Node": "n" };
+const ok = (body = {}, headers = {}) => () => Response.json(body, { headers: { ...NODE, ...headers } });
+const problem = (status, code, fields = {}, headers = {}) => () => Response.json({ code, outcome: "not_applied", retryable: status >= 429, ...fields }, { status, headers });
+const lost = () => Promise.reject(new TypeError("fetch failed"));
+const refused = () => Promise.reject(new TypeError("fetch failed", { cause: { code: "ECONNREFUSED" } }));
+const frozen = () => new Promise(() => {});
+const truncated = () => new Response(new ReadableStream({ pull: (body) => body.error(new TypeError("terminated")) }), { headers: NODE });
+const proxyPage = () => new Response("<html>Log in</html>");
+const proxyTimeout = () => new Response("Gateway Time-out", { status: 504 });
+
+/** Return a collection whose requests get these responses in turn, the last one repeatedly, and the list of its requests. */
+function scripted(responses, options = {}) {
+  const requests = [];
+  const fetch = async (url, init) => {
+    requests.push({ node: new URL(url).host, atMs: nowMs, ...init });
+    return responses[Math.min(requests.length, responses.length) - 1](init);
+  };
+  return [new Client(["http://a", "http://b", "http://c"], { fetch, ...options }).database("shop").collection("stock"), requests];
+}
+
+const headerValues = (requests, name) => requests.map(({ headers }) => headers[name]);
+
+for (const failure of [lost, refused, frozen, truncated, proxyPage, proxyTimeout]) {
+  test(`a write moves to the next node with the same key: ${failure.name}`, async () => {
+    const [stock, requests] = scripted([failure, ok({ _id: 1 })]);
+    assert.deepEqual([await stock.insert({}), await stock.insert({})], [{ _id: 1 }, { _id: 1 }]);
+    const [first, retry, next] = headerValues(requests, "Idempotency-Key");
+    assert.deepEqual([requests.map(({ node }) => node), first === retry, retry === next], [["a", "b", "b"], true, false]);
+  });
+}
+
+test("an error has the outcome of all attempts", async () => {
+  const cases = [
+    [[refused], "not_applied"],
+    [[lost], "unknown"],
+    [[lost, refused], "unknown"],
+    [[refused, problem(403, "access_denied")], "not_applied"],
+    [[lost, problem(403, "access_denied")], "unknown"],
+    [[lost, problem(404, "database_not_found")], "unknown"],
+    [[lost, problem(409, "duplicate_key")], "not_applied"],
+    [[lost, problem(410, "answer_forgotten", { outcome: "applied" })], "applied"],
+  ];
+  for (const [responses, outcome] of cases) {
+    const [stock] = scripted(responses);
+    const error = await stock.insert({}).catch((error) => error);
+    assert.deepEqual([error.outcome, typeof error.idempotencyKey], [outcome, "string"]);
+  }
+});
+
+test("a call with an unknown outcome is retryable only under the caller's key", async () => {
+  const [stock] = scripted([lost]);
+  await assert.rejects(stock.insert({}), { retryable: false });
+  await assert.rejects(stock.insert({}, { idempotencyKey: "k" }), { retryable: true, idempotencyKey: "k" });
+  await assert.rejects(stock.count(), { retryable: true, outcome: "not_applied" });
+});
+
+test("an aborted write has an unknown outcome", async () => {
+  const stop = new AbortController();
+  const [stock] = scripted([lost], { signal: stop.signal, onRetry: () => stop.abort() });
+  await assert.rejects(stock.insert({}), { code: "aborted", outcome: "unknown" });
+});
+
+test("retries wait for Retry-After, with jitter", async () => {
+  const [stock, requests] = scripted([problem(429, "rate_limited", {}, { "Retry-After": "2" })]);
+  await assert.rejects(stock.count(), { code: "rate_limited" });
+  const waits = requests.slice(1).map(({ atMs }, at) => atMs - requests[at].atMs);
+  assert.ok(Math.min(...waits) >= 2000 && new Set(waits).size > 5, String(waits));
+});
+
+test("the calls to an overloaded cluster share a budget of retries", async () => {
+  const [stock, requests] = scripted([problem(503, "over_budget")]);
+  await Promise.allSettled(Array.from({ length: 100 }, () => stock.count()));
+  assert.equal(requests.length, 100 + 32);
+});
+
+test("a clock that is ahead does not keep the client from writing", async () => {
+  const [stock, requests] = scripted([problem(400, "key_ahead"), ok()]);
+  await stock.insert({});
+  assert.deepEqual(headerValues(requests, "Idempotency-Key").map((key) => key.includes("-7")), [true, false]);
+});
+
+test("concurrent requests share one refresh of the token, and a second rejection is final", async () => {
+  const calls = [];
+  const token = async ({ rejection }) => `t${calls.push(Boolean(rejection))}`;
+  let valid = "Bearer t2";
+  const [stock] = scripted([({ headers }) => (headers.Authorization === valid ? ok({ count: 1 }) : problem(401, "login_required"))()], { token });
+  assert.deepEqual([await Promise.all([stock.count(), stock.count()]), calls], [[1, 1], [false, true]]);
+  valid = "none";
+  await assert.rejects(stock.count(), { status: 401, code: "login_required" });
+  assert.deepEqual(calls, [false, true, true]);
+});
+
+test("a token function that fails does not hide an unknown outcome", async () => {
+  const token = ({ rejection }) => (rejection ? Promise.reject(new Error("The provider is down.")) : "t");
+  const [stock] = scripted([lost, problem(401, "login_required")], { token });
+  await assert.rejects(stock.insert({}), { code: "token_unavailable", message: "The provider is down.", outcome: "unknown" });
+});
+
+test("input that would change its meaning is rejected before it is sent", async () => {
+  const [stock, requests] = scripted([ok()]);
+  for (const value of [undefined, [undefined], new Set([1]), Promise.resolve(), () => {}]) await assert.rejects(stock.deleteMany({ value }), TypeError);
+  await assert.rejects(stock.deleteMany(undefined), TypeError);
+  await assert.rejects(stock.delete(undefined), TypeError);
+  await assert.rejects(stock.insert({}, { idempotencyKey: "a\nb" }), TypeError);
+  assert.throws(() => stock.aggregate([{ $out: "copy" }]), TypeError);
+  assert.throws(() => new Client("localhost:8101"), TypeError);
+  assert.throws(() => new Client("http://a").database(".."), TypeError);
+  assert.deepEqual(requests, []);
+});
+
+/** Return a response that sends a state or a problem every second, a byte at a time, and then goes silent. */
+function stream(...events) {
+  return ({ signal }) => {
+    const left = [...events];
+    const pull = async (body) => {
+      if (!left.length) return new Promise((_, reject) => signal.addEventListener("abort", () => reject(signal.reason)));
+      await sleep(1000, signal);
+      const event = left.shift();
+      const text = `event: ${event.code ? "problem" : "state"}\ndata: ${JSON.stringify({ index: "7:1", results: {}, ...event })}\n\n`;
+      for (const byte of new TextEncoder().encode(text)) body.enqueue(Uint8Array.of(byte));
+    };
+    return new Response(new ReadableStream({ pull }, { highWaterMark: 0 }), { headers: NODE });
+  };
+}
+
+/** Open a live query until the end of the test, and record its callbacks in `seen`. */
+function watch(context, stock, query, seen) {
+  const onResult = (documents) => seen.push(documents.splice(0).map(({ _id }) => _id).join(""));
+  const live = stock.live(query, onResult, { onError: (error) => seen.push(error.code) });
+  context.after(live.close);
+  return live;
+}
+
+const [A, B, C] = ["a", "é", "c"].map((_id) => ({ _id }));
+
+test("live queries share a stream, apply its edits, and are rejected one by one", async (context) => {
+  const states = [{ results: { 0: [A, B], 1: [] } }, { results: { 0: [[1, 2], C, [0, 1]] }, errors: { 1: { code: "too_large" } } }, {}, { results: { 1: [C] } }];
+  const [stock, requests] = scripted([stream(...states)]);
+  const seen = [[], [], []];
+  [{ limit: 3 }, { pipeline: [] }, { limit: 3 }].forEach((query, at) => watch(context, stock, query, seen[at]));
+  await sleep(5000);
+  assert.deepEqual(seen, [["aé", "éca"], ["", "too_large", "c"], ["aé", "éca"]]);
+  assert.deepEqual(requests.map(({ body }) => JSON.parse(body).queries), [{ 0: { limit: 3, collection: "stock" }, 1: { pipeline: [], collection: "stock" } }]);
+});
+
+test("a live stream is reopened when its queries change, and closed with the last one", async (context) => {
+  const [stock, requests] = scripted([stream({ results: { 0: [A] } }), stream({ results: { 0: [A], 1: [B] } })]);
+  const seen = [];
+  const first = watch(context, stock, {}, seen);
+  await first.caughtUp();
+  const second = watch(context, stock, { limit: 1 }, seen);
+  await second.caughtUp();
+  first.close();
+  second.close();
+  await sleep(60_000);
+  assert.deepEqual([seen, requests.map(({ signal }) => signal.aborted)], [["a", "é"], [true, true]]);
+  await assert.rejects(first.caughtUp(), { code: "closed" });
+});
+
+test("a live stream survives silence, a dead node, an expired token and a rejection", async (context) => {
+  let tokens = 0;
+  const expiring = stream({ results: { 0: [A] } }, { status: 401, code: "login_required", retryable: false });
+  const responses = [stream({ results: { 0: [A] } }), refused, expiring, problem(403, "access_denied"), stream({ results: { 0: [B] } })];
+  const [stock, requests] = scripted(responses, { token: () => `t${++tokens}` });
+  const seen = [];
+  await new Promise((resolve) => {
+    const options = { onError: (error) => seen.push(error.code), onStatus: (isCurrent) => seen.push(isCurrent) };
+    context.after(stock.live({}, ([{ _id }]) => seen.push(_id) && _id === B._id && resolve(), options).close);
+  });
+  assert.deepEqual(seen, ["a", true, false, true, false, "access_denied", "é", true]);
+  assert.deepEqual(requests.map(({ node, headers }) => node + headers.Authorization.slice(-1)), ["a1", "b1", "c1", "c2", "c2"]);
+  assert.ok(requests[2].atMs - requests[0].atMs < 1000 + 3500 + 100);
+});
+
+test("caughtUp waits for the state that has the client's write in every group", async (context) => {
+  const states = [{ index: "7:1,9:1", results: { 0: [] } }, { index: "7:5,9:4", results: { 0: [A] } }, { index: "7:5,9:5", results: { 0: [B] } }, { results: { 0: [C] } }];
+  const [stock] = scripted([stream(...states), ok({}, { "Raftdoc-Index": "0:99,7:5,9:5" })]);
+  const seen = [];
+  const live = watch(context, stock, {}, seen);
+  await live.caughtUp();
+  await stock.insert({});
+  await live.caughtUp();
+  assert.deepEqual(seen, ["", "a", "é"]);
+});
+
+test("caughtUp gets a new stream if the state names none of the write's groups", async (context) => {
+  const [stock] = scripted([stream({ results: { 0: [] } }, {}), ok({}, { "Raftdoc-Index": "3:1" }), stream({ results: { 0: [A] } })]);
+  const seen = [];
+  const live = watch(context, stock, {}, seen);
+  await live.caughtUp();
+  await stock.insert({});
+  await live.caughtUp();
+  assert.deepEqual(seen, ["", "a"]);
+});
