@@ -24,7 +24,9 @@ def change_all(control: AdminClient, *, is_suspended: bool) -> int:
         if index["state"] != "failed":
             index = _wait_until_built(control, path, _request_json(control, "PATCH", path, {"suspended": is_suspended}))
         if index["state"] == "failed":
-            print_error(f"{name} has failed, and is not in force: {index['failure']}. Mend that, and create it again")
+            print_error(
+                f"{name} has failed, and is not in force: {index['failure']}. Fix the cause, and create it again"
+            )
             failed_count += 1
         else:
             show(f"{name} is suspended" if is_suspended else f"{name} has the tables of ICU {index['tables']}")

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import pymongo
 
-from .machine import Machine, argument_parser, find_program, run
+from .machine import Machine, argument_parser, describe_spread, find_program, run, summarize
 from .slow_disk import Call, SlowDisk, list_random_calls, load_collection
 from .systems import MongoDB, SingleNodeRaftdoc
 
@@ -79,7 +79,7 @@ def compare(machine: Machine, arguments: argparse.Namespace) -> None:
             beside = "beside it {raftdoc:.0f} / {mongodb:.0f} ms".format(**row["beside_ms"])
             print(f"{title:42} {rates}  x{row['ratio']:.2f}  {beside}", flush=True)
     busy = [row["ratio"] for title, row in rows.items() if title.endswith(f" {BUSY_TASKS} at once")]
-    print(f"{BUSY_TASKS} at once: x{statistics.geometric_mean(busy):.2f} (worst x{min(busy):.2f})")
+    print(f"{BUSY_TASKS} at once: {describe_spread(summarize(busy))}")
     if arguments.json:
         arguments.json.write_text(json.dumps(rows, indent=1))
 

@@ -23,7 +23,7 @@ import pymongo
 
 from . import shop_suite
 from .compare_mongodb import TOUCHED, is_same
-from .machine import ComparisonFailed, Machine, argument_parser, run
+from .machine import ComparisonFailed, Machine, argument_parser, describe_spread, run, summarize
 from .systems import SingleNodeRaftdoc
 
 RUNS: Final = 15
@@ -85,7 +85,7 @@ def compare(machine: Machine, arguments: argparse.Namespace) -> None:
         rows[name] = {"raftdoc": ours_ms, "duckdb": theirs_ms, "factor": ours_ms / theirs_ms}
         print(f"{name:30} raftdoc {ours_ms:7.2f} ms  duckdb {theirs_ms:7.2f} ms  {ours_ms / theirs_ms:5.2f} times")
     factors = [row["factor"] for row in rows.values()]
-    print(f"raftdoc takes {statistics.geometric_mean(factors):.2f} times as long, and at worst {max(factors):.2f}")
+    print(f"raftdoc's time relative to DuckDB's: {describe_spread(summarize(factors))}")
     if arguments.json:
         arguments.json.write_text(json.dumps(rows, indent=1))
 

@@ -12,7 +12,7 @@ The other rows come from a suite: a module with `collections(count)`, `INDEXES` 
 
 The systems take turns, and a document is updated before each run. The ratio compares the medians of 3 to 30 runs after
 a warm-up run. A ratio above 1 means that raftdoc is faster. A row whose results differ, or that fails, gets the ratio
-0.01. The last line shows the geometric mean of each family.
+0.01. The last lines show the median and the range of each family's ratios.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from pymongo.errors import PyMongoError
 from raftdoc import Client
 from raftdoc.client.errors import RaftdocError
 
-from .machine import Machine, argument_parser, find_program, processor_s, run
+from .machine import Machine, argument_parser, describe_spread, find_program, processor_s, run, summarize
 from .systems import MongoDB, Raftdoc
 
 FAILED: Final = 0.01
@@ -265,10 +265,11 @@ def compare(machine: Machine, arguments: argparse.Namespace) -> None:
     families: dict[str, list[float]] = defaultdict(list)
     for name, row in rows.items():
         families[name.partition(":")[0]].append(row["ratio"])
-    means = {family: statistics.geometric_mean(ratios) for family, ratios in families.items()}
-    print("  ".join(f"{family} x{mean:.2f} (worst x{min(families[family]):.3f})" for family, mean in means.items()))
+    spreads = {family: summarize(ratios) for family, ratios in families.items()}
+    for family, spread in spreads.items():
+        print(f"{family:8} {describe_spread(spread)}")
     if arguments.json:
-        arguments.json.write_text(json.dumps({"rows": rows, "families": means}, indent=1))
+        arguments.json.write_text(json.dumps({"rows": rows, "families": spreads}, indent=1))
 
 
 if __name__ == "__main__":

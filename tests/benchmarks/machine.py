@@ -8,6 +8,7 @@ import select
 import shutil
 import signal
 import socket
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -142,6 +143,16 @@ def processor_s(process_ids: Collection[int]) -> float:
         if int(stat.parent.name) in process_ids or int(fields[1]) in process_ids:
             ticks += int(fields[11]) + int(fields[12])
     return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def summarize(figures: Collection[float]) -> dict[str, float]:
+    """Return the median and the range of some figures. Unlike a mean, the median does not follow one outlier."""
+    return {"median": statistics.median(figures), "min": min(figures), "max": max(figures)}
+
+
+def describe_spread(spread: dict[str, float]) -> str:
+    """Format a result of `summarize`."""
+    return "median {median:.2f} ({min:.2f} to {max:.2f})".format(**spread)
 
 
 def argument_parser(description: str | None, document_count: int | None = 100_000) -> argparse.ArgumentParser:

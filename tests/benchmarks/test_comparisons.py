@@ -13,7 +13,7 @@ import pytest
 
 from . import shop_suite
 from .compare_mongodb import is_same
-from .machine import ComparisonFailed, find_program, output_of
+from .machine import ComparisonFailed, find_program, output_of, summarize
 from .systems import ROOT, postgres_bin_dir
 
 
@@ -108,6 +108,16 @@ def test_aged_benchmark_measures_both_systems(tmp_path: Path) -> None:
     flags = "--only", "retries", "--scale", 0.02, "--mongod", "mongod", "--port", 31900, "--json", tmp_path / "rows"
     output_of([sys.executable, "-m", "tests.benchmarks.compare_aged", *flags], cwd=ROOT)
     assert [list(row) for row in json.loads((tmp_path / "rows").read_text()).values()] == [["raftdoc", "MongoDB"]] * 2
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_a_failover_and_a_restart_are_measured(tmp_path: Path) -> None:
+    assert list(run_and_load_results("measure_failover", 32200, tmp_path, "--rounds", 1)) == ["pause_s", "restart_s"]
+
+
+def test_an_outlier_shows_in_the_range_of_a_summary_and_not_in_its_median() -> None:
+    assert summarize([0.5, 9.0, 0.6]) == {"median": 0.6, "min": 0.5, "max": 9.0}
 
 
 @pytest.mark.extended

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import importlib
 import re
 from functools import cache
 from pathlib import Path
@@ -54,9 +55,17 @@ def find_source_metrics() -> list[SourceMetric]:
             continue
         for node in ast.walk(ast.parse(text)):
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in METRIC_MAKERS:
-                texts = [part.value for part in node.args if isinstance(part, ast.Constant)]
-                if len(texts) > 1 and re.fullmatch(r"raftdoc_\w+", str(texts[0])):
+                name = getattr(node.args[0], "value", None) if len(node.args) > 1 else None
+                if isinstance(name, str) and re.fullmatch(r"raftdoc_\w+", name):
                     kind, _, family = node.func.attr.partition("_")
                     labels = ast.literal_eval(node.args[-1]) if family else ()
-                    found.add(SourceMetric(str(texts[0]), str(texts[1]), kind, labels))
+                    found.add(SourceMetric(name, _evaluate_text(node.args[1], path), kind, labels))
     return sorted(found)
+
+
+def _evaluate_text(text: ast.expr, path: Path) -> str:
+    """Return the value of a string in the source. An f-string may use the constants of its module."""
+    if isinstance(text, ast.Constant):
+        return str(text.value)
+    module = importlib.import_module(".".join(path.relative_to(REPOSITORY).with_suffix("").parts))
+    return str(eval(ast.unparse(text), dict(vars(module))))

@@ -102,10 +102,10 @@ class DatabaseRenamer:
                 # Do not advise stopping these nodes: the other nodes could not distinguish that from a network
                 # partition.
                 detail = f"nodes {', '.join(nodes)} could elect a leader of {record.name}, and do not hear the catalog"
-                raise NoLeader(f"{detail}: if that lasts, start them or mend their network", retry_after_ms=500)
+                raise NoLeader(f"{detail}: if that lasts, start them or repair their network", retry_after_ms=500)
             if nodes:
                 detail = f"node {nodes[0]} may lead {record.name}, and does not hear the catalog"
-                raise NoLeader(f"{detail}: if that lasts, mend its network or stop it", retry_after_ms=500)
+                raise NoLeader(f"{detail}: if that lasts, repair its network or stop it", retry_after_ms=500)
 
     async def _find_stale_candidates(
         self, name: str, group: GroupId, index: Index, deadline_ns: int
