@@ -117,7 +117,8 @@ def run_suite_rows(
         return [db[name].create_index(fields) for name, fields in suite.INDEXES]
 
     yield "bulk: insert", measure(drivers, insert, data, is_bulk=True)
-    yield "bulk: build indexes", measure(drivers, build, data, is_bulk=True)
+    if suite.INDEXES:
+        yield "bulk: build indexes", measure(drivers, build, data, is_bulk=True)
     for system in (ours, theirs) if arguments.writes else ():
         start_background_writes(machine, system, data, arguments.writes)
     for name, ask in asks.items():

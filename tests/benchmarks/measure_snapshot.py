@@ -98,7 +98,7 @@ async def measure(documents: int, directory: Path | None, *, under_load: bool) -
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--documents", type=int, default=1_000_000)
+    parser.add_argument("--documents", type=int, default=1_000_000, help="at least 200,000, to overflow the log")
     parser.add_argument("--under-load", action="store_true")
     parser.add_argument("--data", type=Path, help="directory on the file system to measure (that of temporary files)")
     arguments = parser.parse_args()
