@@ -452,9 +452,10 @@ class Dispatcher:
             caller = await self._authenticator.resolve_signer(
                 terms.signer, terms.access_number, call.request.deadline_ns
             )
+            result = self._authorize_and_continue(call, caller)
         except LoginRequired:
             raise AccessDenied("the signed URL was revoked: the credential that signed it is no longer valid") from None
-        return await maybe_await(self._authorize_and_continue(call, caller))
+        return await maybe_await(result)
 
     def _authorize_and_continue(self, call: Call, caller: Caller | None) -> HandlerResult:
         if caller is None:

@@ -22,6 +22,7 @@ from tests.api.wire import Wire
 from tests.database.world import InProcessCluster
 
 from .conftest import PASSWORD, SendHttpRequest
+from .provider import Provider
 
 FILES = "/v1/dbs/shop/files"
 SIGN = "/v1/dbs/shop/signed-urls"
@@ -56,9 +57,9 @@ async def sign(ask: SendHttpRequest, by: str = "bob", **terms: Any) -> str:
     return path
 
 
-def grant_files(value: str, field: str = "filename") -> dict[str, Any]:
-    """Return the change that restricts a user to the files with this value in a field."""
-    only = {"filter": {field: value}}
+def grant_files(condition: object, field: str = "filename") -> dict[str, Any]:
+    """Return the change that restricts a user to the files that match a condition on one field."""
+    only = {"filter": {field: condition}}
     others = [
         {"database": "shop", "collection": name, "verbs": ["read", "write"]} for name in ("fs.chunks", "fs.upkeep")
     ]
@@ -152,6 +153,54 @@ async def test_the_current_row_filter_of_the_signer_applies(shop: SendHttpReques
     assert (await shop("PUT", upload, "red ink")).status == 403
     await shop("PATCH", "/v1/users/bob", grant_files(NAME), by="ada")
     assert (await shop("GET", download)).json() == CONTENT
+
+
+async def trust_provider(ask: SendHttpRequest, filename: object) -> Provider:
+    """Add the issuer `web`, whose users have the role `member` with the rights of `grant_files`."""
+    provider = Provider()
+    await ask("PUT", "/v1/roles/member", {"grants": grant_files(filename)["grants"]}, by="ada")
+    assert (await ask("PUT", "/v1/issuers/web", provider.fixed_settings("member"), by="ada")).status == 201
+    return provider
+
+
+@pytest.mark.parametrize("node_count", [4])
+async def test_the_url_of_an_issuers_user_has_the_claims_and_the_expiry_of_its_token(shop: SendHttpRequest) -> None:
+    provider = await trust_provider(shop, {"$in": "$user.claims.app.files"})
+    claims = provider.claims("alice", app={"files": [NAME]}, unused="x" * 5000)
+    alice, eve = provider.keys[0].sign(claims), provider.token("eve", app={"files": ["other"]})
+    signed = (await shop("POST", SIGN, {"name": NAME, "expires_in": "7d"}, by=alice)).json()
+    assert signed["expires_ms"] == (await shop("GET", "/v1/me", by=alice)).json()["expires_ms"]
+    assert len(signed["path"]) < 400
+    upload, hidden = await sign(shop, alice, method="PUT"), await sign(shop, eve)
+    for node in ("n1", "n2", "n3", "n4"):
+        assert (await shop("PUT", upload, node, on=node)).status == 200
+        assert (await shop("GET", signed["path"], on=node)).json() == node
+        assert (await shop("GET", hidden, on=node)).status == 404
+    await shop("DELETE", "/v1/issuers/web", by="ada")
+    assert (await shop("GET", signed["path"])).status == 403
+
+
+async def test_a_claim_that_a_url_has_dropped_grants_nothing_under_a_negation(shop: SendHttpRequest) -> None:
+    provider = await trust_provider(shop, NAME)
+    download = await sign(shop, provider.token("alice", banned=[NAME]))
+    assert (await shop("GET", download)).status == 200
+    narrower = {"grants": grant_files({"$nin": "$user.claims.banned"})["grants"]}
+    await shop("PUT", "/v1/roles/member", narrower, by="ada")
+    assert (await shop("GET", download)).status == 404
+
+
+async def test_a_url_that_no_node_would_accept_is_not_signed(shop: SendHttpRequest) -> None:
+    provider = await trust_provider(shop, "$user.claims.file")
+    token = provider.token("alice", file="x" * 5000)
+    assert (await shop("POST", SIGN, {"name": "å" * 500}, by=token)).status == 413
+
+
+async def test_the_url_of_a_visitor_ends_with_its_grants(shop: SendHttpRequest) -> None:
+    await shop("PUT", "/v1/issuers/anonymous", {"roles": ["read@shop"]}, by="ada")
+    download = await sign(shop, "")
+    assert (await shop("GET", download)).status == 200
+    await shop("PUT", "/v1/issuers/anonymous", {"roles": ["read@bank"]}, by="ada")
+    assert (await shop("GET", download)).status == 403
 
 
 async def test_a_read_only_token_signs_no_upload(shop: SendHttpRequest) -> None:

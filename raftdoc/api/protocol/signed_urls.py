@@ -12,8 +12,10 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 import msgpack
+import orjson
 
-from raftdoc.access.caller import Identity
+from raftdoc.access.caller import Caller, Identity
+from raftdoc.access.claims import CLAIM_PREFIX
 from raftdoc.database.reads.cursors import CursorKey
 from raftdoc.errors import AccessDenied, InvalidCursor, TooLarge
 from raftdoc.limits import HTTP_PATH_BYTES_MAX
@@ -42,6 +44,25 @@ class UrlTerms(NamedTuple):
     bytes_max: int
     content_type: str
     """The media type that an upload must have, or empty for any."""
+
+
+def identify_signer(caller: Caller) -> Identity:
+    """Return the identity that the URLs of a caller carry.
+
+    Of a JWT's claims, it has only those that the caller's grants use, because all of them might not fit in a URL. If a
+    later grant uses another claim, that claim is missing, and so grants nothing.
+
+    Raises:
+        AccessDenied: the caller has the cluster secret.
+    """
+    identity = caller.identity
+    if identity.credential == "secret":
+        # Safety: the identity of a secret is local to a process, so other nodes would not notice its rotation.
+        raise AccessDenied("the cluster secret cannot sign a URL: use a user's password or token")
+    if not identity.claims_json:
+        return identity
+    used = {variable.removeprefix(CLAIM_PREFIX): value for variable, value in caller.rights.claims.items()}
+    return identity._replace(claims_json=orjson.dumps(used))
 
 
 def sign_url(key: CursorKey, action: FileAction, terms: UrlTerms) -> str:

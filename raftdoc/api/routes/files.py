@@ -36,7 +36,7 @@ from raftdoc.api.protocol.preconditions import parse_tags
 from raftdoc.api.protocol.ranges import is_if_range_satisfied, parse_range
 from raftdoc.api.protocol.request_fields import idempotency_key, is_key_fresh
 from raftdoc.api.protocol.responses import format_replay_headers, http_date, json_response
-from raftdoc.api.protocol.signed_urls import SIGNATURE_PARAMETER, FileAction, UrlTerms, sign_url
+from raftdoc.api.protocol.signed_urls import SIGNATURE_PARAMETER, FileAction, UrlTerms, identify_signer, sign_url
 from raftdoc.api.routes.dependencies import RouteDependencies
 from raftdoc.api.routes.openapi_schemas import (
     COUNT_SCHEMA,
@@ -54,7 +54,6 @@ from raftdoc.database.files.rights import check_rights
 from raftdoc.database.files.upload import IdempotencyFactory
 from raftdoc.database.files.versions import FilePrecondition
 from raftdoc.errors import (
-    AccessDenied,
     DeadlineExceeded,
     InvalidRequest,
     PreconditionFailed,
@@ -303,10 +302,7 @@ class FileRoutes:
         check_rights(call.request, Verb.WRITE if action.method == "PUT" else Verb.READ, action.database)
         await self._database.bind_to_database(call.request, action.database)
         expires_ms, caller = self._database.wall_ms() + valid_ms, call.request.caller
-        signer, access_number = (None, 0) if caller is None else (caller.identity, caller.number)
-        if signer is not None and signer.credential == "secret":
-            # Safety: the identity of a secret is local to a process, so other nodes would not notice its rotation.
-            raise AccessDenied("the cluster secret cannot sign a URL: use a user's password or token")
+        signer, access_number = (None, 0) if caller is None else (identify_signer(caller), caller.number)
         if signer is not None and signer.expires_ms is not None:
             expires_ms = min(expires_ms, signer.expires_ms)
         terms = UrlTerms(signer, access_number, expires_ms, bytes_max, content_type)
