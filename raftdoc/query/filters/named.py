@@ -21,6 +21,9 @@ def extract_filter_id(filter: JsonValue) -> DocumentId | None:
     value = filter["_id"]
     if isinstance(value, dict) and value.keys() == {"$eq"}:
         value = value["$eq"]
+    if isinstance(value, dict) and "$in" in value:
+        # Fast path: `can_be_id` would validate the whole list before it rejects the name.
+        return None
     # Operator names start with `$`, and an id cannot contain such field names.
     return id_from_stored_value(value) if can_be_id(value) else None
 

@@ -5,9 +5,9 @@ Entries are chosen, put in order and skipped first (`skip_entries`, `index_order
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterator, Set
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, islice
 from operator import itemgetter
 from typing import Final, NamedTuple, TypeAlias
 
@@ -24,7 +24,6 @@ from raftdoc.limits import SCAN_SLICE_BYTES
 from raftdoc.query.context import DOCUMENT_STEPS_MAX
 from raftdoc.query.filters.filter import BoundFilter
 from raftdoc.query.indexes.keys import decode_values
-from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.plans.entries import EntryChunks, EntryScan
 from raftdoc.query.plans.fetch import fetch_chunks, split_into_chunks
@@ -52,6 +51,7 @@ _RANGE_PLACEHOLDER: Final = ((b"", None),)
 _PAUSE_PLACEHOLDERS: Final = _RANGE_PLACEHOLDER * ROWS_PER_PAUSE
 """Enough placeholders to cause a pause."""
 _ENTRY_ID_KEY: Final = itemgetter(1)
+_PAIR_BODY: Final = itemgetter(1)
 _new: Final = tuple.__new__
 """Creates a NamedTuple in half the time of its constructor, which is written in Python."""
 
@@ -282,18 +282,8 @@ def _scan_by_id(
     after: CursorPosition | None,
     skip: RowSkipper,
 ) -> Rows:
-    kind = _position_kind(plan)
-    ranges = plan.ranges
-    if after is not None:
-        if after.kind not in (kind, "s"):
-            raise InvalidCursor("the cursor belongs to a query with another order")
-        ranges = (
-            clip_ranges(ranges, b"", after.id_key)
-            if plan.reverse
-            else clip_ranges(ranges, prefix_successor(after.id_key), None)
-        )
-    byte_count, row_count, budget = 0, 0, counters.budget
-    for key, body in _read_bodies(plan, ranges[::-1] if plan.reverse else ranges, reader, predicate, counters):
+    kind, byte_count, row_count, budget = _position_kind(plan), 0, 0, counters.budget
+    for key, body in _read_bodies(plan, after, reader, predicate, counters):
         row_count += 1
         if body is not None:
             byte_count += len(body)
@@ -318,13 +308,39 @@ def _scan_by_id(
             yield None
 
 
+def scan_in_batches(
+    plan: Plan, reader: DocumentReader, counters: QueryCounters, after: CursorPosition | None, count: int
+) -> Iterator[tuple[list[bytes], CursorPosition | None]]:
+    """Fast path of `run_plan` for a scan by id that tests nothing. It runs no Python code for a single row.
+
+    Yield at most `count` documents in batches, each with the position after it. The caller must pause after each batch,
+    and count the documents that it uses.
+    """
+    counters.begin_plan(plan)
+    pairs, kind = _read_bodies(plan, after, reader, None, counters), _position_kind(plan)
+    while chunk := [*islice(pairs, min(count, ROWS_PER_PAUSE))]:
+        if found := [*filter(_PAIR_BODY, chunk)]:
+            count, after = count - len(found), CursorPosition(kind, 0, b"", found[-1][0])
+        yield [*map(_PAIR_BODY, found)], after
+
+
 def _read_bodies(
     plan: Plan,
-    ranges: Sequence[KeyRange],
+    after: CursorPosition | None,
     reader: DocumentReader,
     predicate: BoundFilter | None,
     counters: QueryCounters,
 ) -> Iterator[tuple[bytes, bytes | None]]:
+    ranges = plan.ranges
+    if after is not None:
+        if after.kind not in (_position_kind(plan), "s"):
+            raise InvalidCursor("the cursor belongs to a query with another order")
+        ranges = (
+            clip_ranges(ranges, b"", after.id_key)
+            if plan.reverse
+            else clip_ranges(ranges, prefix_successor(after.id_key), None)
+        )
+    ranges = ranges[::-1] if plan.reverse else ranges
     if plan.are_points:
         # The start of a point's range is the whole id key, so `bytes` returns it as it is.
         chunks = fetch_chunks(split_into_chunks(map(itemgetter(0), ranges)), bytes, reader, counters.budget)

@@ -6,7 +6,7 @@ for step in find(query, reader, context): ...               # None: a pause; at 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -20,7 +20,7 @@ from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.limits import LIST_BYTES_MAX
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.plans.counters import QueryCounters
-from raftdoc.query.plans.execute import MatchedRow, Rows, RowSkipper
+from raftdoc.query.plans.execute import MatchedRow, Rows, RowSkipper, scan_in_batches
 from raftdoc.query.plans.insertion_order import position_after_insert, sequence_number_at
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.planner import rank_all_plans
@@ -35,6 +35,8 @@ from raftdoc.query.values.extent import encode_result
 
 LOOK_AHEAD_STEPS: Final = 4
 """The number of steps to look ahead after a page is full, to find out whether it is the last page."""
+BATCHED_SCAN_ROWS_MIN: Final = 64
+"""A shorter page saves less in batches than it costs to start the scan again for its end."""
 PROJECTED_BATCH_ROWS: Final = 64
 """Projecting this many documents takes about 0.3 ms, and less than half as long for each as projecting one."""
 
@@ -161,6 +163,8 @@ def execute_find(
     )
     page = _PageBuilder(query, context)
     documents, projection = page.documents, query.projection
+    if _can_fill_in_batches(query, run, reader):
+        rows = yield from _fill_in_batches(page, query, run, reader, counters)
     for row in rows:
         if row is None:
             yield None
@@ -178,6 +182,30 @@ def execute_find(
             yield FoundPage(page.finish(), after, run.plan, counters)
             return
     yield FoundPage(page.finish(), end, run.plan, counters)
+
+
+def _can_fill_in_batches(query: FindQuery, run: PlanExecution, reader: DocumentReader) -> bool:
+    if query.limit < BATCHED_SCAN_ROWS_MIN or query.skip or query.documents_max is not None or not run.is_plain_scan:
+        return False
+    is_narrow = reader.document_bytes <= reader.document_count * WIDE_DOCUMENT_BYTES // 2
+    return is_narrow and (query.projection is None or query.projection.only_includes_fields)
+
+
+def _fill_in_batches(
+    page: _PageBuilder, query: FindQuery, run: PlanExecution, reader: DocumentReader, counters: QueryCounters
+) -> Generator[None, None, Rows]:
+    """Add the documents of a plain scan to a page, until one is wide or the page is almost full. Return the other rows.
+
+    So only the general path decides where a page ends.
+    """
+    reached, count = query.after, query.limit - 1
+    for bodies, position in scan_in_batches(run.plan, reader, counters, reached, count):
+        if not page.try_add_batch(bodies):
+            return run.rows(reached)
+        counters.documents_examined += len(bodies)
+        reached = position
+        yield None
+    return run.rows(reached) if len(page.documents) == count else iter(())
 
 
 class _PageBuilder:
@@ -208,6 +236,17 @@ class _PageBuilder:
         self._projected_count += 1
         self.byte_count += len(document)
         return self._query.projection is not None and self._context.budget.start_next_document()
+
+    def try_add_batch(self, bodies: list[bytes]) -> bool:
+        """Add stored documents, unless one is wide, or they might fill the page."""
+        sizes = [*map(len, bodies)]
+        if max(sizes, default=0) > WIDE_DOCUMENT_BYTES or self.byte_count + sum(sizes) >= self._query.bytes_max:
+            return False
+        self.documents += bodies
+        self.byte_count += sum(sizes)
+        if len(self.documents) - self._projected_count >= PROJECTED_BATCH_ROWS:
+            self.finish()
+        return True
 
     def is_full(self) -> bool:
         self.finish()

@@ -149,6 +149,13 @@ class PlanExecution:
         """The plan that gave the last rows."""
         return (self._contention and self._counters.plan) or self._plan
 
+    @property
+    def is_plain_scan(self) -> bool:
+        """Whether the rows are all the documents in the plan's ranges of ids, in the order of the scan."""
+        plan = self._plan
+        is_direct = self._search is None and self._contention is None and not plan.insertions
+        return is_direct and plan.is_primary_scan and not plan.needs_predicate and plan.sort != "memory"
+
     def rows(self, after: CursorPosition | None, skip: RowSkipper | None = None) -> Rows:
         """Yield the rows of the plan after a position, without those that are skipped."""
         reading = self._reader, self._predicate, self._counters, after

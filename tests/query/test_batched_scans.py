@@ -1,0 +1,49 @@
+"""A page that is filled in batches has the same documents, end and counts as one that is filled row by row."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import product
+from typing import Any
+
+import pytest
+
+from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
+from raftdoc.query.context import EvaluationContext
+from raftdoc.query.reads import find
+from raftdoc.query.reads.prepared import READ_KINDS
+from raftdoc.query.reads.requests import resume_query_after
+from tests.conformance.database import InProcessDatabase
+
+FILTERS = [
+    {},
+    {"_id": {"$gt": 7, "$lte": 66}},
+    {"_id": {"$in": [*range(-5, 120, 2)]}},
+    {"$or": [{"_id": {"$lt": 20}}, {"_id": {"$gt": 45}}]},
+    {"odd": True},
+]
+
+
+def read_pages(database: InProcessDatabase, body: dict[str, Any], bytes_max: int) -> list[Any]:
+    query, pages = replace(READ_KINDS["find"][0](body).query, bytes_max=bytes_max), []
+    while True:
+        page = database.read("find", query, body, "c", EvaluationContext())
+        pages.append((page.documents, page.stats))
+        if page.after is None:
+            return [each for each in pages if each[0]]
+        query = resume_query_after(query, page.after)
+
+
+@pytest.mark.parametrize("filter_", FILTERS)
+def test_filling_pages_in_batches_changes_no_page(monkeypatch: pytest.MonkeyPatch, filter_: Any) -> None:
+    documents = [{"_id": number, "odd": number % 2 == 1, "text": "x" * number} for number in range(80)]
+    documents[51]["text"] = "x" * WIDE_DOCUMENT_BYTES
+    database = InProcessDatabase()
+    database.insert("c", documents)
+    projections = ({}, {"projection": {"odd": 1}}, {"projection": {"odd": 0}})
+    for projection, direction, limit, bytes_max in product(projections, (1, -1), (2, 17, 40, 100), (900, 10**6)):
+        body = {"filter": filter_, "sort": {"_id": direction}, "limit": limit, **projection}
+        monkeypatch.setattr(find, "BATCHED_SCAN_ROWS_MIN", 1000)
+        expected = read_pages(database, body, bytes_max)
+        monkeypatch.setattr(find, "BATCHED_SCAN_ROWS_MIN", 2)
+        assert read_pages(database, body, bytes_max) == expected, (body, bytes_max)
