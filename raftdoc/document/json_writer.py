@@ -131,10 +131,10 @@ def encode_json_trimmed(value: Any) -> bytes:
     return text if len(text) > TRIM_BYTES_MAX else b"%b" % text
 
 
-def encode_each(values: Iterable[Any]) -> list[bytes]:
-    """Apply `encode_json_trimmed` to many short values, using a single call of orjson."""
+def encode_each(values: Iterable[Any], encode: JsonWriter = encode_json) -> list[bytes]:
+    """Apply `encode_json_trimmed` to many short values, using a single call of `encode`."""
     # A line break is a safe separator, because canonical JSON never contains one.
-    text = encode_json([*chain.from_iterable(zip(repeat(_LINE_BREAK), values))])
+    text = encode([*chain.from_iterable(zip(repeat(_LINE_BREAK), values))])
     return (b"," + text[1:-1]).split(b",\n,")[1:]
 
 

@@ -47,7 +47,7 @@ BUDGETS = {
     "transaction": 1338,
 }
 """The calls that each method of `Clients` may cost. Python 3.12 needs fewer, because it inlines comprehensions."""
-DOCUMENT_BUDGETS = {"insert_many": 15, "build_index": 0.3, "find_many": 3.6}
+DOCUMENT_BUDGETS = {"insert_many": 8.2, "build_index": 0.3, "find_many": 3.6, "read_all": 3.4, "find_by_ids": 5.2}
 """The calls that each further document may add to these methods of `Clients`."""
 BULK_DOCUMENTS = 400
 SAMPLE_COUNT = 11
@@ -138,6 +138,15 @@ class Clients:
         response = await self._command(
             find=f"bulk{count}", filter={"customer": "ada"}, sort={"at": -1}, limit=count, batchSize=count
         )
+        assert len(response["cursor"]["firstBatch"]) == count
+
+    async def read_all(self, count: int) -> None:
+        response = await self._command(find=f"bulk{count}", projection={"at": 1}, batchSize=count)
+        assert len(response["cursor"]["firstBatch"]) == count
+
+    async def find_by_ids(self, count: int) -> None:
+        ids = [ObjectId(number.to_bytes(12)) for number in range(count)]
+        response = await self._command(find=f"bulk{count}", filter={"_id": {"$in": ids}}, batchSize=count)
         assert len(response["cursor"]["firstBatch"]) == count
 
     async def _call(self, method: str, body: bytes = b"") -> None:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from raftdoc.document import with_id
 from raftdoc.errors import RaftdocError
-from raftdoc.gateway.codec.documents import convert_and_validate, to_stored_document
+from raftdoc.gateway.codec.documents import convert_and_validate, to_stored_document, try_convert_batch
 from raftdoc.gateway.codec.values import bson_to_json
 from raftdoc.gateway.protocol.framing import LOSSLESS_CODEC_OPTIONS
 from raftdoc.limits import DOCUMENT_BYTES_MAX, DOCUMENT_DEPTH_MAX
@@ -75,6 +75,27 @@ def check_conversion(sent: dict[str, Any], bytes_max: int = DOCUMENT_BYTES_MAX) 
 @given(st.dictionaries(names, values, max_size=3), st.sampled_from([30, DOCUMENT_BYTES_MAX, DOCUMENT_BYTES_MAX]))
 def test_a_document_is_stored_as_its_json_value(sent: dict[str, Any], bytes_max: int) -> None:
     check_conversion(sent, bytes_max)
+
+
+@given(
+    st.lists(st.dictionaries(names, values, max_size=2), min_size=1, max_size=3),
+    st.sampled_from([bson.ObjectId(bytes(range(12))), 7, "a", "x" * 5000, 1.5, None]),
+    st.sampled_from([60, DOCUMENT_BYTES_MAX]),
+)
+def test_a_batch_is_stored_as_each_of_its_documents(sent: list[dict[str, Any]], id: Any, bytes_max: int) -> None:
+    documents = bson.decode(bson.encode({"": [{**each, "_id": id} for each in sent]}), LOSSLESS_CODEC_OPTIONS)[""]
+    if (converted := try_convert_batch(documents, bytes_max)) is not None:
+        expected = [to_stored_document(each, lambda: "new", bytes_max) for each in documents]
+        assert [*zip(*converted, strict=True)] == expected
+
+
+def test_a_batch_gets_its_ids_first_and_rejects_excessive_nesting() -> None:
+    converted = try_convert_batch([{"a": None, "_id": 1}, {"_id": "b"}], DOCUMENT_BYTES_MAX)
+    assert converted == ([1, "b"], [b'{"_id":1,"a":null}', b'{"_id":"b"}'])
+    nested: Any = []
+    for _ in range(DOCUMENT_DEPTH_MAX):
+        nested = [nested]
+    assert try_convert_batch([{"_id": 1}, {"_id": 2, "a": nested}], DOCUMENT_BYTES_MAX) is None
 
 
 @pytest.mark.parametrize("value", REFUSED + ODD, ids=repr)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from math import isfinite
 from typing import Any, Final
 
@@ -12,8 +12,9 @@ from bson.errors import BSONError
 from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
-from raftdoc.document import DocumentId, check_id, document_from_value, encode_json, with_id
+from raftdoc.document import DocumentId, can_be_id, check_id, document_from_value, encode_json, with_id
 from raftdoc.document.document import ParsedDocument, json_bytes_max
+from raftdoc.document.json_writer import encode_each
 from raftdoc.document.strict_json import is_too_deep
 from raftdoc.document.types import check_tagged
 from raftdoc.errors import InvalidDocument, TooLarge
@@ -29,6 +30,7 @@ _TAG_LEVELS_MAX: Final = 2
 """The maximum nesting depth of a tagged scalar, which counts towards the depth of the JSON document."""
 _SURELY_SHALLOW_BYTES_MAX: Final = 2 * DOCUMENT_DEPTH_MAX
 """JSON of at most this size cannot exceed the depth limit, because each level takes two brackets."""
+_OBJECT_ID_DIGITS: Final = slice(len(b'{"_id":{"$oid":"'), len(b'{"_id":{"$oid":"') + 24)
 
 
 def to_stored_document(
@@ -53,6 +55,25 @@ def to_stored_document(
     return id, with_id(normal, id)
 
 
+def try_convert_batch(documents: Sequence[Any], bytes_max: int) -> tuple[list[DocumentId], list[bytes]] | None:
+    """Fast path of `to_stored_document` for short documents that have common ids. Return their ids and their JSON.
+
+    Return None if one of them is unusual or invalid.
+    """
+    sent_ids = [each.get("_id") if type(each) is dict else None for each in documents]
+    id_types = {*map(type, sent_ids)}
+    if id_types != {ObjectId} and not id_types <= {int, str}:
+        return None
+    if {*map(next, map(iter, documents))} != {"_id"}:
+        documents = [{"_id": None, **each} for each in documents]
+    texts = encode_each(documents, lambda values: _serialize_directly(values) or b"[]")
+    if not texts or max(map(len, texts)) > bytes_max:
+        return None
+    if id_types == {ObjectId}:
+        return [{OBJECT_ID_TAG: text[_OBJECT_ID_DIGITS].decode()} for text in texts], texts
+    return (sent_ids, texts) if all(map(can_be_id, sent_ids)) else None
+
+
 def _fits_by_bson_size(document: dict[str, Any], normal: bytes, bytes_max: int, sent_bytes: int | None) -> bool:
     """Return whether the document's BSON size is certainly within `bytes_max`.
 
@@ -71,8 +92,8 @@ def convert_and_validate(document: dict[str, Any], bytes_max: int) -> ParsedDocu
     return document_from_value(bson_to_json(document), bytes_max=bytes_max)
 
 
-def _serialize_directly(document: dict[str, Any]) -> bytes | None:
-    """Fast path: serialize an ordinary document to canonical JSON without copying it first.
+def _serialize_directly(document: dict[str, Any] | list[Any]) -> bytes | None:
+    """Fast path: serialize an ordinary document, or a list of them, to canonical JSON without copying it first.
 
     Return None if the document needs the full validation.
     """
@@ -110,7 +131,7 @@ def _serialize_directly(document: dict[str, Any]) -> bytes | None:
     return b"%b" % text
 
 
-def _has_only_finite_doubles(document: dict[str, Any]) -> bool:
+def _has_only_finite_doubles(document: dict[str, Any] | list[Any]) -> bool:
     """Return whether all doubles of a document are finite."""
     holders: list[Any] = [document]
     for holder in holders:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from itertools import repeat
+from typing import Any, Final, NamedTuple
 
 from raftdoc.database.database import Database
 from raftdoc.database.files.layout import CHUNKS
@@ -12,7 +13,7 @@ from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, encode_json, format_id
 from raftdoc.errors import DuplicateKey, NotFound, RaftdocError
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
-from raftdoc.gateway.codec.documents import to_stored_document
+from raftdoc.gateway.codec.documents import to_stored_document, try_convert_batch
 from raftdoc.gateway.protocol.failures import CommandRefused, is_command_level_error
 from raftdoc.gateway.request.command import MongoCommand, format_bson_for_message
 from raftdoc.gateway.request.databases import write_creating_collection
@@ -23,12 +24,19 @@ from raftdoc.gateway.transactions.held_writes import TransactionWriteBuffer
 from raftdoc.gateway.transactions.open_transactions import TransactionRegistry
 from raftdoc.gateway.writes.empty_timestamps import fill_empty_timestamps_in_json, may_have_empty_timestamp
 from raftdoc.gateway.writes.sharded_chunks import find_duplicate_chunks
+from raftdoc.limits import KIB
 from raftdoc.node.parser import InputParser
 from raftdoc.routing.outcomes import error_from_code
 from raftdoc.routing.pacing import iter_cooperatively
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import BulkMode
+
+BATCHED_DOCUMENTS_MIN: Final = 4
+BATCHED_MEAN_BYTES_MAX: Final = 2 * KIB
+"""Fewer or longer documents are converted no faster together."""
+BATCH_DOCUMENTS: Final = 64
+"""Converting this many holds the GIL for about 0.2 ms. One unusual document sends them all to the general path."""
 
 
 class InsertRunner:
@@ -167,19 +175,26 @@ def _build_insert_items(
     An ordered command stops at the first error.
     """
     found = _InsertItems({}, {})
-    for position, document in enumerate(documents):
-        try:
-            if not isinstance(document, dict):
-                raise CommandRefused(
-                    f"a document must be an object, not {format_bson_for_message(document)}", TYPE_MISMATCH
-                )
-            id, text = to_stored_document(
-                document, partial(new_ids, first + position), bytes_max, sent_bytes=sent_bytes
-            )
-        except RaftdocError as error:
-            found.failed[position] = error
-            if is_ordered:
-                break
+    is_batched = len(documents) >= BATCHED_DOCUMENTS_MIN and sent_bytes <= len(documents) * BATCHED_MEAN_BYTES_MAX
+    for start in range(0, len(documents), BATCH_DOCUMENTS):
+        batch = documents[start : start + BATCH_DOCUMENTS]
+        if is_batched and (converted := try_convert_batch(batch, bytes_max)) is not None:
+            ids, texts = converted
+            steps = update_steps.insert_steps(ids, texts)
+            found.items.update(enumerate(map(BulkItem, ids, steps, repeat(None), map(len, texts)), start))
             continue
-        found.items[position] = _build_insert_item(id, text)
+        for position, document in enumerate(batch, start):
+            try:
+                new_id = partial(new_ids, first + position)
+                found.items[position] = _convert_document(document, new_id, bytes_max, sent_bytes)
+            except RaftdocError as error:
+                found.failed[position] = error
+                if is_ordered:
+                    return found
     return found
+
+
+def _convert_document(document: Any, new_id: Callable[[], DocumentId], bytes_max: int, sent_bytes: int) -> BulkItem:
+    if not isinstance(document, dict):
+        raise CommandRefused(f"a document must be an object, not {format_bson_for_message(document)}", TYPE_MISMATCH)
+    return _build_insert_item(*to_stored_document(document, new_id, bytes_max, sent_bytes=sent_bytes))

@@ -25,6 +25,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import IntEnum
+from itertools import repeat
 from stringprep import in_table_a1
 from typing import Any, Final, NamedTuple
 
@@ -32,6 +33,7 @@ import orjson
 
 from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.document.json_writer import encode_json_trimmed
+from raftdoc.document.key import ascending_keys
 from raftdoc.errors import (
     ERROR_CLASSES_BY_CODE,
     InvalidQuery,
@@ -203,6 +205,11 @@ def has_conditions(change: EncodedChange) -> bool:
 
 def insert_step(id: DocumentId, document: bytes) -> WriteStep:
     return int(StepKind.INSERT), id_key(id), document
+
+
+def insert_steps(ids: list[Any], documents: list[bytes]) -> list[WriteStep]:
+    """Apply `insert_step` to many documents, none of which has the id null."""
+    return [*zip(repeat(int(StepKind.INSERT)), ascending_keys(ids), documents)]
 
 
 def replace_step(key: bytes, document: bytes, *, expected: int | None = None, upsert: bool = False) -> WriteStep:
