@@ -344,6 +344,8 @@ class Feature:
     """Nodes report to each other which requests they reject because of overload."""
     QUEUED_CALLS: Final = 5
     """An RPC says whether it begins a client's request. Under overload, the receiver queues only those that do."""
+    SATURATION_REPORTS: Final = 5
+    """A saturated node reports this to its peers, so that those which wait for it admit fewer requests."""
     EXPIRY_LAG_REPORTS: Final = 5
     """Nodes report to each other how far the deletion of expired documents is behind."""
     TRANSACTION_TURNS: Final = 5

@@ -372,12 +372,14 @@ class CommandDispatcher:
         """Run the handler of a command, once `node.admission` lets it start."""
         body, lane = command.body, ""
         # Safety: a client with `w=0` would not learn of a rejection, and may leave before its write has begun.
-        is_queued = command.name in QUEUED_COMMANDS and command.is_answered
-        if is_queued and (not command.is_in_transaction or body.get("startTransaction")):
+        if command.name in QUEUED_COMMANDS and command.is_answered:
             if command.session.over_limit is not None:
                 command.session.refusal = command.session.over_limit
                 raise OverBudget(command.session.over_limit)
-            lane, command.request.departure = command.name, command.session.departure
+            # Later statements have their own lanes. The requests in the others may be waiting for their transaction.
+            is_later = command.is_in_transaction and not body.get("startTransaction")
+            lane = f"{command.name} of a transaction" if is_later else command.name
+            command.request.departure, command.request.continues_transaction = command.session.departure, is_later
         # A read through the gateway costs about as much as a write over HTTP.
         due = self._database.admission.admit(command.request, lane, WRITE_COST_NS)
         return row.handle(command) if due is None else self._handle_after(due, command, row)

@@ -13,7 +13,7 @@ rationed under overload. Further rejections are delayed, which slows down caller
 connections wait in the kernel.
 
 Only requests for documents have a lane. Raft's messages, health checks, metrics, logins and administration never wait
-here, and neither does the rest of work that has begun: a cursor's next batch, or a transaction's later statements.
+here, and neither does the rest of work that has begun: a cursor's next batch, a commit, or the share of a shard.
 """
 
 from __future__ import annotations
@@ -47,7 +47,8 @@ BUSY_LAG_NS_MIN: Final = 3 * NS_PER_MS
 SATURATED_TICKS: Final = 8
 """The node counts as saturated for this many ticks after one that found the event loop or a thread busy.
 
-An event loop that is busy with short callbacks still runs about half of its ticks on time.
+An event loop that is busy with short callbacks still runs about half of its ticks on time. A peer's report of its
+saturation counts for as long, which is two Pings.
 """
 ITERATION_NS_MAX: Final = (TICK_INTERVAL_MS + 50) * NS_PER_MS
 STARTS_PER_ITERATION_MAX: Final = 64
@@ -130,7 +131,10 @@ class RequestAdmission:
         self._held: deque[asyncio.Future[None]] = deque()
         """The rejections that wait for a later tick's allowance, oldest first."""
         self._is_scheduled = False
-        self._saturated_ticks = 0
+        self.saturated_ticks = 0
+        """For how many more ticks this node counts as saturated."""
+        self._limiting_ticks = 0
+        """The same for this node or any peer that works for it. Until then, slow requests narrow their lanes."""
         self._tick_count = 0
         self._lagging_after_ns = now_ns() + ITERATION_NS_MAX
 
@@ -181,7 +185,7 @@ class RequestAdmission:
         is_wasted = has_left or has_timed_out
         if id(request) not in queue.waiters:
             took_ns = now_ns - request.started_ns
-            queue.lane.on_finished(took_ns, is_wasted=is_wasted, is_saturated=self._saturated_ticks > 0)
+            queue.lane.on_finished(took_ns, is_wasted=is_wasted, is_saturated=self._limiting_ticks > 0)
         else:
             self._remove_waiter(queue, request, now_ns).due.cancel()
             self._metrics.abandoned_requests.value += has_left
@@ -193,11 +197,12 @@ class RequestAdmission:
     def tick(self, now_ns: int, lag_ns: int) -> None:
         """Sample the saturation, widen the lanes that wait for something else, and renew the allowance."""
         is_busy = lag_ns >= BUSY_LAG_NS_MIN or self._ledger.thread_job_count > 0
-        self._saturated_ticks = SATURATED_TICKS if is_busy else max(0, self._saturated_ticks - 1)
+        self.saturated_ticks = SATURATED_TICKS if is_busy else max(0, self.saturated_ticks - 1)
+        self._limiting_ticks = max(self.saturated_ticks, self._limiting_ticks - 1)
         self._lagging_after_ns = now_ns + ITERATION_NS_MAX
         for queue in self._waiting:
             lane = queue.lane
-            if not self._saturated_ticks:
+            if not self._limiting_ticks:
                 lane.limit = max(lane.limit, 2 * lane.running_count)
             elif now_ns - max(queue.advanced_ns, queue.rejected_ns) > PROBE_INTERVAL_NS and lane.is_patient:
                 lane.limit = max(lane.limit, lane.running_count + 1)
@@ -210,6 +215,10 @@ class RequestAdmission:
                 for key, queue in self._queues.items()
                 if queue.lane.running_count or queue.waiters or now_ns - queue.rejected_ns < REJECTIONS_KEPT_NS
             }
+
+    def on_peer_saturated(self) -> None:
+        """Record that a peer which runs work for this node has no CPU time to spare."""
+        self._limiting_ticks = SATURATED_TICKS
 
     def count_connection(self) -> bool:
         """Count an accepted connection, and return whether another may be accepted in this loop iteration."""
@@ -259,7 +268,7 @@ class RequestAdmission:
 
     def _renew_allowance(self, now_ns: int) -> None:
         """Set how many rejections and connections this tick allows, and release the oldest held rejections."""
-        if self._saturated_ticks and (self._held or any(queue.is_overloaded(now_ns) for queue in self._waiting)):
+        if self.saturated_ticks and (self._held or any(queue.is_overloaded(now_ns) for queue in self._waiting)):
             recent_ns = sum([tenant.recent_ns for tenant in self._ledger.active])
             work_ns = recent_ns * TICK_INTERVAL_MS * NS_PER_MS // RECENT_WINDOW_NS
             count = min(ALLOWANCE_MIN + work_ns // WORK_NS_PER_ALLOWANCE, ALLOWANCE_MAX)

@@ -122,6 +122,9 @@ class CommandForwarder:
             if sent.peer == peer and has_other_leader(sent.group, peer):
                 self._fail_request(request_id, OutcomeUnknown(f"{peer} stopped answering after the write was sent"))
 
+    def is_waiting_for(self, peer: NodeId) -> bool:
+        return any(sent.peer == peer for sent in self._sent.values())
+
     def fail_expired(self, now_ns: int) -> None:
         """Fail the commands whose deadline has passed."""
         error = DeadlineExceeded("the leader did not answer in time", outcome="unknown")

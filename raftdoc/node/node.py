@@ -54,6 +54,7 @@ from raftdoc.wire.messages import (
     CommitNotifyRequest,
     FullyReplicatedIndex,
     NodeHeartbeat,
+    Saturated,
     VotePromise,
 )
 
@@ -82,6 +83,8 @@ class Node:
     """Whether the writes of clients are rejected, because this node's data is a temporary overlay."""
     tracer: Tracer | None = None
     """None if this node does not export traces."""
+    is_calling: Callable[[NodeId], bool] | None = None
+    """Returns whether an RPC other than a long poll waits for a peer. The RPC client sets this."""
 
     def __init__(
         self,
@@ -518,6 +521,8 @@ class Node:
             self.send(peer, CATALOG_GROUP, ping)
             if self.level >= Feature.QUIESCENCE:
                 self.send(peer, CATALOG_GROUP, NodeHeartbeat(self.health.is_disk_stalled))
+            if self.admission.saturated_ticks and self.level >= Feature.SATURATION_REPORTS:
+                self.send(peer, CATALOG_GROUP, Saturated())
         self.relays.is_enabled |= self.level >= Feature.RELAYS
         self.relays.run_round(peers, suspects, trips_ns)
         # A lost region closes no connections. Its requests can move on as soon as another leader may be elected.

@@ -34,6 +34,7 @@ from raftdoc.wire.messages import (
     Pong,
     QuiescentIndexes,
     ReplicaLoads,
+    Saturated,
     StateDigest,
     TracedForwardRequest,
     VotePromise,
@@ -217,6 +218,13 @@ def _on_vote_promise(node: Node, peer: NodeId, promise: VotePromise) -> None:
             replica.core.on_vote_promise(peer, promise.for_ms * NS_PER_MS)
 
 
+def _on_saturated(node: Node, peer: NodeId, _message: Saturated, _now_ns: int) -> None:
+    # The peer cannot reject the share of a sharded request, because other shards may have applied theirs. So this node
+    # has to limit its requests, although its own CPU may be idle.
+    if node.forwarding.is_waiting_for(peer) or (node.is_calling is not None and node.is_calling(peer)):
+        node.admission.on_peer_saturated()
+
+
 def _on_alive(node: Node, peer: NodeId, alive: NodeHeartbeat, _now_ns: int) -> None:
     # Require two-way contact: a peer that cannot hear this node would never confirm quiescence, and would keep all
     # its groups awake.
@@ -229,5 +237,6 @@ _HANDLERS: Final[dict[type, Callable[[Node, NodeId, Any, int], None]]] = {
     HeartbeatBatch: _on_heartbeats,
     HeartbeatResponseBatch: _on_heartbeat_responses,
     NodeHeartbeat: _on_alive,
+    Saturated: _on_saturated,
     Ping: _on_ping,
 }

@@ -392,9 +392,8 @@ class RpcDispatcher:
         )
         parent = span.pack() if span and self._directory.cluster_version >= Feature.TRACING else b""
         is_divided = self._is_routed_to_split_shard(request, database)
-        is_queued = (
-            kind.is_queued and request.departure is not None and self._directory.cluster_version >= Feature.QUEUED_CALLS
-        )
+        is_beginning = request.departure is not None and not request.continues_transaction
+        is_queued = kind.is_queued and is_beginning and self._directory.cluster_version >= Feature.QUEUED_CALLS
         operation = encode_call(
             kind, database, arguments, request, is_divided=is_divided, parent=parent, is_queued=is_queued
         )

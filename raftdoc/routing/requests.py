@@ -146,6 +146,8 @@ class Request(ResponseMetadata):
     """The parent for the spans of the request's steps. None if the request is not traced."""
     departure: asyncio.Future[None] | None = None
     """Done once the caller has left. Only a request that has one may be queued or dropped: see `node.admission`."""
+    continues_transaction: bool = field(default=False, kw_only=True)
+    """True for a transaction's later statements. Only the node that received them queues them."""
     queue: RequestQueue | None = field(default=None, kw_only=True)
     """Set while the request has a slot or waits for one. `node.admission` owns this field and the next two."""
     queued_ns: int = field(default=0, kw_only=True)

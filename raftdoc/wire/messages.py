@@ -281,6 +281,10 @@ class CallCancelled(NamedTuple):
     request_id: int
 
 
+class Saturated(NamedTuple):
+    """Sent with each Ping while the sender has no CPU time to spare: see `raftdoc.node.admission`."""
+
+
 class SnapshotBegin(NamedTuple):
     """The leader of `term` offers a snapshot. When resent, it asks for the receiver's progress."""
 
@@ -436,6 +440,7 @@ MESSAGE_NUMBERS: Final[Mapping[int, type[tuple[Any, ...]]]] = MappingProxyType(
         60: Envelope,
         61: RelayFailed,
         62: LinkReset,
+        63: Saturated,
     }
 )
 """The messages that a MESSAGES frame may contain. A number is never reused for another message."""
@@ -460,6 +465,7 @@ MESSAGE_VERSIONS: Final[Mapping[type[tuple[Any, ...]], int]] = MappingProxyType(
         Envelope: Feature.RELAYS,
         RelayFailed: Feature.RELAYS,
         LinkReset: Feature.RELAYS,
+        Saturated: Feature.SATURATION_REPORTS,
     }
 )
 """The wire version that introduced each message, for those added after the first version."""

@@ -219,7 +219,7 @@ async def test_unacknowledged_write_is_applied_although_its_client_has_left(over
     assert await overload.is_applied()
 
 
-async def test_work_that_has_begun_needs_no_slot(overload):
+async def test_work_that_has_begun_does_not_wait_behind_new_requests(overload):
     driver = await overload.connect("driver")
     await driver.command(insert="orders", documents=[{"_id": id} for id in (2, 3, 4)])
     cursor = (await driver.command(find="orders", batchSize=1))["cursor"]
@@ -230,6 +230,29 @@ async def test_work_that_has_begun_needs_no_slot(overload):
         assert len(response["cursor"]["firstBatch"]) == 3
         response = await driver.command(getMore=cursor["id"], collection="orders")
         assert len(response["cursor"]["nextBatch"]) == 2
+
+
+@pytest.mark.parametrize("overload", ["local"], indirect=True)
+async def test_transaction_whose_later_statement_is_rejected_is_aborted_and_can_be_retried(overload):
+    driver = await overload.connect("driver")
+    transaction = {"lsid": {"id": Binary.from_uuid(UUID(int=1))}, "txnNumber": Int64(1), "autocommit": False}
+    assert (await driver.command(**UPDATE, startTransaction=True, **transaction))["ok"]
+    with overload.full_lanes("find of a transaction"):
+        response = await driver.command(find="orders", maxTimeMS=200, **transaction)
+    assert "overloaded" in response["errmsg"]
+    assert "TransientTransactionError" in response["errorLabels"]
+    assert not (await driver.command("admin", commitTransaction=1, **transaction))["ok"]
+    assert not await overload.is_applied()
+
+
+@pytest.mark.parametrize("overload", ["forwarded"], indirect=True)
+async def test_saturated_node_keeps_reporting_that_to_a_node_whose_request_it_runs(overload, monkeypatch):
+    reports = []
+    monkeypatch.setattr(overload.world.node(overload.via).admission, "on_peer_saturated", lambda: reports.append(1))
+    with overload.full_lanes():
+        wire = await overload.send_update("http")
+        await wait_until(lambda: len(reports) >= 2)
+    await wire.read_response()
 
 
 @pytest.mark.parametrize("overload", ["local"], indirect=True)

@@ -273,3 +273,27 @@ def test_a_busy_event_loop_whose_ticks_are_often_on_time_is_not_taken_for_an_idl
         return node.peak_running_count
 
     assert in_virtual_time(scenario) <= USUAL_LIMIT
+
+
+@pytest.mark.parametrize(("cpu_s", "seconds"), [(0.004, 4), (0.1, 40)])
+def test_idle_node_does_not_overload_the_peer_that_runs_its_requests(cpu_s, seconds):
+    class IdleNode(ModelNode):
+        """The model's CPU belongs to a peer, which reports its saturation at every fourth tick."""
+
+        tick_count = 0
+
+        def _tick(self):
+            self.tick_count += 1
+            self.ledger.thread_job_count = 0
+            if self._runnable and not self.tick_count % 4:
+                self.admission.on_peer_saturated()
+            super()._tick()
+
+    async def scenario():
+        node = IdleNode()
+        await node.offer(5 / cpu_s, seconds, cpu_s, timeout_s=1)
+        completed = node.counts["completed"]
+        await asyncio.gather(*node.tasks)
+        assert completed * cpu_s / seconds > 0.7
+
+    in_virtual_time(scenario)

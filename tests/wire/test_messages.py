@@ -67,6 +67,7 @@ def test_message_numbers_are_never_reassigned() -> None:
         60: "Envelope",
         61: "RelayFailed",
         62: "LinkReset",
+        63: "Saturated",
     }
 
 

@@ -59,6 +59,7 @@ class RpcClient:
         self._byte_count = 0
         """The total size of the long responses that are arriving."""
         node.register_handler(ResponsePiece, self._on_response_piece)
+        node.is_calling = self._is_calling
         node.add_peer_listener(self)
 
     @property
@@ -163,6 +164,9 @@ class RpcClient:
                 waiting.fail(OutcomeUnknown("this node stopped before the answer came"))
             else:
                 waiting.fail(Draining("this node is stopping"))
+
+    def _is_calling(self, peer: NodeId) -> bool:
+        return any(waiting.peer == peer and not waiting.is_patient for waiting in self._waiting.values())
 
     def _cancel(self, request_id: int) -> None:
         """Cancel the peer's work for a request."""
