@@ -40,7 +40,13 @@ from raftdoc.statemachine.effort import UNLIMITED_EFFORT
 from raftdoc.statemachine.idempotency.records import DEFAULT_LIMITS, IdempotencyLimits
 from raftdoc.statemachine.indexes.estimate import EstimateCache
 from raftdoc.statemachine.indexes.records import IndexInfo
-from raftdoc.statemachine.indexes.unique_lookup import UniqueLookupResult, find_index_key_holder, look_up_unique
+from raftdoc.statemachine.indexes.unique_lookup import (
+    IndexCandidates,
+    UniqueLookupResult,
+    find_index_key_holder,
+    look_up_candidates,
+    look_up_unique,
+)
 from raftdoc.statemachine.indexes.work import IndexWorkReads
 from raftdoc.statemachine.outcome import CollectionInfo, IdempotencyRecord, IdempotencyUsage, Outcome, StoredDocument
 from raftdoc.statemachine.pieces import are_abandoned
@@ -249,6 +255,14 @@ class DatabaseMachine:
         if found is None or found.has_collation or state.closed is not None:
             return None
         return look_up_unique(state.engine, found, filter)
+
+    def look_up_candidates(self, collection: str, filter: Mapping[str, JsonValue]) -> IndexCandidates | None:
+        """Find this group's first documents that may match a filter. Return None if that needs a full query."""
+        state = self._state
+        found = state.collections.get(collection)
+        if found is None or found.has_collation or found.order is not None or state.closed is not None:
+            return None
+        return look_up_candidates(state.engine, found, filter)
 
     def find_key_holders(self, collection: str, keys: Iterable[tuple[str, bytes]]) -> list[bytes | None]:
         """For each (index name, value key), return the id key of a local document with that key, or None."""

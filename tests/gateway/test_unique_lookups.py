@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from itertools import product
 from random import Random
 from typing import Any
 
 import pytest
 from bson import Decimal128, Int64, ObjectId, Regex
-from pymongo import AsyncMongoClient
+from pymongo import AsyncMongoClient, DeleteOne, InsertOne, UpdateOne
 from pymongo.errors import DuplicateKeyError, OperationFailure
 
 from raftdoc.access.grants import Grant, Verb
@@ -134,6 +135,55 @@ async def test_transaction_by_unique_values_runs_no_query_and_still_conflicts(
     replica = world.database("n1").components.directory.database_replica("shop")
     assert replica is not None
     assert database_machine(replica).change_log is None
+
+
+@pytest.mark.parametrize("fields", [["g"], ["g", "k"], ["k", "g"]], ids=["whole", "prefix", "suffix"])
+async def test_writes_through_an_index_change_the_same_documents_inside_and_outside_a_transaction(
+    client: Any, fields: list[str]
+) -> None:
+    random, inside, outside = Random(1), client.shop.inside, client.shop.outside
+
+    def draw_write() -> Any:
+        filter_ = {"g": random.randrange(4)} | random.choice([{}, {"k": random.randrange(3)}, {"n": {"$lt": 1}}])
+        id, moved = random.randrange(1 << 30), {"$set": {random.choice("gk"): random.randrange(4)}}
+        update = {**random.choice([{"$inc": {"n": 1}}] * 2 + [moved]), "$setOnInsert": {"_id": id}}
+        writes = [UpdateOne(filter_, update), UpdateOne(filter_, update, upsert=True)] * 3
+        return random.choice([*writes, DeleteOne(filter_), InsertOne({"_id": id, "g": [filter_["g"], 9]})])
+
+    documents = [{"_id": random.randrange(1 << 30), "g": int(n**0.3), "k": n % 3, "n": 0} for n in range(20)]
+    for collection in (inside, outside):
+        await collection.create_index([(name, 1) for name in fields])
+        await collection.insert_many(documents)
+    async with client.start_session() as session:
+        for _ in range(12):
+            writes = [draw_write() for _ in range(8)]
+            await session.with_transaction(partial(inside.bulk_write, writes, True, False))
+            await outside.bulk_write(writes)
+            assert await inside.find().to_list() == await outside.find().to_list(), writes
+
+
+async def test_upsert_finds_an_own_write_through_an_index_that_is_newer(client: Any, orders: Any) -> None:
+    await orders.insert_one({"_id": 1})
+    await client.shop.other.insert_one({})
+    async with client.start_session() as session, await session.start_transaction():
+        await client.shop.other.count_documents({}, session=session)
+        await orders.update_one({"_id": 1}, {"$set": {"g": 1}}, session=session)
+        await orders.create_index("g")
+        assert (await orders.update_one({"g": 1}, {"$inc": {"n": 1}}, True, session=session)).matched_count == 1
+
+
+async def test_update_through_an_index_conflicts_only_with_a_change_of_its_document(client: Any, orders: Any) -> None:
+    await orders.create_index("g")
+    await orders.insert_many([{"_id": id, "g": 1, "n": 0} for id in (1, 2)])
+    others = iter([1, 2])
+
+    async def add(session: Any) -> None:
+        await orders.update_one({"g": 1}, {"$inc": {"n": 1}}, session=session)
+        await orders.update_one({"_id": next(others)}, {"$inc": {"n": 10}})
+
+    async with client.start_session() as session:
+        await session.with_transaction(add)
+    assert [order["n"] for order in await orders.find().to_list()] == [11, 10]
 
 
 async def test_write_needs_a_trial_only_if_an_index_could_reject_it(

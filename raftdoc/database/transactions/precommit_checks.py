@@ -28,6 +28,7 @@ from raftdoc.routing.pacing import ITEMS_PER_YIELD
 from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.indexes.unique_lookup import IndexCandidates
 from raftdoc.statemachine.transactions.checks import CheckKind
 
 
@@ -80,11 +81,11 @@ class PrecommitChecks:
         self,
         database: str,
         collection: str,
-        id_key: bytes | None,
+        id_keys: Iterable[bytes],
         keys: Iterable[tuple[str, bytes]],
         known: Container[str],
     ) -> bool:
-        """Return whether an unsharded leader confirms that no document has an id or any (index name, value key).
+        """Return whether an unsharded leader confirms that no document has any of the ids or (index name, value key).
 
         The keys are those of the `known` unique indexes, so return False if there is another one.
         """
@@ -93,7 +94,8 @@ class PrecommitChecks:
             return False
         if any(index.rejects_duplicates and index.name not in known for index in machine.indexes(collection)):
             return False
-        return not (id_key and machine.get(collection, id_key)) and not any(machine.find_key_holders(collection, keys))
+        is_id_taken = any(machine.get(collection, id_key) for id_key in id_keys)
+        return not is_id_taken and not any(machine.find_key_holders(collection, keys))
 
     def guess_id(self, database: str, collection: str, filter: JsonValue) -> DocumentId | None:
         """Return the id that a local unique index has for a filter's values, or None. The filter must be valid.
@@ -109,6 +111,24 @@ class PrecommitChecks:
                 self._queries.index_uses.record_use((group, lookup.epoch, lookup.index_name))
                 return check_id(decode_key(lookup.id_key)[0])
         return None
+
+    async def find_candidates(
+        self, request: Request, database: str, collection: str, filter: JsonValue
+    ) -> IndexCandidates | None:
+        """Return the first documents that may match a valid filter in an unsharded database, or None.
+
+        The result is complete only if the change log can validate that. The caller must read and test the documents.
+        """
+        if not isinstance(filter, dict) or not await self.is_unsharded_and_local(request, database):
+            return None
+        if (replica := self._directory.database_replica(database)) is None:
+            return None
+        machine = database_machine(replica)
+        if (found := machine.look_up_candidates(collection, filter)) is None:
+            return None
+        self._queries.index_uses.record_use((replica.group, found.epoch, found.index_name))
+        request.indexes = request.oldest = ((replica.group, machine.applied_index),)
+        return found if machine.keeps_old_documents else found._replace(is_complete=False)
 
     async def dry_run_locally(
         self, request: Request, database: str, collection: str, ids: Sequence[DocumentId], pending: bytes

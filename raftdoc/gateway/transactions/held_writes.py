@@ -87,6 +87,8 @@ PRECOMPUTED_WRITES_MAX: Final = 1000
 """After this many writes, updates are buffered instead of new documents, to keep the commit small."""
 CHUNK_WRITES: Final = 500
 """A statement's writes are buffered and tried in chunks of this size, yielding to the loop in between."""
+UNTRIED_WRITES_MAX: Final = 64
+"""More writes than this always get a trial, which can leave the event loop while it looks up their keys."""
 STATEMENTS_PER_CONFLICT_CHECK: Final = 256
 """A command checks for conflicts after this many statements, and at its end.
 
@@ -138,7 +140,7 @@ class TransactionWriteBuffer:
         parse = partial(_build_plan, wanted, database.wall_ms(), database.level, seed=database.now_ns())
         plan = await self._run_parser(parse, [wanted.filter, wanted.update, wanted.array_filters, wanted.projection])
         request = command.build_step_request()
-        found = await self._find_target_by_id(transaction, request, collection, plan)
+        found = await self._pending.find_target(transaction, request, collection, plan)
         if found is None:
             found = await self._find_targets(transaction, command, request, collection, plan.spec)
         if not transaction.snapshot:
@@ -180,26 +182,6 @@ class TransactionWriteBuffer:
     def _run_parser(self, parse: Callable[[], T], asked: object) -> Awaitable[T]:
         return self._database.aside_if_large(0, parse, is_brief=not has_too_many_parts(asked, INLINE_PARSE_VALUES_MAX))
 
-    async def _find_target_by_id(
-        self, transaction: OpenTransaction, request: Request, collection: str, plan: UpdatePlan
-    ) -> list[bytes] | None:
-        """Return the target document if the filter names its id, or None if a query is needed."""
-        is_meant = isinstance(plan.spec.filter, dict) and plan.spec.filter.keys() == {"_id"}
-        id = plan.spec.single_target_id if is_meant or plan.filter.text is None else None
-        if id is None or not plan.is_filter_cheap:
-            return None
-        if (got := await self._pending.get_by_id(transaction, request, collection, id)) is None:
-            return None
-        if (text := got.text) is not None and not is_meant:
-            is_meant = await self._database.aside_if_large(len(text), lambda: plan.matches(decode_json(text)))
-        if got.revision is not None:
-            if not is_meant:
-                # Fall back to a query, whose commit check fails only if a change makes the document match.
-                request.indexes = request.oldest = ()
-                return None
-            self._transactions.record_revision(transaction, collection, id, got.key, got.revision, request)
-        return [got.text] if is_meant and got.text is not None else []
-
     async def _find_targets(
         self, transaction: OpenTransaction, command: MongoCommand, request: Request, collection: str, wanted: UpdateSpec
     ) -> list[bytes]:
@@ -208,9 +190,6 @@ class TransactionWriteBuffer:
         Raises:
             TooLarge: the documents exceed the limits of a transaction.
         """
-        is_plain = not (wanted.multi or wanted.sort or wanted.is_collated)
-        if is_plain and (text := await self._pending.get_by_unique(transaction, request, collection, wanted.filter)):
-            return [text]
         body = {**wanted.to_find_body(), "limit": LIST_LIMIT_MAX if wanted.multi else 1}
         if b'"_id"' in encode_json(wanted.grant_conditions) and self._database.level >= Feature.INSERTION_ORDER:
             # Send the grants separately, so that their condition on `_id` does not decide which document is first.
@@ -218,12 +197,6 @@ class TransactionWriteBuffer:
         read = await self._run_parser(partial(requests.parse_find, body), body)
         if pending := await self._pending.prepare_read(transaction, command, collection, body):
             read = replace(read, pending=pending)
-        elif (
-            is_plain
-            and wanted.upsert
-            and self._pending.record_if_absent(transaction, request, collection, wanted.filter)
-        ):
-            return []
         found: list[bytes] = []
         search = TransactionQueryState(read, None if wanted.multi else 1)
         while (page := await self._read_page(transaction, request, collection, search, read)) is not None:
@@ -281,8 +254,9 @@ class TransactionWriteBuffer:
         if written is None:
             written = transaction.written[collection] = WriteSet(collection)
             transaction.keeps_order.setdefault(collection, is_ordered_by_default(command, collection))
-        effect = self._find_effect(transaction, command, collection, writes[0]) if len(writes) == 1 else _Effect.ANY
-        moves = [EMPTY_UNIQUE_DELTA]
+        effect, indexed = self._find_effect(transaction, command, collection, writes)
+        written.limit_unchanged_fields(indexed if effect == _Effect.NO_KEYS else ())
+        moves = [EMPTY_UNIQUE_DELTA] * len(writes)
         if effect != _Effect.NO_KEYS:
             written.unique = written.unique or await fetch_unique_indexes(self._database, command, collection)
             moves = await self._compute_unique_value_moves(command, written.unique, writes)
@@ -290,8 +264,8 @@ class TransactionWriteBuffer:
         if transaction.snapshot:
             first = [write for write in writes if write.before is not None and write.key not in written.documents]
             await check_unchanged(self._database, self._transactions, transaction, command, collection, first)
-        if effect != _Effect.ANY and self._takes_only_free_keys(transaction, written, writes[0], moves[0]):
-            # Nothing can reject the write, so it needs no trial.
+        if effect != _Effect.ANY and self._takes_only_free_keys(transaction, written, writes, moves):
+            # Nothing can reject the writes, so they need no trial.
             self._transactions.make_writes_visible(transaction, written, writes, moves)
             return None
         refused = await self._run_trial(transaction, command, written, writes, moves)
@@ -312,16 +286,23 @@ class TransactionWriteBuffer:
         return refused
 
     def _takes_only_free_keys(
-        self, transaction: OpenTransaction, written: WriteSet, write: BufferedWrite, move: UniqueValueDelta
+        self,
+        transaction: OpenTransaction,
+        written: WriteSet,
+        writes: Sequence[BufferedWrite],
+        moves: Sequence[UniqueValueDelta],
     ) -> bool:
-        """Return whether a write's new id and new unique values are known to be unused. If not, a trial decides."""
-        if write.before is not None and not move.taken:
+        """Return whether the new ids and new unique values are known to be unused. If not, a trial decides."""
+        new_ids = [write.key for write in writes if write.before is None]
+        values = [value for move in moves for value in move.taken]
+        if not new_ids and not values:
             return True
-        if transaction.snapshot or written.find_prerequisite_writes([write], [move]):
+        has_duplicates = len({*new_ids, *values}) < len(new_ids) + len(values)
+        if transaction.snapshot or has_duplicates or written.find_prerequisite_writes(writes, moves):
             return False
-        new_id, values = None if write.before else write.key, map(split_unique_value, move.taken)
         checks, known = self._database.precommit_checks, written.unique.indexes if written.unique else ()
-        return checks.are_keys_free(transaction.database, written.collection, new_id, values, known)
+        keys = map(split_unique_value, values)
+        return checks.are_keys_free(transaction.database, written.collection, new_ids, keys, known)
 
     async def _find_failure_in_snapshot(
         self,
@@ -355,25 +336,32 @@ class TransactionWriteBuffer:
         raise write_conflict_error(Conflict(detail))
 
     def _find_effect(
-        self, transaction: OpenTransaction, command: MongoCommand, collection: str, write: BufferedWrite
-    ) -> _Effect:
-        caller, (item, before, after) = command.request.caller, write
-        is_large = write.byte_count > LARGE_DOCUMENT_BYTES or len(after or b"") > self._settings.document_bytes_max
-        if is_large or (caller and caller.rights.has_filters):
-            return _Effect.ANY
-        request = command.build_step_request()
-        names = self._database.precommit_checks.constrained_fields(request, command.database, collection, item.id)
+        self, transaction: OpenTransaction, command: MongoCommand, collection: str, writes: Sequence[BufferedWrite]
+    ) -> tuple[_Effect, Sequence[str]]:
+        """Return the extent of the writes' changes, and the indexed fields that were compared."""
+        caller, bytes_max = command.request.caller, self._settings.document_bytes_max
+        if len(writes) > UNTRIED_WRITES_MAX or (caller and caller.rights.has_filters):
+            return _Effect.ANY, ()
+        if sum([len(before or b"") + len(after or b"") for _, before, after in writes]) > LARGE_DOCUMENT_BYTES:
+            return _Effect.ANY, ()
+        request, id = command.build_step_request(), writes[0].item.id
+        names = self._database.precommit_checks.constrained_fields(request, command.database, collection, id)
         if names is None:
-            return _Effect.ANY
+            return _Effect.ANY, ()
         _record_read_indexes(transaction, request)
-        if not names:
-            return _Effect.NO_KEYS
-        fields = {} if after is None else _select_fields(after, names)
-        # Compare JSON, which distinguishes 1 from true.
-        if before and after and orjson.dumps(fields) == orjson.dumps(_select_fields(before, names)):
-            return _Effect.NO_KEYS
-        is_plain = not any(isinstance(value, list) or is_object(value) for value in fields.values())
-        return _Effect.PLAIN_KEYS if is_plain and self._database.level >= Feature.LARGE_INDEX_KEYS else _Effect.ANY
+        effect = _Effect.NO_KEYS
+        for _, before, after in writes:
+            if len(after or b"") > bytes_max:
+                return _Effect.ANY, ()
+            fields = _select_fields(after, names) if after and names else {}
+            # Compare JSON, which distinguishes 1 from true.
+            if not names or (before and after and orjson.dumps(fields) == orjson.dumps(_select_fields(before, names))):
+                continue
+            is_plain = not any(isinstance(value, list) or is_object(value) for value in fields.values())
+            if not is_plain or self._database.level < Feature.LARGE_INDEX_KEYS:
+                return _Effect.ANY, ()
+            effect = _Effect.PLAIN_KEYS
+        return effect, names
 
     async def _take_intents(
         self,

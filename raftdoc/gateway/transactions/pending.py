@@ -16,7 +16,9 @@ from raftdoc.database.database import Database
 from raftdoc.database.read_set import QueryReadSet, find_read_projection
 from raftdoc.database.transactions.spec import TransactionRead, TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
-from raftdoc.document import DocumentId, JsonValue, id_key
+from raftdoc.database.updates.plan import UpdatePlan
+from raftdoc.document import DocumentId, JsonValue, check_id, id_key
+from raftdoc.document.key import decode_key
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import (
     Compacted,
@@ -52,6 +54,7 @@ from raftdoc.read_sets.projections import ReadProjection
 from raftdoc.routing.fast_path import maybe_await
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.draft import DraftOrder
+from raftdoc.statemachine.indexes.unique_lookup import CANDIDATES_MAX, IndexCandidates
 
 T = TypeVar("T")
 
@@ -152,17 +155,63 @@ class TransactionReader:
         got = await self.get_and_record(transaction, request, collection, id, parsed)
         return None if got is None else got.text
 
-    def record_if_absent(
-        self, transaction: OpenTransaction, request: Request, collection: str, filter: JsonValue
-    ) -> bool:
-        """Fast path: return whether a unique index has no match for a filter. If so, record that like a query."""
-        grant_filter_of(request, Verb.READ, transaction.database, collection)
-        if transaction.snapshot or not isinstance(filter, dict):
-            return False
-        if self._database.get_by_unique(request, transaction.database, collection, filter) != []:
-            return False
-        self._transactions.record_read(transaction, collection, filter, request)
-        return True
+    async def find_target(
+        self, transaction: OpenTransaction, request: Request, collection: str, plan: UpdatePlan
+    ) -> list[bytes] | None:
+        """Fast path: return a write's document in a list, [] if nothing matches, or None if a query is needed.
+
+        As outside a transaction, a write without an order depends only on the match that it takes. So the commit checks
+        that document's revision, which is far cheaper than the check of a query.
+        """
+        wanted, database, checks = plan.spec, transaction.database, self._database.precommit_checks
+        is_by_id = isinstance(wanted.filter, dict) and wanted.filter.keys() == {"_id"}
+        if not plan.is_filter_cheap or (not is_by_id and plan.filter.text is not None):
+            return None
+        ids, is_complete = [wanted.single_target_id], False
+        if ids[0] is None:
+            is_by_id = False
+            if wanted.multi or plan.sort is not None or wanted.is_collated or transaction.snapshot:
+                return None
+            if request.caller is not None and request.caller.rights.may_hide(database, collection):
+                return None
+            grant_filter_of(request, Verb.READ, database, collection)
+            if (found := await checks.find_candidates(request, database, collection, wanted.filter)) is None:
+                ids = [checks.guess_id(database, collection, wanted.filter)]
+            else:
+                ids, is_complete = (
+                    await self._list_ids(transaction, request, collection, plan, found),
+                    found.is_complete,
+                )
+        since, request.indexes, request.oldest = request.indexes, (), ()
+        for id in ids:
+            if id is None or (got := await self.get_by_id(transaction, request, collection, id)) is None:
+                is_complete = False
+                break
+            text = got.text
+            if is_by_id or (text and await self._database.aside_if_large(len(text), _is_match, plan, text)):
+                if got.revision is not None:
+                    self._transactions.record_revision(transaction, collection, id, got.key, got.revision, request)
+                return [] if text is None else [text]
+            if got.revision is None and wanted.single_target_id is not None:
+                return []
+        # Safety: only a commit validates that nothing matches, and only an upsert is certain to cause one.
+        if is_complete and wanted.upsert:
+            request.indexes = request.oldest = since
+            self._transactions.record_read(transaction, collection, wanted.filter, request)
+            return []
+        request.indexes = request.oldest = ()
+        return None
+
+    async def _list_ids(
+        self, transaction: OpenTransaction, request: Request, collection: str, plan: UpdatePlan, found: IndexCandidates
+    ) -> list[DocumentId | None]:
+        """Return the first ids that may match after the buffered writes. They end with None if others may follow."""
+        keys, written = found.id_keys, transaction.written.get(collection)
+        if written is not None and not (written.unchanged_fields or set()).issuperset(found.fields):
+            own = await self._find_relevant_keys(written, plan.spec.filter, request.deadline_ns)
+            keys = sorted({*keys, *[key for key in own if found.is_complete or (keys and key < keys[-1])]})
+        ids: list[DocumentId | None] = [check_id(decode_key(key)[0]) for key in keys[:CANDIDATES_MAX]]
+        return ids if len(keys) <= CANDIDATES_MAX else [*ids, None]
 
     async def get_and_record(
         self, transaction: OpenTransaction, request: Request, collection: str, id: DocumentId, filter: Filter | None
@@ -349,6 +398,10 @@ class TransactionReader:
             return keys
         on_loop = is_short and written.bytes_max * len(keys) <= LARGE_DOCUMENT_BYTES
         return await finish(_match_keys_in_steps(written, keys, filter), QueryBudget(on_loop=on_loop), deadline_ns)
+
+
+def _is_match(plan: UpdatePlan, text: bytes) -> bool:
+    return plan.matches(decode_json(text))
 
 
 def _required_filter_keys(filter: JsonValue) -> dict[str, set[bytes]]:

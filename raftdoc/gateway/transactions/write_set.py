@@ -85,6 +85,8 @@ class WriteSet:
         """The written documents, keyed by id key."""
         self.bytes_max = 0
         """The size of the largest version of a document."""
+        self.unchanged_fields: set[str] | None = None
+        """Indexed fields that no write has changed, so that their stored entries are valid. None before any write."""
         self._write_count = 0
         self._versions: list[tuple[bytes, bytes]] = []
         self._indexes: dict[str, _PathIndex] = {}
@@ -106,6 +108,9 @@ class WriteSet:
             document.text = after
             self._add_version(key, after)
             self._apply_unique_delta(key, document, move)
+
+    def limit_unchanged_fields(self, names: Iterable[str]) -> None:
+        self.unchanged_fields = set(names) if self.unchanged_fields is None else self.unchanged_fields & set(names)
 
     def set_unique_indexes(self, unique: UniqueIndexSet) -> None:
         """Switch to another set of unique indexes."""

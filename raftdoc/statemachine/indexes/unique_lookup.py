@@ -1,9 +1,10 @@
-"""Fast path for equality on all fields of a unique index: one lookup finds the id, without a query plan."""
+"""Fast paths for equality on the fields of an index: one lookup finds the ids, without a query plan."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from itertools import islice
+from typing import Final, NamedTuple
 
 from raftdoc.document import JsonValue
 from raftdoc.document.key import BYTE_INVERSION_TABLE, ascending_key
@@ -15,6 +16,9 @@ from raftdoc.statemachine.reader import collection_epoch
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.keyspace import prefix_stop
 
+CANDIDATES_MAX: Final = 8
+"""Reading this many documents by id costs about as much as a query."""
+
 
 class UniqueLookupResult(NamedTuple):
     epoch: int
@@ -22,6 +26,17 @@ class UniqueLookupResult(NamedTuple):
     index_name: str
     id_key: bytes | None
     """The id key of the matching document, or None if no document matches."""
+
+
+class IndexCandidates(NamedTuple):
+    epoch: int
+    index_name: str
+    fields: list[str]
+    """The fields whose equalities have selected the documents."""
+    id_keys: list[bytes]
+    """The lowest id keys among the documents that may match, in ascending order."""
+    is_complete: bool
+    """Whether no other document can match."""
 
 
 def look_up_unique(
@@ -33,15 +48,45 @@ def look_up_unique(
     """
     for index in collection.indexes:
         definition = index.definition
-        if definition.unique and definition.is_usable and definition.partial is None and definition.collation is None:
-            key = _equality_key(index, filter)
-            if key is not None:
+        if definition.unique and len(filter) == len(definition.fields):
+            key, field_count = _build_equality_prefix(index, filter)
+            if field_count == len(filter):
                 value = engine.get(key)
                 id_key = None if value is None else parse_entry(index, key, value).id_key
                 return UniqueLookupResult(
                     collection_epoch(collection.id, collection.created_ms), definition.name, id_key
                 )
     return None
+
+
+def look_up_candidates(
+    engine: Engine, collection: Collection, filter: Mapping[str, JsonValue]
+) -> IndexCandidates | None:
+    """Find the first documents that may match a filter, through an index on some of its equalities.
+
+    Return None if no index finds few enough. The filter's tagged scalars must already have been validated.
+    """
+    best = None
+    for index in collection.indexes:
+        key, field_count = _build_equality_prefix(index, filter)
+        if not field_count:
+            continue
+        definition = index.definition
+        is_whole_key = field_count == len(definition.fields)
+        if is_whole_key and definition.unique:
+            entries = [] if (value := engine.get(key)) is None else [(key, value)]
+        else:
+            entries = [*islice(engine.scan(key, prefix_stop(key)), CANDIDATES_MAX + 1)]
+        is_complete = len(entries) <= CANDIDATES_MAX
+        # Only the entries of a whole key are in the order of their ids.
+        if is_complete or (is_whole_key and best is None):
+            id_keys = sorted({parse_entry(index, *entry).id_key for entry in entries})
+            epoch = collection_epoch(collection.id, collection.created_ms)
+            fields = [name for name, _ in definition.fields[:field_count]]
+            best = IndexCandidates(epoch, definition.name, fields, id_keys, is_complete)
+            if is_complete:
+                break
+    return best
 
 
 def find_index_key_holder(engine: Engine, collection: Collection, name: str, value_key: bytes) -> bytes | None:
@@ -53,12 +98,17 @@ def find_index_key_holder(engine: Engine, collection: Collection, name: str, val
     return next((parse_entry(index, *pair).id_key for pair in engine.scan(start, prefix_stop(start))), None)
 
 
-def _equality_key(index: CollectionIndex, filter: Mapping[str, JsonValue]) -> bytes | None:
-    """Return the index key that a document has if and only if it matches the filter, or None if there is none."""
-    if len(filter) != len(index.definition.fields) or not index.definition.kind.keys_are_values:
-        return None
-    key = index.prefix
-    for name, direction in index.definition.fields:
+def _build_equality_prefix(index: CollectionIndex, filter: Mapping[str, JsonValue]) -> tuple[bytes, int]:
+    """Return the key prefix for a filter's equalities on the leading fields of an index, and the number of fields.
+
+    A document has an entry with this prefix if and only if it satisfies these equalities.
+    """
+    definition, key, field_count = index.definition, index.prefix, 0
+    if definition.fields[0][0] not in filter or definition.partial is not None or definition.collation is not None:
+        return key, 0
+    if not definition.is_usable or not definition.kind.keys_are_values:
+        return key, 0
+    for name, direction in definition.fields:
         value = filter.get(name)
         # Excluded cases: a sparse index has no null entries, an array can match as a whole or by element, and dotted
         # paths may pass through the same array.
@@ -68,6 +118,7 @@ def _equality_key(index: CollectionIndex, filter: Mapping[str, JsonValue]) -> by
             or (type(value) is dict and tag_of(value) in (None, REGEX_TAG))
             or "." in name
         ):
-            return None
+            break
         key += ascending_key(value) if direction == 1 else ascending_key(value).translate(BYTE_INVERSION_TABLE)
-    return key
+        field_count += 1
+    return key, field_count
