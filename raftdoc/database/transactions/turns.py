@@ -52,6 +52,10 @@ So the places of dead clients are gone within this time, however many there are.
 """
 RESPONSE_NS_MAX: Final = 2 * WAIT_NS_MAX
 """The time for a call to the leader, which also has to acquire the holds."""
+TURN_NS_MAX: Final = 5 * NS_PER_S
+"""The longest turn. A run can only commit if the other writes to its documents wait for it, and none of them may fail
+for that reason. So this is half of the default timeout of a write.
+"""
 TURNS_MAX: Final = 4096
 """The number of transactions that a node queues or remembers the age of. The least recently queued one is evicted."""
 TURN_DOCUMENTS_MAX: Final = 64
@@ -83,6 +87,11 @@ def select_documents(
     return [*islice(dict.fromkeys(documents), TURN_DOCUMENTS_MAX)]
 
 
+def extend_turn(turn_ns: int, run_ns: int) -> int:
+    """Return the length of the next turn of a transaction that has lost a run in spite of its turn."""
+    return turn_ns if run_ns < turn_ns else min(2 * run_ns, TURN_NS_MAX)
+
+
 def list_changed_documents(shares: Iterable[ParticipantShare]) -> list[DocumentKey]:
     """Return what a two-phase commit should queue for: the existing documents that it writes."""
     changed = ((name, step[1]) for share in shares for name, step in share.writes if step[0] != StepKind.INSERT)
@@ -109,6 +118,8 @@ class Turn:
 @dataclass(slots=True)
 class _QueuedTransaction:
     place: QueuePlace
+    turn_ns: int
+    granted_ns: int = 0
     holds: list[HoldHandle] = field(default_factory=list)
     timer: asyncio.TimerHandle | None = None
 
@@ -177,11 +188,12 @@ class TransactionTurns:
         *,
         holds_writes: bool = False,
         age: Age | None = None,
+        turn_ns: int = HOLD_NS_MAX,
     ) -> bool:
         """Wait in line for these documents, for a limited time. Return False if there is no queue to wait in.
 
-        Only a driver's transaction has an `age`, and it also waits for the owners of write intents. The age of any
-        other transaction starts with its first wait.
+        Only a driver's transaction has an `age` and a `turn_ns`, and it also waits for the owners of write intents. The
+        leader tracks both for any other transaction, from its first wait on.
         """
         if not documents or self._directory.cluster_version < Feature.TRANSACTION_TURNS:
             return False
@@ -192,7 +204,9 @@ class TransactionTurns:
             for each in (documents if holds_writes else ())
             if caller is None or caller.rights.is_allowed(Verb.WRITE, turn.database, each[0])
         ]
-        is_granted = await self._send(TAKE_TURN, turn, request.deadline_ns, turn.database, documents, held, age)
+        is_granted = await self._send(
+            TAKE_TURN, turn, request.deadline_ns, turn.database, documents, held, age, turn_ns
+        )
         turn.is_granted = bool(is_granted)
         return is_granted is not None
 
@@ -241,6 +255,7 @@ class TransactionTurns:
         documents: Sequence[DocumentKey],
         held: Sequence[DocumentKey],
         age: Age | None,
+        turn_ns: int,
     ) -> bool:
         """Wait for a turn, and then hold back other writes to the `held` documents. Return False on timeout."""
         primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
@@ -252,7 +267,9 @@ class TransactionTurns:
         # Join before leaving the earlier place, so that no younger transaction gets in between.
         earlier = self._queued.get(name)
         since = tuple(age or (self._node.time_ms(), began_ns)) if earlier is None else earlier.place.age
-        queued = _QueuedTransaction(self._queues.join(digests, since))
+        if earlier is not None and held:
+            turn_ns = extend_turn(earlier.turn_ns, began_ns - (earlier.granted_ns or began_ns))
+        queued = _QueuedTransaction(self._queues.join(digests, since), turn_ns)
         self._remove(name)
         self._queued[name] = queued
         if len(self._queued) > TURNS_MAX:
@@ -261,17 +278,17 @@ class TransactionTurns:
             if await wait_for_event(queued.place.has_turn, end_ns - began_ns) and (
                 age is None or await self._intents.wait_until_free(digests, end_ns)
             ):
-                await self._hold_writes(request, database, held, queued.holds)
+                await self._hold_writes(request, database, held, queued)
                 if self._queued.get(name) is queued:
-                    loop = asyncio.get_running_loop()
-                    queued.timer = loop.call_later(HOLD_NS_MAX / NS_PER_S, self._end_turn, queued)
+                    loop, queued.granted_ns = asyncio.get_running_loop(), self._now_ns()
+                    queued.timer = loop.call_later(turn_ns / NS_PER_S, self._end_turn, queued)
         finally:
             if queued.timer is None:
                 self._end_turn(queued)
         return queued.timer is not None
 
     async def _hold_writes(
-        self, request: Request, database: str, held: Sequence[DocumentKey], handles: list[HoldHandle]
+        self, request: Request, database: str, held: Sequence[DocumentKey], queued: _QueuedTransaction
     ) -> None:
         keys: dict[tuple[str, GroupId], list[bytes]] = {}
         for collection, key in held:
@@ -282,8 +299,10 @@ class TransactionTurns:
         # All turns acquire their holds in the same order, so that they cannot deadlock.
         for (collection, group), some in sorted(keys.items()):
             id_keys = some if all(some) else ()
-            if handle := await self._holds.acquire(request, database, group, collection, id_keys, is_turn=True):
-                handles.append(handle)
+            if handle := await self._holds.acquire(
+                request, database, group, collection, id_keys, turn_ns=queued.turn_ns
+            ):
+                queued.holds.append(handle)
 
     async def admit_here(self, request: Request, name: str, key: str) -> None:
         if (queued := self._queued.get(name)) is not None:

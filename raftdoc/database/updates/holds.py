@@ -1,6 +1,6 @@
 """The leader's side of a `DocumentReservation`: holds back other writes to a few documents, for one holder at a time.
 
-A holder may be on another node, and may fail. So each hold expires after HOLD_NS_MAX, or as soon as a write has spent
+A holder may be on another node, and may fail. So each hold expires after a time limit, or as soon as a write has spent
 half of its remaining time waiting for it.
 """
 
@@ -52,11 +52,11 @@ class DocumentHolds:
         self._count = 0
 
     async def acquire(
-        self, request: Request, _: str, collection: str, id_keys: Sequence[bytes], is_turn: bool = False
+        self, request: Request, _: str, collection: str, id_keys: Sequence[bytes], turn_ns: int = 0
     ) -> HoldTicket | None:
         """Hold documents, or else the whole collection, and wait for their in-flight writes.
 
-        Return None if this node is not the leader.
+        A transaction passes the length of its turn. Return None if this node is not the leader.
 
         Raises:
             DeadlineExceeded: the deadline passed while waiting for earlier holders.
@@ -64,14 +64,14 @@ class DocumentHolds:
         replica = None if request.shard is None else self._node.replicas.get(request.shard)
         if replica is None or not replica.is_leader:
             return None
-        held = _DocumentHold(replica, DocumentHold(collection, id_keys, is_turn=is_turn))
+        held = _DocumentHold(replica, DocumentHold(collection, id_keys, is_turn=bool(turn_ns)))
         earlier = [each for each in self._held.values() if each.replica is replica and each.hold.overlaps(held.hold)]
         number = self._count = self._count + 1
         self._held[number] = held
         try:
             # Two overlapping holds would each block the other's command.
             for each in earlier:
-                if each.hold.is_turn and not is_turn and each.hold.on_block is not None and not each.ended.is_set():
+                if each.hold.is_turn and not turn_ns and each.hold.on_block is not None and not each.ended.is_set():
                     # A turn blocks a writer's reservation for no longer than it would block the write.
                     each.hold.on_block(request.deadline_ns)
                 if not await wait_for_event(each.ended, request.deadline_ns - self._node.clock.now_ns()):
@@ -86,7 +86,7 @@ class DocumentHolds:
                 held.hold.let_waiting_commands_pass(other)
             replica.proposals.document_holds.append(held.hold)
             held.hold.on_block = partial(self._expire_in_time, number)
-            self._expire_in_time(number, held.began_ns + 2 * HOLD_NS_MAX)
+            self._expire_in_time(number, held.began_ns + 2 * (turn_ns or HOLD_NS_MAX))
             # Ignore a timeout: the attempt may still succeed, and it checks the request's deadline itself.
             with suppress(DeadlineExceeded):
                 await self._wait_for_in_flight_writes(replica, collection, id_keys, request.deadline_ns)

@@ -73,14 +73,14 @@ class DocumentHoldClient:
         collection: str,
         id_keys: Sequence[bytes],
         *,
-        is_turn: bool = False,
+        turn_ns: int = 0,
     ) -> HoldHandle | None:
         own = self._dispatcher.internal_request(min(request.deadline_ns, self._node.clock.now_ns() + WAIT_NS_MAX))
         ticket = None
         with suppress(RaftdocError):
             if self._directory.cluster_version >= Feature.RESERVATIONS:
                 ticket = await self._dispatcher.dispatch_to_leader(
-                    group, RESERVE_DOCUMENTS, own, database, collection, id_keys, *([True] if is_turn else [])
+                    group, RESERVE_DOCUMENTS, own, database, collection, id_keys, *([turn_ns] if turn_ns else [])
                 )
             else:
                 me = self._node.node

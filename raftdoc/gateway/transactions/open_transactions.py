@@ -24,6 +24,7 @@ from raftdoc.database.reads.queries import rejected_write_position
 from raftdoc.database.transaction_snapshots import ReadPhase
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead, TransactionWrite
 from raftdoc.database.transactions.turns import DocumentKey, Turn
+from raftdoc.database.updates.holds import HOLD_NS_MAX
 from raftdoc.database.wait_queues import Age
 from raftdoc.document import DocumentId, JsonValue, encode_json
 from raftdoc.errors import Conflict, OverBudget, RaftdocError, TooLarge
@@ -83,6 +84,9 @@ class LostRuns:
     """The number of runs that lost because a read was outdated, and not to a write intent."""
     self_conflict_count: int = 0
     ended_ns: int = 0
+    turn_ns: int = HOLD_NS_MAX
+    granted_ns: int = 0
+    """When the current run got its turn, or 0 if it has none that holds back writes."""
     documents: Sequence[DocumentKey] = ()
     """The documents for which the next run has to queue."""
     idle_ns_by_step_count: dict[int, int] = field(default_factory=dict)

@@ -15,8 +15,7 @@ from typing import Final
 
 from raftdoc.database.database import Database
 from raftdoc.database.transactions.spec import TransactionRead, TransactionWrite
-from raftdoc.database.transactions.turns import TURN_DOCUMENTS_MAX, Turn, select_documents
-from raftdoc.database.updates.holds import HOLD_NS_MAX
+from raftdoc.database.transactions.turns import TURN_DOCUMENTS_MAX, Turn, extend_turn, select_documents
 from raftdoc.errors import RaftdocError
 from raftdoc.gateway.protocol.failures import (
     ILLEGAL_OPERATION,
@@ -56,13 +55,19 @@ async def begin_run(database: Database, transaction: OpenTransaction, command: M
     turn = Turn(transaction.database, transaction.user)
     try:
         await database.turns.take(
-            turn, command.request, lost.documents, holds_writes=lost.outdated_count > 0, age=transaction.age
+            turn,
+            command.request,
+            lost.documents,
+            holds_writes=lost.outdated_count > 0,
+            age=transaction.age,
+            turn_ns=lost.turn_ns,
         )
     finally:
         transaction.on_stop.append(partial(database.turns.release, turn))
         if transaction.is_over or command.session.is_gone:
             transaction.stop_writing()
     transaction.holding_turn = turn if lost.outdated_count else None
+    lost.granted_ns = database.now_ns() if lost.outdated_count and turn.is_granted else 0
 
 
 async def record_failure(
@@ -91,9 +96,13 @@ async def record_failure(
     lost.documents = [*dict.fromkeys([*rejected, *found, *lost.documents])][:TURN_DOCUMENTS_MAX]
     if lost.documents:
         database.turns.statistics.record("conflicts", transaction.database, *lost.documents[0])
-    if not rejected and _count_self_conflicts(transaction, lost, len(reads) + len(writes)) >= SELF_CONFLICTS_MAX:
+    has_stalled = not rejected and _count_self_conflict(transaction, lost, len(reads) + len(writes))
+    if lost.self_conflict_count >= SELF_CONFLICTS_MAX:
         transaction.lost = None
         raise CommandRefused(SELF_CONFLICT_MESSAGE, ILLEGAL_OPERATION)
+    # A longer turn does not help a function that waits for its own write. But try one before blaming the function.
+    if lost.granted_ns and (not has_stalled or lost.self_conflict_count == SELF_CONFLICTS_MAX - 1):
+        lost.turn_ns = extend_turn(lost.turn_ns, database.now_ns() - lost.granted_ns)
     if not transaction.age and command.name != "commitTransaction":
         # Without a delay, transactions that write in different orders would keep aborting each other.
         left_s = (command.request.deadline_ns - database.now_ns()) / NS_PER_S
@@ -102,16 +111,16 @@ async def record_failure(
     lost.count, lost.ended_ns = lost.count + 1, database.now_ns()
 
 
-def _count_self_conflicts(transaction: OpenTransaction, lost: LostRuns, step_count: int) -> int:
-    """Return how many more runs appear to have lost to a write of their own function than to other writes.
+def _count_self_conflict(transaction: OpenTransaction, lost: LostRuns, step_count: int) -> bool:
+    """Return whether a run appears to have lost to a write of its own function, and count that for or against it.
 
     The hold of a turn delays such a write, and the function waits for it. So the run takes about one hold longer than a
     run that lost at the same step without a hold. A function whose duration merely varies rarely does that every time.
     """
-    fastest_ns = lost.idle_ns_by_step_count.get(step_count)
+    fastest_ns, has_stalled = lost.idle_ns_by_step_count.get(step_count), False
     if fastest_ns is not None and transaction.holding_turn is not None:
-        has_stalled = 0.5 < (transaction.idle_ns_max - fastest_ns) / HOLD_NS_MAX < 1.25
+        has_stalled = 0.5 < (transaction.idle_ns_max - fastest_ns) / lost.turn_ns < 1.25
         lost.self_conflict_count += 1 if has_stalled else -1
     if fastest_ns is None or transaction.idle_ns_max < fastest_ns:
         lost.idle_ns_by_step_count[step_count] = transaction.idle_ns_max
-    return lost.self_conflict_count
+    return has_stalled

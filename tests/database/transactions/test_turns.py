@@ -311,16 +311,32 @@ async def test_transaction_that_conflicts_with_its_own_plain_write_fails_for_goo
     assert found["cursor"]["firstBatch"] == [{"_id": "a", "n": 0, "views": 4}]
 
 
-async def test_slow_transaction_that_loses_to_other_clients_keeps_running(shop: Shop) -> None:
+async def test_transaction_that_outlasts_the_longest_turn_keeps_running(shop: Shop) -> None:
     viewer, views = shop.connect(), []
 
     async def work_slowly() -> None:
         if len(views) < 6:
             views.append(asyncio.ensure_future(viewer.count_view()))
-        await let_pass(1.2 * HOLD_S)
+            await let_pass(1.2 * turns.TURN_NS_MAX / NS_PER_S)
 
     assert await increment(shop.connect(), meanwhile=work_slowly) == 7
     await asyncio.gather(*views)
+
+
+@pytest.mark.parametrize("kind", ["driver", "http"])
+@pytest.mark.parametrize("run_s", [0.6, 4])
+async def test_slow_transaction_gets_a_longer_turn_and_plain_writes_wait_only_for_one_run(
+    shop: Shop, kind: str, run_s: float
+) -> None:
+    buying = asyncio.ensure_future(increment(shop.connect(kind), meanwhile=lambda: let_pass(run_s)))
+    viewer, waits_s = shop.connect(), []
+    while not buying.done():
+        began_s = now_s()
+        await viewer.count_view()
+        waits_s.append(now_s() - began_s)
+        await let_pass(run_s / 8)
+    assert buying.result() == 3
+    assert max(waits_s) < run_s + 0.1
 
 
 async def test_only_contended_documents_are_reported_as_hot(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -375,9 +391,11 @@ async def test_conflict_below_the_cluster_version_of_turns_is_delayed_instead(mo
 
 
 @pytest.mark.parametrize("shop", [1], indirect=True)
-@pytest.mark.parametrize("durations_s", [[0.6, 1.5, 1.4, 1.6], [0.6, 0.6, 0.6, 0.6, 1, 1, 1]])
+@pytest.mark.parametrize(
+    ("durations_s", "run_count"), [([0.6, 1.5, 1.4, 1.6], 3), ([0.6, 0.6, *[2] * 6], 6), ([0.3, 0.7, 0.7, 0.7, 0.7], 4)]
+)
 async def test_transaction_of_varying_duration_is_not_blamed_for_other_clients_writes(
-    shop: Shop, durations_s: list[float]
+    shop: Shop, durations_s: list[float], run_count: int
 ) -> None:
     viewer, views = shop.connect(), []
 
@@ -386,7 +404,7 @@ async def test_transaction_of_varying_duration_is_not_blamed_for_other_clients_w
             views.append(asyncio.ensure_future(viewer.count_view()))
             await let_pass(durations_s[len(views) - 1])
 
-    assert await increment(shop.connect(), meanwhile=work_slowly) == len(durations_s) + 1
+    assert await increment(shop.connect(), meanwhile=work_slowly) == run_count
     await asyncio.gather(*views)
 
 
