@@ -1,7 +1,8 @@
 """Keeps the reads of a transaction in one snapshot until its first write, so that a read-only one needs no commit.
 
-Without shards, the snapshot is the state that served the first read, and costs nothing. A later read sees the present,
-because a transaction that goes on to write would conflict on anything older. Then:
+Without shards, the snapshot is the state that served the first read, and costs nothing. With shards, it consists of the
+states of the local replicas just before that read, if they are consistent. A later read sees the present, because a
+transaction that goes on to write would conflict on anything older. Then:
 
 1. If its result was the same in the snapshot, nothing happens.
 2. Otherwise, if all reads so far are still valid, the snapshot moves to the present (a read refresh).
@@ -9,11 +10,12 @@ because a transaction that goes on to write would conflict on anything older. Th
 
 Reads by id need no change log for this, because the node caches the snapshot's state (`reads.earlier_states`).
 
-With shards, a snapshot has to be taken in advance (`read_sets.forecasts`), and is frozen from the start. Its reads are
-still recorded as checks, in case the transaction writes.
+Busy shards have a consistent state only while their writes are held back. Such a snapshot needs the change log, is
+taken only for a likely reader (`read_sets.forecasts`), and is frozen from the start. Its reads are still recorded as
+checks, in case the transaction writes.
 
-The gateway keeps a `ReadPhase` for each transaction. The Python client keeps the same state itself, and uses `adopt`,
-`holds_at` and `refresh` over HTTP.
+The gateway keeps a `ReadPhase` for each transaction. The Python client keeps the same state itself, and uses the
+methods after `end_phase` over HTTP.
 
 Source: the read refresh in R. Taft et al., CockroachDB: The Resilient Geo-Distributed SQL Database (2020), 3.4.
 """
@@ -37,11 +39,13 @@ from raftdoc.database.transactions.transactions import (
 from raftdoc.errors import TRANSIENT_ERRORS, Compacted, Conflict, InvalidRequest, NotFound, Resharded
 from raftdoc.ids import GroupId, Index
 from raftdoc.levels import Feature
-from raftdoc.limits import NS_PER_S
+from raftdoc.limits import DATABASES_MAX, NS_PER_MS, NS_PER_S
 from raftdoc.node.replica import Replica
 from raftdoc.read_sets.forecasts import FirstRead, WriteForecasts
 from raftdoc.routing.directory import ClusterDirectory, database_machine
+from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.requests import Request
+from raftdoc.routing.retries import ROUTING_ERRORS
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.transactions.checks import CheckKind
 
@@ -49,6 +53,10 @@ Snapshot: TypeAlias = tuple[tuple[GroupId, Index], ...]
 
 REFRESH_NS_MAX: Final = 2 * NS_PER_S
 """After this long, a transaction continues without a snapshot. It may not need the shard that is unavailable."""
+LOCAL_ATTEMPTS_MAX: Final = 3
+"""The first attempt lets the replicas catch up, and the second one finishes the transactions that this has revealed."""
+BUSY_NS: Final = 100 * NS_PER_MS
+"""After all attempts have failed, a database's transactions make none for this long. Each can wait for a log entry."""
 REFRESH_ERRORS: Final = (Conflict, InvalidRequest, NotFound, *TRANSIENT_ERRORS)
 
 
@@ -85,22 +93,26 @@ class TransactionSnapshots:
         self._history = history
         self._committer = committer
         self.forecasts = WriteForecasts()
+        self._busy_until_ns: dict[str, int] = {}
 
     async def begin_read(
         self, phase: ReadPhase, request: Request, read: FirstRead, earlier: Sequence[TransactionRead]
     ) -> None:
         """Prepare a request for the next read. Call `finish_read` after recording its checks."""
         first = phase.first = phase.first or read
-        database = first[0]
+        database, is_by_id = first[0], read[2]
         if phase.needs_snapshot and not phase.read_count:
             await self.enable_change_log(request, database)
             self.forecasts.record_mistake(first)
-        is_due = phase.wants_snapshot and not phase.snapshot
-        if is_due and not self.forecasts.expects_write(first, phase.read_count) and not self._local_replica(database):
-            phase.snapshot = await self.refresh(request, database, [each.check for each in earlier])
-            phase.is_frozen, phase.wants_snapshot = bool(phase.snapshot), False
-            if not (phase.snapshot or earlier):
-                self.forecasts.record_outage(first)
+        if phase.wants_snapshot and not phase.snapshot and not self._local_replica(database):
+            is_reader = not self.forecasts.expects_write(first, phase.read_count)
+            if is_reader and (phase.needs_snapshot or not is_by_id or self.may_use_change_log(database)):
+                phase.snapshot = await self.refresh(request, database, [each.check for each in earlier])
+                phase.is_frozen, phase.wants_snapshot = bool(phase.snapshot), False
+                if not (phase.snapshot or earlier):
+                    self.forecasts.record_outage(first)
+            elif not phase.read_count:
+                phase.snapshot = await self.take_from_local_shards(request, database)
         request.at = phase.snapshot if phase.is_frozen else request.at
 
     async def finish_read(
@@ -112,7 +124,7 @@ class TransactionSnapshots:
         phase.read_count += 1
         if phase.is_frozen:
             return True
-        if phase.read_count == 1:
+        if phase.read_count == 1 and not phase.snapshot:
             phase.snapshot = self.adopt(request, database) if phase.wants_snapshot else ()
         elif phase.snapshot and not self.holds_at(request, database, phase.snapshot, [each.check for each in latest]):
             if refreshed := await self.refresh(request, database, [each.check for each in reads]):
@@ -143,20 +155,61 @@ class TransactionSnapshots:
             self._queries.earlier_states.cache_current_state(replica)
         return request.indexes
 
+    async def take_from_local_shards(self, request: Request, database: str) -> Snapshot:
+        """Return a snapshot of the present without holding back writes or using the change log, or () if there is none.
+
+        If no replica advances during a round of read barriers, all shards were in these states at the same time.
+        """
+        replicas = self._local_shards(database)
+        if not replicas or None in replicas or self._reads.now_ns() < self._busy_until_ns.get(database, 0):
+            return ()
+        (primary, *_) = shards = [*filter(None, replicas)]
+        step = self._build_short_request(request)
+        with suppress(*REFRESH_ERRORS, *ROUTING_ERRORS):
+            for _ in range(LOCAL_ATTEMPTS_MAX):
+                snapshot = _list_applied_indexes(shards)
+                if followers := [each for each in shards if not each.is_leader]:
+                    await fan_out(self._reads.read_barrier(step.for_shard(each.group), database) for each in followers)
+                for leader in [each for each in shards if each not in followers]:
+                    await self._reads.read_barrier(step.for_shard(leader.group), database, lambda _: ())
+                if self._local_shards(database) != shards:
+                    break
+                # Safety: a committed transaction that is still prepared in a shard would be visible only in part.
+                decided = database_machine(primary).transactions.decision
+                unfinished = [
+                    each for each in shards if any(map(decided, database_machine(each).transactions.list_prepared()))
+                ]
+                if not unfinished and _list_applied_indexes(shards) == snapshot:
+                    for each in shards:
+                        self._queries.earlier_states.cache_current_state(each)
+                    return snapshot
+                await fan_out(self._reads.read_barrier(step.for_shard(each.group), database) for each in unfinished)
+        if len(self._busy_until_ns) >= DATABASES_MAX:
+            self._busy_until_ns.clear()
+        self._busy_until_ns[database] = self._reads.now_ns() + BUSY_NS
+        return ()
+
     def holds_at(self, request: Request, database: str, snapshot: Snapshot, checks: Sequence[TransactionCheck]) -> bool:
         """Return whether a read that has just been served would have had the same result in an earlier snapshot.
 
         `checks` describe the read. Also return False if finding out would take over a millisecond.
         """
-        if (request.oldest or request.indexes) == request.indexes == snapshot:
-            return True
-        replica, served = self._local_replica(database), dict(request.indexes)
-        if replica is None or not [*served] == [*dict(snapshot)] == [replica.group]:
+        at, served, oldest = dict(snapshot), dict(request.indexes), dict(request.oldest)
+        if not served or not served.keys() <= at.keys():
             return False
-        index = snapshot[0][1]
         with suppress(Compacted, NotFound, Resharded):
-            is_between = index <= served[replica.group] <= replica.machine.applied_index
-            return is_between and all(self._holds_at(request, database, replica, index, check) for check in checks)
+            for group, index in served.items():
+                if oldest.get(group, index) == index == at[group]:
+                    continue
+                replica = self._directory.group_replica(group)
+                if (
+                    replica is None
+                    or not at[group] <= oldest.get(group, index) <= index <= replica.machine.applied_index
+                ):
+                    return False
+                if not all(self._holds_at(request, database, replica, at[group], check) for check in checks):
+                    return False
+            return True
         return False
 
     def _holds_at(
@@ -177,14 +230,17 @@ class TransactionSnapshots:
 
     async def refresh(self, request: Request, database: str, checks: Sequence[TransactionCheck]) -> Snapshot:
         """Return a snapshot of the present in which the checks hold, or () if they do not, or if that is unknown."""
-        step = request.subrequest()
-        step.at, step.barriers = (), None
-        step.deadline_ns = min(step.deadline_ns, self._reads.now_ns() + REFRESH_NS_MAX)
         if self._directory.cluster_version >= Feature.READ_REFRESH:
             with suppress(*REFRESH_ERRORS):
                 refresh = self._refresh_here if self._local_replica(database) else self._refresh_in_shards
-                return await refresh(step, database, checks)
+                return await refresh(self._build_short_request(request), database, checks)
         return ()
+
+    def _build_short_request(self, request: Request) -> Request:
+        step = request.subrequest()
+        step.at, step.barriers = (), None
+        step.deadline_ns = min(step.deadline_ns, self._reads.now_ns() + REFRESH_NS_MAX)
+        return step
 
     async def _refresh_here(self, request: Request, database: str, checks: Sequence[TransactionCheck]) -> Snapshot:
         checks = await self._committer.restrict_checks(request, database, checks)
@@ -200,27 +256,40 @@ class TransactionSnapshots:
         # Safety: the checks run after the snapshot is taken, so they must also vouch for the time in between.
         if not all(map(_holds_throughout, checks)):
             return ()
-        snapshot = await self._history.take_snapshot(request, database)
-        if checks:
+        snapshot = await self.take_from_local_shards(request, database) if checks else ()
+        if not snapshot and (not checks or self.may_use_change_log(database)):
+            snapshot = (await self._history.take_snapshot(request, database)).indexes
+        if snapshot and checks:
             await self._committer.commit(request, database, checks, [], bytes_max=0)
-        return snapshot.indexes
+        return snapshot
 
-    def has_change_log(self, request: Request) -> bool:
-        """Return whether a local replica that has just served a read records old documents."""
-        replicas = [self._directory.group_replica(group) for group, _ in request.indexes]
-        return any(replica and database_machine(replica).keeps_old_documents for replica in replicas)
+    def may_use_change_log(self, database: str) -> bool:
+        """Return False if this node knows that the change log of a sharded database records no old documents."""
+        shards = [*filter(None, self._local_shards(database))]
+        return not shards or all(database_machine(each).keeps_old_documents for each in shards)
 
     async def enable_change_log(self, request: Request, database: str) -> None:
-        """Make sure that the change log of a local replica records old documents, before a query that needs them."""
+        """Make sure that the change logs of the local replicas record old documents, before a query that needs them."""
         replica = self._local_replica(database)
-        if replica is not None and not database_machine(replica).keeps_old_documents:
+        if not (database_machine(replica).keeps_old_documents if replica else self.may_use_change_log(database)):
             with suppress(*REFRESH_ERRORS):
-                await self._history.take_snapshot(request.subrequest(), database)
+                await self._history.take_snapshot(self._build_short_request(request), database)
+
+    def _local_shards(self, database: str) -> list[Replica | None]:
+        """Return the local replica of each shard, starting with the primary shard. Return [] without shards."""
+        record = self._directory.database_record(database)
+        if record is None or not record.parts or self._directory.cluster_version < Feature.READ_REFRESH:
+            return []
+        return [*map(self._directory.group_replica, (record.group, *record.parts))]
 
     def _local_replica(self, database: str) -> Replica | None:
         """Return the local replica of an unsharded database, if it can provide snapshots."""
         is_active = self._directory.cluster_version >= Feature.READ_REFRESH
         return self._directory.database_replica(database) if is_active else None
+
+
+def _list_applied_indexes(replicas: Sequence[Replica]) -> Snapshot:
+    return tuple([(each.group, each.machine.applied_index) for each in replicas])
 
 
 def _holds_throughout(read: TransactionCheck) -> bool:

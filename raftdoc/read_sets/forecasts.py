@@ -1,6 +1,6 @@
 """Predicts whether a transaction is about to write, from earlier ones that began with the same kind of read.
 
-A snapshot of several shards can take 100 ms and holds back their writes, and a transaction that writes gains nothing
+A snapshot of busy shards can take 100 ms and holds back their writes, and a transaction that writes gains nothing
 from it. So a transaction takes one only when it has read more than its predecessors did before they wrote.
 """
 
@@ -10,7 +10,7 @@ import sys
 from typing import Final, TypeAlias
 
 FirstRead: TypeAlias = tuple[str, str, bool]
-"""The database and the collection of a transaction's first read, and whether that read was by id."""
+"""The database and the collection of a transaction's first read, and whether that read needed no query."""
 
 FORECASTS_MAX: Final = 4096
 

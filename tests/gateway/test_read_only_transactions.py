@@ -14,6 +14,7 @@ import pytest_asyncio
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.client.client import AsyncClient
+from raftdoc.database.reads.earlier_states import STATES_MAX
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
@@ -40,6 +41,12 @@ async def own(world: InProcessCluster, parts: int) -> AsyncIterator[AsyncClient]
         await bank["accounts"].insert_many([{"_id": id, "n": 0} for id in ACCOUNTS])
         yield own
     await server.close(drain_s=5)
+
+
+@pytest.fixture
+def busy_shards(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The shards never stand still, so a snapshot has to hold back their writes."""
+    monkeypatch.setattr("raftdoc.database.transaction_snapshots.LOCAL_ATTEMPTS_MAX", 0)
 
 
 async def run_steps(transaction: Callable[[Any], Awaitable[object]], steps: list[Step]) -> list[list[Any]]:
@@ -102,12 +109,7 @@ def random_read(random: Random) -> CollectionCall:
 
 
 @sharded_too
-async def test_read_only_transaction_sees_one_state_in_its_first_run(
-    own: AsyncClient, transact: Transact, parts: int
-) -> None:
-    if parts > 1:
-        # With shards, the client's reads by id get a snapshot only while the change log is on.
-        await own["bank"].keep_changes(old=True)
+async def test_read_only_transaction_sees_one_state_in_its_first_run(own: AsyncClient, transact: Transact) -> None:
     for seed in range(12):
         random, steps, states = Random(seed), list[Step](), []
         reads = [random_read(random) for _ in range(4)]
@@ -144,6 +146,7 @@ async def test_later_pages_agree_with_the_reads_between_them(
     assert seen == [(0, 0)] * len(ACCOUNTS)
 
 
+@sharded_too
 async def test_reads_by_id_see_a_snapshot_without_the_change_log(
     world: InProcessCluster, own: AsyncClient, transact: Transact
 ) -> None:
@@ -152,19 +155,29 @@ async def test_reads_by_id_see_a_snapshot_without_the_change_log(
     assert not has_change_log(world)
 
 
+@sharded_too
 async def test_snapshot_moves_forward_while_the_reads_are_valid(
-    world: InProcessCluster, own: AsyncClient, transact: Transact
+    world: InProcessCluster, own: AsyncClient, transact: Transact, parts: int
 ) -> None:
-    assert len(await transact([get(0), get(8), change(own, 1), get(1), add(1)])) == 1
+    assert len(await transact([get(0), *[get(8)] * (parts == 1), change(own, 1), get(1), add(1)])) == 1
     assert await own["bank"]["accounts"].get(1) == {"_id": 1, "n": 2}
     assert not has_change_log(world)
 
 
 @pytest.mark.parametrize("parts", [3])
-async def test_client_reads_shards_by_id_without_the_change_log_until_a_reader_conflicts(
-    world: InProcessCluster, own: AsyncClient
+async def test_reader_that_begins_like_a_writer_commits_in_its_first_run(
+    world: InProcessCluster, own: AsyncClient, transact: Transact
 ) -> None:
-    transact = partial(run_steps, own["bank"].transaction)
+    assert len(await transact([get(0), get(1), get(2), add(0), add(3)])) == 1
+    assert await transact([get(1), change(own, 1, 2), get(2)]) == [[{"_id": 1, "n": 0}, {"_id": 2, "n": 0}]]
+    assert not has_change_log(world)
+
+
+@pytest.mark.parametrize("parts", [3])
+@pytest.mark.usefixtures("busy_shards")
+async def test_busy_shards_are_read_by_id_without_the_change_log_until_a_reader_conflicts(
+    world: InProcessCluster, own: AsyncClient, transact: Transact
+) -> None:
     assert len(await transact([get(0), get(1)])) == len(await transact([get(0), get(1), add(0)])) == 1
     assert not has_change_log(world)
     audit = [get(0), change(own, 0, 1), get(1)]
@@ -172,6 +185,7 @@ async def test_client_reads_shards_by_id_without_the_change_log_until_a_reader_c
 
 
 @pytest.mark.parametrize("parts", [3])
+@pytest.mark.usefixtures("busy_shards")
 async def test_client_reader_commits_in_its_second_run_although_a_snapshot_has_failed(
     world: InProcessCluster, own: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -198,7 +212,8 @@ async def test_transaction_that_has_read_a_frozen_snapshot_cannot_write(
 
 
 @pytest.mark.parametrize("parts", [3])
-async def test_only_transactions_that_read_more_than_writers_take_a_snapshot_of_shards(
+@pytest.mark.usefixtures("busy_shards")
+async def test_only_transactions_that_read_more_than_writers_take_a_snapshot_of_busy_shards(
     own: AsyncClient, transact: Transact
 ) -> None:
     await own["bank"].keep_changes(old=True)
@@ -210,6 +225,14 @@ async def test_only_transactions_that_read_more_than_writers_take_a_snapshot_of_
     assert long[3]["n"] == 0
     # A reader that was taken for a writer gets a snapshot in its second run.
     assert len(await transact([get(0), change(own, 0), get(1)])) == 2
+
+
+async def test_snapshot_without_the_change_log_outlasts_many_later_ones(own: AsyncClient, transact: Transact) -> None:
+    async def write_often() -> None:
+        for _ in range(STATES_MAX + 1):
+            await transact([get(1), add(1)])
+
+    assert await transact([get(0), change(own, 0), write_often, get(1)]) == [[{"_id": 0, "n": 0}, {"_id": 1, "n": 0}]]
 
 
 async def test_rerun_turns_on_the_change_log_if_the_cached_snapshot_was_lost(

@@ -41,18 +41,24 @@ async def read_and_compare(
     if database.level < Feature.READ_REFRESH:
         return await read()
     known = None if token is None else parse_index_token("snapshot", token)
+    if token is None:
+        known = await snapshots.take_from_local_shards(call.request, name) or None
 
     def report(result: T | None) -> None:
         record = database.record_of(name)
-        if known is None and record and record.parts:
-            # A snapshot of shards turns the change log on. A query needs the log anyway, but a read by id does not.
-            verdict = "shards" if call.message.method != "GET" or snapshots.has_change_log(call.request) else ""
-        elif known is None:
-            verdict = format_snapshot(snapshots.adopt(call.request, name))
-        elif (checks := checks_of(result)) is not None and snapshots.holds_at(call.request, name, known, checks):
+        if (
+            known
+            and (checks := checks_of(result)) is not None
+            and snapshots.holds_at(call.request, name, known, checks)
+        ):
             verdict = format_snapshot(known)
-        else:
+        elif token is not None:
             verdict = "changed"
+        elif record and record.parts:
+            # A snapshot of busy shards turns the change log on. A query needs it anyway, but a read by id does not.
+            verdict = "shards" if call.message.method != "GET" or snapshots.may_use_change_log(name) else ""
+        else:
+            verdict = format_snapshot(snapshots.adopt(call.request, name))
         call.snapshot_header = f"Raftdoc-Snapshot: {verdict or 'none'}\r\n"
 
     try:

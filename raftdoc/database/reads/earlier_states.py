@@ -35,6 +35,10 @@ A cached state keeps the write buffers of that moment in memory.
 """
 STATES_MAX: Final = 64
 """The maximum number of cached states per replica."""
+UNLOGGED_STATES_FACTOR: Final = 16
+"""Without a change log, evicting a state costs its transaction a rerun. So the cache is larger by this factor."""
+UNLOGGED_COLLECTIONS_MAX: Final = 256
+"""A state has a copy of the table of collections, so the factor does not apply to a larger database."""
 
 
 @dataclass(slots=True, eq=False)
@@ -108,9 +112,12 @@ class RecentStateCache:
         if database_machine(replica).keeps_old_documents:
             position = choose_state_to_evict([(state.source.applied_index, now_ns - state.used_ns) for state in states])
             self._evict(replica, states[position])
-        else:
+        elif (
+            len(states) > STATES_MAX * UNLOGGED_STATES_FACTOR
+            or len(states[-1].source.collections) > UNLOGGED_COLLECTIONS_MAX
+        ):
             # Without a change log, a state serves only its own snapshot, so its neighbours do not matter.
-            self._evict(replica, min(states, key=attrgetter("used_ns")))
+            self._evict(replica, min(states[: STATES_MAX + 1], key=attrgetter("used_ns")))
 
     def _evict(self, replica: Replica, state: _CachedState) -> None:
         assert state.alarm is not None, replica.group

@@ -109,9 +109,10 @@ class CommitCommands:
         """
         database, request = transaction.database, command.build_step_request()
         request.barriers = {}
-        level = self._database.level
-        if level >= Feature.TRANSACTIONS and await self._database.precommit_checks.is_unsharded_and_local(
-            request, database
+        level, record = self._database.level, self._database.record_of(database)
+        if level >= Feature.TRANSACTIONS and (
+            (record is not None and record.parts)
+            or await self._database.precommit_checks.is_unsharded_and_local(request, database)
         ):
             # The command's reads reuse the read barrier that confirmed the database name.
             command.request.barriers = request.barriers

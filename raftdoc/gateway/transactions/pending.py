@@ -218,8 +218,9 @@ class TransactionReader:
     ) -> VisibleDocument | None:
         """Read a document and record the read. Return None if a query is needed, also if `filter` does not match."""
         if (phase := transaction.read_phase) is not None:
-            first = transaction.database, collection, filter is None
-            await self._snapshots.begin_read(phase, request, first, transaction.reads)
+            await self._snapshots.begin_read(
+                phase, request, (transaction.database, collection, True), transaction.reads
+            )
             if phase.is_frozen:
                 return None
         got = await self.get_by_id(transaction, request, collection, id)
