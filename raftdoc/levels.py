@@ -352,6 +352,8 @@ class Feature:
     """Transactions that conflict wait in line by age, and nodes report the documents that they compete for."""
     GROUP_COMMITS: Final = 5
     """Transactions that wait for the same document can share a two-phase commit."""
+    CLAIM_LOOKUPS: Final = 5
+    """A write by a unique value asks the shard of the value's claim where the document is."""
     PINNED_UPDATES: Final = 5
     """The primary shard can record only the id that an update by filter has found. The write then runs by that id."""
     LIVE_QUERIES: Final = 5

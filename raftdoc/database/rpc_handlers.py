@@ -17,6 +17,7 @@ from raftdoc.database.resharding.rpcs import EXPORT, INVENTORY, MOVING_COUNT, RE
 from raftdoc.database.updates.rpcs import (
     ADMIT_HOLDER_COMMAND,
     CHANGE_BY_FILTER,
+    FIND_CLAIM,
     RELEASE_DOCUMENTS,
     RESERVE_DOCUMENTS,
     SEARCH_SHARD,
@@ -76,6 +77,7 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         rpcs.RELEASE_PINS: RpcHandlers(the.snapshots.holds.release_pins),
         GROUP_SIZE: RpcHandlers(the.size_quotas.get_group_size),
         rpcs.WAIT_FOR_UNLOCK: RpcHandlers(the.transaction_janitor.wait_for_unlock_here),
+        FIND_CLAIM: RpcHandlers(the.sharded_search.find_claim_here),
         SEARCH_SHARD: RpcHandlers(the.sharded_search.search_here),
         RESERVE_DOCUMENTS: RpcHandlers(the.document_holds.acquire),
         ADMIT_HOLDER_COMMAND: RpcHandlers(the.document_holds.admit_next_command),

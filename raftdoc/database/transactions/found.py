@@ -343,6 +343,9 @@ class ShardedSingleUpdates:
             return Outcome(PreconditionFailed.code)
         # A unique index rejects the new document if another match appears, so the other shards need no locks.
         is_guarded_by_index = match.is_unique and stays_matching and not attempts.failed_count
+        if match.is_unclaimed and not is_guarded_by_index:
+            # The next attempt searches all shards, for their read sets.
+            return Outcome(PreconditionFailed.code)
         checks = [] if is_guarded_by_index else _build_search_checks(collection, plan, match)
         await attempts.reservation.admit(match.markers if checks else step[1:3])
         looks_again = found is None and attempts.duplicate_count < UPSERT_RETRIES_MAX
@@ -384,6 +387,10 @@ class ShardedSingleUpdates:
         search = partial(
             self._search.find_first, request, database, collection, plan, groups, attempts.ticket, distribution
         )
+        if distribution is None and not attempts.failed_count:
+            find = self._search.find_by_claim
+            if (match := await find(request, database, collection, plan, groups, attempts.ticket)) is not None:
+                return match
         try:
             match = await search(may_reuse=not attempts.failed_count)
             attempts.is_match_reused = match is not None and match.is_reused

@@ -18,6 +18,7 @@ from raftdoc.routing.rpc.encoding import (
     tuples_to_lists,
 )
 from raftdoc.routing.rpc.errors import decode_error, encode_error
+from raftdoc.statemachine.claims.view import ValueClaim
 from raftdoc.statemachine.documents.searches import SearchReadSet
 from raftdoc.statemachine.documents.update_steps import ReturnDocument
 
@@ -109,6 +110,9 @@ SEARCH_SHARD: Final[RpcKind[ShardMatch]] = RpcKind(
     lambda fields: ShardMatch(SearchReadSet(*fields[0]), *fields[1:]),
     encode_arguments=_encode_spec,
     decode_arguments=_decode_spec,
+)
+FIND_CLAIM: Final[RpcKind[ValueClaim | None]] = RpcKind(
+    "find_claim", passthrough, lambda fields: fields and ValueClaim(*fields)
 )
 
 RESERVE_DOCUMENTS: Final[RpcKind[HoldTicket | None]] = RpcKind("reserve", passthrough, passthrough)

@@ -4,6 +4,8 @@ Each shard searches its own snapshot, so together they show no single point in t
 will do. Otherwise the result comes with a check of every shard's read set, and the write's two-phase commit validates
 and locks all of them until the decision. If nothing matches and no shard has applied anything since, a second read is
 enough: all snapshots were then current at the same time.
+
+A filter with the value of a unique index needs only one shard, which the value's claim names (`statemachine.claims`).
 """
 
 from __future__ import annotations
@@ -21,16 +23,19 @@ from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.updates.first_match import FirstMatch, find_first_match
 from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan, UpdateSpec
 from raftdoc.database.updates.reservation import CommandMarker
-from raftdoc.database.updates.rpcs import SEARCH_SHARD, ShardMatch
+from raftdoc.database.updates.rpcs import FIND_CLAIM, SEARCH_SHARD, ShardMatch
 from raftdoc.database.updates.updates import UpdateService
-from raftdoc.document import encode_json
+from raftdoc.document import JsonValue, encode_json
 from raftdoc.document.pieces import decode_json
+from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import Moved, NotFound, Resharded
 from raftdoc.ids import CATALOG_GROUP, GroupId
+from raftdoc.levels import Feature
 from raftdoc.limits import KIB, NS_PER_S
 from raftdoc.routing.directory import ClusterDirectory, database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.claims.view import ValueClaim
 from raftdoc.statemachine.collection import format_documents_digest
 from raftdoc.statemachine.documents.searches import SearchReadSet
 from raftdoc.statemachine.shards.service import Distribution, distribution_from_dict
@@ -49,6 +54,8 @@ class ShardedMatch(NamedTuple):
     group: GroupId = CATALOG_GROUP
     """The shard that has the document, if one was found."""
     is_reused: bool = False
+    is_unclaimed: bool = False
+    """Whether nothing matches because the filter's unique value has no claim. There are no read sets then."""
 
     @property
     def markers(self) -> dict[GroupId, CommandMarker]:
@@ -72,6 +79,43 @@ class ShardedSearch:
         self._retained: dict[tuple[GroupId | None, str], FirstMatch] = {}
         self._runners_up: dict[tuple[GroupId, str], tuple[bytes, ShardMatch]] = {}
         """For each shard and collection: the last sorted query, and the shard's match if the write took another."""
+        self._complete_claims: dict[tuple[GroupId, int, int], None] = {}
+        """The first shard, the collection id and the table id of the unique indexes that are ready in all shards."""
+
+    async def find_by_claim(
+        self, request: Request, database: str, collection: str, plan: UpdatePlan, groups: Sequence[GroupId], ticket: str
+    ) -> ShardedMatch | None:
+        """Fast path of `find_first` for a filter with a unique value. Return None if all shards have to be searched."""
+        filter = plan.spec.filter if plan.spec.own_filter is None else plan.spec.own_filter
+        if plan.level < Feature.CLAIM_LOOKUPS or plan.sort is not None or plan.spec.collation is not None:
+            return None
+        view = next((each for each in map(self._directory.claims_view, groups) if each is not None), None)
+        if view is None or not plan.is_filter_cheap or not isinstance(filter, dict):
+            return None
+        if (local := view.find_claim(collection, filter)) is None:
+            return None
+        table, home = (groups[0], *local[:2]), groups[shard_of(hash_of(local.key), len(groups))]
+        # Safety: while a shard is still building the index, its documents may have no claims.
+        asked = [home] if table in self._complete_claims else groups
+        own = self._dispatcher.internal_subrequest(request)
+        claims = await self._dispatcher.dispatch_to_groups(asked, FIND_CLAIM, own, database, collection, filter)
+        if any(claim is None or claim.key != local.key for claim in claims):
+            return None
+        if len(asked) > 1:
+            _retain(self._complete_claims, table, None)
+        owners = [owner for claim in claims if claim is not None for owner in claim.owner_hashes]
+        if not owners:
+            request.merge_metadata(own)
+            return ShardedMatch(None, {}, is_unique=True, is_unclaimed=True)
+        group = groups[shard_of(owners[-1], len(groups))]
+        match = await self.find_first(request, database, collection, plan, [group], ticket, None)
+        return match if match is not None and match.found is not None else None
+
+    async def find_claim_here(
+        self, request: Request, database: str, collection: str, filter: Mapping[str, JsonValue]
+    ) -> ValueClaim | None:
+        view = database_machine(await self._reads.read_barrier(request, database, lambda _: ())).claims
+        return view and view.find_claim(collection, filter)
 
     async def find_first(
         self,

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Collection as Many
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
 from raftdoc.document.shard_hash import hash_of
+from raftdoc.document.value import JsonValue
 from raftdoc.statemachine.claims.keys import compute_claims
 from raftdoc.statemachine.claims.table import decode_entries
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands.claims import ClaimTableRef, KeyHolding, ListedClaim
 from raftdoc.statemachine.indexes.records import IndexInfo
+from raftdoc.statemachine.indexes.unique_lookup import find_claim_key
 from raftdoc.statemachine.shards.service import distribution_of
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.keyspace import prefix_stop
@@ -22,6 +24,14 @@ class ClaimTableInfo(NamedTuple):
     ref: ClaimTableRef
     of: IndexInfo
     claim_count: int
+
+
+class ValueClaim(NamedTuple):
+    collection_id: int
+    table_id: int
+    key: bytes
+    owner_hashes: Sequence[int]
+    """The hashes of the listed documents. Empty unless the claim is stored in the shard that was asked."""
 
 
 class ClaimsView(NamedTuple):
@@ -64,6 +74,16 @@ class ClaimsView(NamedTuple):
             stored = self.engine.get_many([collection.prefix + id_key for id_key, _ in some])
             claims |= compute_claims(collection, [each for each, old in zip(some, stored, strict=True) if old is None])
         return claims
+
+    def find_claim(self, name: str, filter: Mapping[str, JsonValue]) -> ValueClaim | None:
+        """Return the claim for the unique value in a valid filter, or None if no index that is ready here has one."""
+        collection = self.collections.get(name)
+        if collection is None or collection.has_collation or (found := find_claim_key(collection, filter)) is None:
+            return None
+        table, key = found
+        stored, near = self.engine.get(table.prefix + key), distribution_of(collection.options).near
+        owners = [hash_of(owner, near) for owner, _ in decode_entries(stored)] if stored else []
+        return ValueClaim(table.collection_id, table.id, key, owners)
 
     def list_claims_after(self, ref: ClaimTableRef, key: bytes, count_max: int) -> dict[bytes, list[ListedClaim]]:
         """Return up to `count_max` claims of a table, starting after the claim key `key`."""

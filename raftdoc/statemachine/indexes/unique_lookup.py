@@ -10,6 +10,7 @@ from raftdoc.document import JsonValue
 from raftdoc.document.key import BYTE_INVERSION_TABLE, ascending_key
 from raftdoc.document.tagged import tag_of
 from raftdoc.primitives.type_tags import REGEX_TAG
+from raftdoc.statemachine.claims.table import ClaimTable
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.indexes.records import CollectionIndex, parse_entry
 from raftdoc.statemachine.reader import collection_epoch
@@ -87,6 +88,16 @@ def look_up_candidates(
             if is_complete:
                 break
     return best
+
+
+def find_claim_key(collection: Collection, filter: Mapping[str, JsonValue]) -> tuple[ClaimTable, bytes] | None:
+    """Return a claim table, and the key of the claim that lists every match of a filter, or None."""
+    for index in collection.indexes:
+        if index.claims is not None:
+            key, field_count = _build_equality_prefix(index, filter)
+            if field_count == len(index.definition.fields):
+                return index.claims, index.claims.claim_key_of(key.removeprefix(index.prefix))
+    return None
 
 
 def find_index_key_holder(engine: Engine, collection: Collection, name: str, value_key: bytes) -> bytes | None:

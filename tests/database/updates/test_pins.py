@@ -16,8 +16,10 @@ from raftdoc.database.updates import shard_search
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import FilterUpdateResult
 from raftdoc.database.updates.shard_search import ShardedSearch
+from raftdoc.statemachine.claims.view import ClaimsView
 from raftdoc.statemachine.documents.update_steps import ReturnDocument
 from raftdoc.statemachine.outcome import Outcome
+from tests.database.transactions.test_turns import Shop
 from tests.database.world import InProcessCluster
 
 ADD = {"$inc": {"n": 1}}
@@ -69,6 +71,48 @@ async def test_concurrent_upserts_of_one_value_search_once(
     )
     assert sorted(orjson.loads(result.document or b"")["n"] for result in results) == [*range(1, 9)]
     assert (await counts(world), searches) == ({0: 0, 1: 8}, [4])
+
+
+async def create_unique_index(world: InProcessCluster) -> None:
+    await Shop(world).connect().send(createIndexes="pages", indexes=[{"key": {"name": 1}, "name": "n", "unique": True}])
+
+
+async def test_write_by_a_unique_value_searches_at_most_one_shard(world: InProcessCluster, searches: list[int]) -> None:
+    await create_unique_index(world)
+    for id in range(6):
+        await change(world, filter={"name": id}, upsert=True, new_id=id)
+    assert not (await change(world, filter={"name": "missing"})).matched
+    assert not searches
+    for id in range(6):
+        assert (await change(world, on="n2", filter={"name": id, "n": {"$gt": 0}}, upsert=bool(id % 2))).modified
+    assert (await change(world, on="n3", filter={"name": 5}, update=None, is_delete=True)).matched
+    assert (await counts(world), searches) == (dict.fromkeys(range(5), 2), [1] * 7)
+
+
+async def test_write_by_a_unique_value_is_not_misled_by_an_outdated_claim(world: InProcessCluster) -> None:
+    await create_unique_index(world)
+    for id in range(6):
+        await put(world, id, "home")
+        assert (await change(world, filter={"name": "home"}, update={"$set": {"name": id}, **ADD})).modified
+        assert not (await change(world, filter={"name": "home"})).matched
+    await change(world, filter={"name": "new"}, update={"$set": {"name": "moved"}, **ADD}, upsert=True, new_id=6)
+    assert await counts(world) == dict.fromkeys(range(7), 1)
+
+
+async def test_missing_claim_proves_nothing_while_a_shard_builds_the_index(
+    world: InProcessCluster, searches: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await create_unique_index(world)
+    directory, find = world.database("n1").components.directory, ClaimsView.find_claim
+    building = directory.claims_view(directory.database_record("shop").parts[-1]).collections["pages"].prefix
+    monkeypatch.setattr(
+        ClaimsView,
+        "find_claim",
+        lambda view, *args: None if view.collections["pages"].prefix == building else find(view, *args),
+    )
+    for name in range(3):
+        await change(world, filter={"name": name})
+    assert searches == [4] * 3
 
 
 @pytest.mark.parametrize("key", ["key", DRIVER_KEY])
