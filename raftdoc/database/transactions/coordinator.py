@@ -501,7 +501,6 @@ def merge_write_results(work: DistributedTransaction, votes: Mapping[GroupId, Ou
     """Return the results of all writes in request order, with None for the primary shard's writes."""
     results = list(work.results)
     for group, participant in work.participants.items():
-        _, writes = participant.numbers
-        for position, result in zip(writes, votes[group].data["results"], strict=True):
+        for position, result in zip(participant.numbers[1], votes[group].data["results"], strict=True):
             results[position] = result
     return results

@@ -3,7 +3,7 @@
 A two-phase commit locks its documents for three log entries, which would limit a hot document to about a hundred
 commits per second. So only the first transaction, the group's leader, waits for a turn (`turns`), and later ones join
 it. Their writes are concatenated, and prepared like those of a single transaction. DECIDE_GROUP then records each
-member's own outcome under its own idempotency key.
+member's own outcome under its own idempotency key, and the change log tags each member's writes with its own id.
 
 The result is that of running the members one after the other. Writes are applied in order, but all checks are evaluated
 first. So a transaction cannot join if an earlier member writes what it checks.
@@ -217,8 +217,8 @@ def _merge_transactions(works: Sequence[DistributedTransaction]) -> tuple[Distri
     for number, work in enumerate(works):
         shares = {work.primary: work.own, **work.participants}
         for shard, share in shares.items():
-            checks, writes, changes, (check_positions, write_positions), *_ = merged.setdefault(
-                shard, ParticipantShare([], [], [], ([], []))
+            checks, writes, changes, (check_positions, write_positions, owners), *_ = merged.setdefault(
+                shard, ParticipantShare([], [], [], ([], [], []))
             )
             for name, step in share.writes:
                 at = change_position_of(step)
@@ -227,6 +227,7 @@ def _merge_transactions(works: Sequence[DistributedTransaction]) -> tuple[Distri
             changes += share.changes
             check_positions += [len(check_owners) + position for position in share.numbers[0]]
             write_positions += [len(write_owners) + position for position in share.numbers[1]]
+            owners += [number] * len(share.writes)
         members.append(GroupMember(work.idempotency, len(write_owners), len(work.results), work.answer))
         check_owners += [number] * (1 + max((at for each in shares.values() for at in each.numbers[0]), default=-1))
         write_owners += [number] * len(work.results)

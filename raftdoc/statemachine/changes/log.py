@@ -271,7 +271,11 @@ class ChangeView:
             position = parse_change_position(key)
             change, its_command = decode_change(position, value)
             its_index = position >> REVISION_ORDINAL_BITS
-            if (its_index, its_command) != (index, command):
+            # The members of a group commit share a command, but each has its own tag.
+            is_next_member = (
+                change.over_groups and together and together[-1].over_groups not in (b"", change.over_groups)
+            )
+            if (its_index, its_command) != (index, command) or is_next_member:
                 yield from _with_transaction_size(together, after)
                 if together and together[-1].position > after:
                     step_count = step_bytes = 0
@@ -303,6 +307,12 @@ class ChangeView:
 def encode_transaction_tag(id: bytes, time: int) -> bytes:
     """Encode a transaction id and its commit's operation time, as stored in a shard's change records."""
     return id + time.to_bytes(TIME_BYTES, "big")
+
+
+def tag_for_member(tag: bytes, number: int) -> bytes:
+    """Return the tag of one member of a group commit. It differs from the group's in two random bytes of the id."""
+    start = TRANSACTION_ID_BYTES - 3
+    return tag[:start] + (int.from_bytes(tag[start : start + 2]) ^ number).to_bytes(2) + tag[start + 2 :]
 
 
 def decode_transaction_tag(over_groups: bytes) -> tuple[bytes, int]:

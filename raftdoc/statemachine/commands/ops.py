@@ -232,7 +232,9 @@ class Op(IntEnum):
         _TRANSACTION_TRAITS,
         documents=_documents_in_writes,
     )
-    """`numbers` is [[position of each check], [position of each write]] in the whole request."""
+    """`numbers` is [[position of each check], [position of each write]] in the whole request. In a group commit,
+    [member of each write] follows.
+    """
     DECIDE = OpSpec(
         11,
         f"{_TRANSACTION_FIELDS} transaction numbers groups results refusal",

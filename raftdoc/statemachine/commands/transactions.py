@@ -26,8 +26,10 @@ class ParticipantShare(NamedTuple):
     checks: Sequence[tuple[str, Check]] = ()
     writes: Sequence[tuple[str, WriteStep]] = ()
     changes: Sequence[EncodedChange] = ()
-    numbers: tuple[Sequence[int], Sequence[int]] = ((), ())
-    """The positions of these checks and writes in the whole request."""
+    numbers: tuple[Sequence[int], ...] = ((), ())
+    """The positions of these checks and of these writes in the whole request. In a group commit, a third sequence has
+    the number of each write's member.
+    """
     skips_missing: bool = False
     """Whether a write that finds no document just reports that in its result, instead of failing the transaction."""
     session: bytes = b""
@@ -192,6 +194,8 @@ def _version_for_size(check_count: int, write_count: int) -> int:
 
 
 def _version_for_share(share: ParticipantShare, result_count: int = 0) -> int:
+    if share.numbers[2:]:
+        return Feature.GROUP_COMMITS
     if share.validates_search:
         return Feature.SEARCH_CHECKS
     if any(projection_of(check) for _, check in share.checks if check[0] == CheckKind.SINCE):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -382,7 +382,7 @@ def _apply_until_failure(steps: Sequence[tuple[StepApplier, WriteStep]], time_ms
 
 def apply_all_or_none(
     target: DatabaseSlice,
-    steps: Sequence[tuple[StepApplier, WriteStep]],
+    steps: Iterable[tuple[StepApplier, WriteStep]],
     resume: bytes | None,
     *,
     level: int,
@@ -423,7 +423,7 @@ def _with_conflicting_document(outcome: Outcome, holder: bytes) -> Outcome:
 
 
 def _apply_steps(
-    steps: Sequence[tuple[StepApplier, WriteStep]],
+    steps: Iterable[tuple[StepApplier, WriteStep]],
     *,
     mode: BulkMode,
     limit: WriteLimit,

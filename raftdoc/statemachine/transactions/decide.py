@@ -8,6 +8,8 @@ passes or a RESOLVE arrives, and a later DECIDE is rejected.
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 import msgpack
@@ -17,6 +19,7 @@ from raftdoc.levels import Feature
 from raftdoc.statemachine.commands import GroupMember, Op
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.documents.update_steps import decode_results
 from raftdoc.statemachine.effort import DOCUMENT_EFFORT
 from raftdoc.statemachine.outcome import OK, Idempotency, Outcome
 from raftdoc.statemachine.refusal import RetryableConflict
@@ -75,15 +78,24 @@ def decide_group(target: DatabaseSlice, command: Command) -> Outcome:
         target.roll_back(savepoint)
         return Outcome(UNGROUPED, time_ms=staged.time_ms)
     for member in members:
-        requests.run_once(staged, member.idempotency, extract_member_outcome, outcome, member)
+        requests.run_once(staged, member.idempotency, partial(_build_member_record, command.results), outcome, member)
     return outcome
 
 
+def _build_member_record(voted: Sequence[object], outcome: Outcome, member: GroupMember) -> Outcome:
+    """Return a member's outcome with the revision of its last write in the primary shard, where `voted` is None."""
+    own = extract_member_outcome(outcome, member)
+    results = zip(decode_results(own.data["results"]), voted[member.write_offset :], strict=False)
+    return own._replace(
+        revision=max([each.revision for each, vote in results if each.flags and vote is None], default=0)
+    )
+
+
 def extract_member_outcome(outcome: Outcome, member: GroupMember) -> Outcome:
-    """Return the outcome that one member of a committed group would have got from its own DECIDE."""
+    """Return the outcome that one member of a committed group would have got from its own DECIDE, but no revision."""
     results = outcome.data["results"][member.write_offset : member.write_offset + member.write_count]
     answer = {} if member.answer is None else {"answer": member.answer}
-    return outcome._replace(data={**outcome.data, "results": results, **answer}, replayed=False)
+    return outcome._replace(revision=0, data={**outcome.data, "results": results, **answer}, replayed=False)
 
 
 def _commit(target: DatabaseSlice, command: Command) -> Outcome:

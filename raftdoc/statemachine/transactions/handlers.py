@@ -6,8 +6,8 @@ see `prepare`.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, Final
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Final, TypeVar
 
 import orjson
 
@@ -16,12 +16,13 @@ from raftdoc.errors import InvalidRequest, TooLarge
 from raftdoc.levels import Feature
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
+from raftdoc.statemachine.changes.log import tag_for_member
 from raftdoc.statemachine.changes.since import build_read_to_validate, find_outdated_queries
 from raftdoc.statemachine.collection import decode_stored_document, has_watch
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.documents.searches import is_search_valid
-from raftdoc.statemachine.documents.update_steps import deterministic_reason
+from raftdoc.statemachine.documents.update_steps import WriteStep, deterministic_reason
 from raftdoc.statemachine.documents.updates import StepApplier, apply_all_or_none
 from raftdoc.statemachine.documents.writes import check_work_budget
 from raftdoc.statemachine.effort import (
@@ -33,8 +34,11 @@ from raftdoc.statemachine.effort import (
 )
 from raftdoc.statemachine.indexes.room import check_index_budget
 from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.staging import StagedWrites
 from raftdoc.statemachine.transactions.checks import CheckKind, projection_of
 from raftdoc.statemachine.transactions.transaction_limits import limits_for_version
+
+T = TypeVar("T")
 
 CONFLICT: Final = "transaction_conflict"
 
@@ -66,12 +70,21 @@ def create_step_appliers(target: DatabaseSlice, command: Command) -> list[StepAp
 
 def apply_writes(target: DatabaseSlice, command: Command, runs: Sequence[StepApplier]) -> Outcome:
     """Apply all of a transaction's writes, or none."""
-    steps = [(runs[collection], step) for collection, step in command.writes]
+    steps: Iterable[tuple[StepApplier, WriteStep]] = [(runs[collection], step) for collection, step in command.writes]
+    if (tag := target.staged.transaction) is not None and command.numbers[2:]:
+        steps = _tag_by_member(target.staged, tag, command.numbers[2], steps)
     limits = limits_for_version(target.staged.progress.feature_level)
     outcome, _ = apply_all_or_none(
         target, steps, None, level=command.level, skips_missing=command.skips_missing, limits=limits
     )
     return outcome
+
+
+def _tag_by_member(staged: StagedWrites, tag: bytes, members: Sequence[int], steps: Iterable[T]) -> Iterator[T]:
+    """Yield the steps of a group commit, and have the change log tag each one with its member."""
+    for member, step in zip(members, steps, strict=True):
+        staged.transaction = tag_for_member(tag, member)
+        yield step
 
 
 def validate_checks(target: DatabaseSlice, command: Command) -> Outcome | None:

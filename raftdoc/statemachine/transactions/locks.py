@@ -114,7 +114,9 @@ class PreparedTransaction(NamedTuple):
     out of the locks, because every reader and writer of a document decodes its lock.
     """
     session: bytes = b""
-    """See `LoggedChange.session`. Stored only if it is not empty."""
+    """See `LoggedChange.session`. Stored only if it or `members` is not empty."""
+    members: tuple[int, ...] = ()
+    """In a group commit, the member of each write that changes a document. Stored only if it is not empty."""
 
     @property
     def held_locks(self) -> TransactionLocks:
@@ -142,9 +144,9 @@ def decode_decision(record: bytes) -> CommitDecision:
 
 
 def decode_prepared(record: bytes) -> PreparedTransaction:
-    since_ms, byte_count, documents, conditions, vote, earlier, *session = msgpack.unpackb(record, use_list=False)
+    since_ms, byte_count, documents, conditions, vote, earlier, *optional = msgpack.unpackb(record, use_list=False)
     return PreparedTransaction(
-        since_ms, byte_count, documents, conditions, vote, tuple(map(DocumentWrite._make, earlier)), *session
+        since_ms, byte_count, documents, conditions, vote, tuple(map(DocumentWrite._make, earlier)), *optional
     )
 
 

@@ -16,12 +16,12 @@ from typing import Any, Final
 
 import msgpack
 
-from raftdoc.statemachine.changes.log import encode_transaction_tag
+from raftdoc.statemachine.changes.log import encode_transaction_tag, tag_for_member
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.commands.transactions import Verdict
 from raftdoc.statemachine.database_slice import DatabaseSlice
-from raftdoc.statemachine.documents.update_steps import creates_document
+from raftdoc.statemachine.documents.update_steps import creates_document, decode_results
 from raftdoc.statemachine.documents.updates import DocumentWrite
 from raftdoc.statemachine.documents.writes import delete_document, write_document
 from raftdoc.statemachine.growth import measure_if_limited, reject_growth
@@ -51,8 +51,8 @@ ABORTED: Final = "aborted"
 LOCK_EFFORT: Final = 10
 """The effort of releasing one lock. See `effort`."""
 
-RequestPositions = tuple[Sequence[int], Sequence[int]]
-"""The positions of the checks and of the writes of one group in the whole request."""
+RequestPositions = tuple[Sequence[int], ...]
+"""See `ParticipantShare.numbers`."""
 
 
 def prepare(target: DatabaseSlice, command: Command) -> Outcome:
@@ -156,12 +156,15 @@ def _store_prepared(
             conditions.setdefault(command.collections[number], []).append(filter)
     for name, filters in conditions.items():
         staged.put_meta(staged.keys.lock_prefix(KeyKind.CONDITION, name) + id, msgpack.packb(filters))
+    members: tuple[int, ...] = ()
+    if command.numbers[2:]:
+        results = zip(decode_results(vote["results"]), command.numbers[2], strict=True)
+        members = tuple([member for result, member in results if result.flags])
     record = PreparedTransaction(
-        staged.time_ms, byte_count, tuple(locks), tuple(conditions), vote, earlier, command.session
+        staged.time_ms, byte_count, tuple(locks), tuple(conditions), vote, earlier, command.session, members
     )
-    staged.put_meta(
-        staged.keys.transaction_key(KeyKind.PREPARED, id), msgpack.packb(record if record.session else record[:-1])
-    )
+    fields = record if members else record[:-1] if record.session else record[:-2]
+    staged.put_meta(staged.keys.transaction_key(KeyKind.PREPARED, id), msgpack.packb(fields))
     staged.progress.prepared_count += 1
     staged.prepared = {**staged.prepared, id: record.held_locks}
     staged.progress.condition_count += len(conditions)
@@ -209,7 +212,7 @@ def _release_locks(target: DatabaseSlice, id: bytes, record: PreparedTransaction
         if lock.revision:
             last.append(DocumentWrite(lock.revision, lock.operation, *document, lock.document))
     if verdict:
-        _commit(target, record.earlier, last)
+        _commit(target, record, last)
     for name in record.conditions:
         staged.put_meta(staged.keys.lock_prefix(KeyKind.CONDITION, name) + id, None)
     staged.progress.condition_count -= len(record.conditions)
@@ -217,7 +220,7 @@ def _release_locks(target: DatabaseSlice, id: bytes, record: PreparedTransaction
     target.conditions.clear()
 
 
-def _commit(target: DatabaseSlice, earlier: Sequence[DocumentWrite], last: Sequence[DocumentWrite]) -> None:
+def _commit(target: DatabaseSlice, record: PreparedTransaction, last: Sequence[DocumentWrite]) -> None:
     """Store the last write of each document, and log all writes in the order in which they were decided.
 
     Overwritten writes bypass the indexes. An index created after the vote must not fail because of a document version
@@ -241,7 +244,10 @@ def _commit(target: DatabaseSlice, earlier: Sequence[DocumentWrite], last: Seque
     target.writer = writer
     if writer is None:
         return
-    for revision, operation, name, id_key, document in sorted([*earlier, *last]):
+    tag = target.staged.transaction
+    for position, (revision, operation, name, id_key, document) in enumerate(sorted([*record.earlier, *last])):
+        if tag is not None and record.members:
+            target.staged.transaction = tag_for_member(tag, record.members[position])
         writer.add(
             target.staged,
             operation,
@@ -277,7 +283,7 @@ def is_ended_or_expired(target: DatabaseSlice, id: bytes) -> bool:
 
 def renumber_error(refusal: Outcome, numbers: RequestPositions) -> Outcome:
     """Translate the positions in a participant's error from its share to the whole request."""
-    checks, writes = numbers
+    checks, writes, *_ = numbers
     data = dict(refusal.data or {})
     if "failed" in data:
         data["failed"] = tuple([checks[position] for position in data["failed"]])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from base64 import b64encode
 from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -18,7 +19,7 @@ from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.transactions.turns import Turn
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
-from raftdoc.errors import AccessDenied, OutcomeUnknown
+from raftdoc.errors import AccessDenied, KeyReused, OutcomeUnknown
 from raftdoc.limits import MIB
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
@@ -31,8 +32,10 @@ from tests.database.transactions.test_cross_shard import insert
 from tests.database.transactions.test_turns import HttpClient, Shop, increment
 from tests.database.virtual_time import let_pass
 from tests.database.world import InProcessCluster
+from tests.gateway.users import PASSWORD, add_user
 
 BUYERS = 24
+POLL = "Accept: application/json\r\nRaftdoc-Timeout: 1s\r\n"
 
 
 @pytest_asyncio.fixture
@@ -59,12 +62,12 @@ def commits(monkeypatch: pytest.MonkeyPatch) -> Counter[int]:
     return counts
 
 
-async def buy(shop: Shop, number: int, *, stock: int = 1000, **order: Any) -> tuple[str, Any]:
+async def buy(shop: Shop, number: int, *, stock: int = 1000, login: str = "", **order: Any) -> tuple[str, Any]:
     """Count a sale while the stock lasts, and insert its order. The number determines the idempotency key."""
     sale = {"_id": "a", "filter": {"n": {"$lt": stock}}, "update": {"$inc": {"n": 1, "sum": number}}}
     orders = [{"_id": number, **order}, *({"_id": f"{number}/{line}"} for line in range(3 + number % 2))]
     writes = [{"collection": "stock", "update": sale}, *({"collection": "orders", "insert": each} for each in orders)]
-    head = f"Idempotency-Key: sale-{number}\r\n"
+    head = f"Idempotency-Key: sale-{number}\r\n{login}"
     response: tuple[str, Any] = await shop.connect("http").send("POST", "dbs/shop/txn", {"writes": writes}, head)
     return response
 
@@ -102,6 +105,59 @@ async def test_waiting_transactions_share_commits_and_replay_their_own_results(
     assert [body for _, body in retries] == [body for _, body in responses]
     assert len({body["results"][0]["etag"] for _, body in responses}) == BUYERS
     assert await check_sales(shop, numbers, responses) == numbers
+
+
+async def test_each_user_sees_only_the_own_transactions_of_a_group(shop: Shop, commits: Counter[int]) -> None:
+    await add_user(shop.world, "ada", "root")
+    logins = []
+    for name in ("bob", "eve"):
+        await add_user(
+            shop.world, name, grants=(Grant("shop", "*", {Verb.WRITE: None}), Grant("shop", "stock", {Verb.READ: None}))
+        )
+        logins.append(f"Authorization: Basic {b64encode(f'{name}:{PASSWORD}'.encode()).decode()}\r\n")
+        for _ in shop.world.ids:
+            await shop.connect("http").send("GET", "dbs/shop/collections/stock/docs/a", None, logins[-1])
+    responses = await asyncio.gather(*(buy(shop, number, login=logins[number % 2]) for number in range(BUYERS)))
+    assert commits[Op.DECIDE_GROUP]
+    for number, (_, body) in enumerate(responses):
+        own, other, path = logins[number % 2], logins[1 - number % 2], f"dbs/shop/requests/sale-{number}"
+        assert (await buy(shop, number, login=own))[1] == body
+        assert (await buy(shop, number, login=other))[1]["code"] == KeyReused.code
+        assert (await shop.connect("http").send("GET", path, None, own))[1]["done"] == len(body["results"])
+        assert " 404 " in (await shop.connect("http").send("GET", path, None, other))[0]
+
+
+async def test_feed_and_request_status_show_each_member_as_its_own_transaction(
+    shop: Shop, commits: Counter[int]
+) -> None:
+    client = shop.connect("http")
+    await client.send("PUT", "dbs/shop/collections/log", {"whole": True})
+    await shop.connect().send(insert="orders", documents=[{"_id": -number} for number in range(1, BUYERS + 1)])
+    _, feed = await client.send("GET", "dbs/shop/changes", None, POLL)
+
+    async def sell(number: int) -> Any:
+        writes = [
+            {"collection": "stock", "update": {"_id": "a", "update": {"$set": {"buyer": number}}}},
+            {"collection": "orders", "delete": {"_id": -number}},
+            {"collection": "orders", "insert": {"_id": number}},
+            *[{"collection": "log", "insert": {"_id": number + line}} for line in (0, 0.5)],
+        ]
+        head = f"Idempotency-Key: sale-{number}\r\n"
+        return (await shop.connect("http").send("POST", "dbs/shop/txn", {"writes": writes}, head))[1]["results"]
+
+    for number, results in enumerate(await asyncio.gather(*map(sell, range(1, BUYERS + 1))), 1):
+        assert (await client.send("GET", f"dbs/shop/requests/sale-{number}"))[1]["etag"] == results[-1]["etag"]
+    assert commits[Op.DECIDE_GROUP]
+    changes = []
+    while len(changes) < 5 * BUYERS:
+        _, feed = await client.send("GET", f"dbs/shop/changes?since={feed['token']}", None, POLL)
+        changes += feed["changes"]
+    buyers = {
+        (each["transaction"], each["document"]["buyer"] if each["_id"] == "a" else abs(int(each["_id"])))
+        for each in changes
+    }
+    assert len(buyers) == len(dict(buyers)) == BUYERS
+    assert {each["together"] for each in changes if each["collection"] == "log"} == {2}
 
 
 @pytest.mark.parametrize("stock", [5, BUYERS - 2])
