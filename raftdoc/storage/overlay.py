@@ -25,7 +25,7 @@ class OverlaidSnapshot:
         return self._changes[key] if key in self._changes else self._snapshot.get(key)
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        return [self.get(key) for key in keys]
+        return [*map(self.get, keys)] if self._changes else self._snapshot.get_many(keys)
 
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         below = self._snapshot.scan(start, stop, reverse=reverse)

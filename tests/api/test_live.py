@@ -59,6 +59,14 @@ async def test_a_stream_sends_whole_results_and_then_their_edits(shop: Api, conn
     )
 
 
+async def test_a_client_that_accepts_json_gets_the_first_state_alone(shop: Api) -> None:
+    await shop("PUT", f"{DOCS}/a", {})
+    answer = await shop("POST", LIVE, {"queries": ALL | {"bad": {"collection": ""}}}, Accept="application/json")
+    state = answer.json()
+    assert (state["index"], state["results"]) == (answer["Raftdoc-Index"], {"all": [{"_id": "a"}]})
+    assert state["errors"]["bad"]["code"] == "invalid_name"
+
+
 async def test_a_large_state_is_written_in_pieces(shop: Api, connect: Connect) -> None:
     for number in range(8):
         await shop("PUT", f"{DOCS}/{number}", {"text": "x" * (PIECE_BYTES // 2)})

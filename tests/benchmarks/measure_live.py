@@ -61,16 +61,16 @@ class StreamReader(asyncio.Protocol):
     def __init__(self, request: bytes, delays_ms: list[float]) -> None:
         self.request, self.delays_ms = request, delays_ms
         self.started = asyncio.get_running_loop().create_future()
-        self.is_broken = False
+        self.problem = b""
 
     def connection_made(self, transport: Any) -> None:
         transport.write(self.request)
 
     def data_received(self, data: bytes) -> None:
-        self.is_broken |= b'"code":' in data
+        self.problem = self.problem or data.partition(b'"detail":')[2][:300]
         if self.started.done():
             self.delays_ms += [(time.monotonic_ns() - int(sent)) / 1e6 for sent in SENT_TIME.findall(data)]
-        elif self.is_broken or (b"event: state" in data):
+        elif self.problem or b"event: state" in data:
             self.started.set_result(None)
 
 
@@ -87,7 +87,8 @@ async def open_streams(cluster: LocalCluster, stream_count: int) -> AsyncIterato
         )
     await asyncio.gather(*[reader.started for _, reader in opened])
     yield delays_ms
-    assert not any(reader.is_broken for _, reader in opened), "a stream has reported a problem"
+    problems = [reader.problem for _, reader in opened if reader.problem]
+    assert not problems, (len(problems), problems[0])
     for transport, _ in opened:
         transport.abort()
     while await asyncio.to_thread(find_serving_nodes, cluster):  # noqa: ASYNC110  # other processes

@@ -68,6 +68,7 @@ BODIES: dict[str, Any] = {
     "create_index": {"fields": {"of": 1}},
     "create_indexes": {"indexes": [{"fields": {"of": 1}}]},
     "change_index": {"hidden": True},
+    "follow_queries": {"queries": {"all": {"collection": "<collection>"}}},
     "sign_url": {"name": "a"},
     "put_backup": {"to": "/backups/new"},
     "add_member": JOINING,

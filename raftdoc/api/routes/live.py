@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator
 from contextlib import aclosing
+from itertools import chain
 from typing import Final
 
 import orjson
 
-from raftdoc.api.operation import DATABASE_PATH, EVENT_STREAM, AccessKind, Audience, BodyKind, Operation, ResponseSpec
+from raftdoc.api.operation import (
+    DATABASE_PATH,
+    EVENT_STREAM,
+    JSON,
+    AccessKind,
+    Audience,
+    BodyKind,
+    Operation,
+    ResponseSpec,
+)
 from raftdoc.api.protocol.bodies import parse_object
 from raftdoc.api.protocol.errors import describe_error
-from raftdoc.api.protocol.exchange import Call, Reply, StreamedResponse
+from raftdoc.api.protocol.exchange import JSON_HEADER, Call, Reply, StreamedResponse
 from raftdoc.api.protocol.names import validate_database_name
+from raftdoc.api.protocol.request_fields import accepted_media
 from raftdoc.api.routes.dependencies import RouteDependencies
 from raftdoc.api.routes.feeds import EVENT_STREAM_HEADERS, format_sse_error
 from raftdoc.api.routes.openapi_schemas import (
@@ -34,6 +45,7 @@ from raftdoc.limits import BODY_DEPTH_MAX, KIB, LIVE_QUERIES_MAX, QUERY_PARSED_A
 
 PIECE_BYTES: Final = 64 * KIB
 """A state is written in pieces of about this size, so a slow client holds no copy of a result that streams share."""
+MEDIA_TYPES: Final = EVENT_STREAM, JSON
 KEEP_ALIVE: Final = b":\n\n"
 
 _OBJECT: Final[Schema] = {"type": "object"}
@@ -89,7 +101,9 @@ class LiveRoutes:
         body=BodyKind.OBJECT,
         request="LiveRequest",
         responses=(
-            ResponseSpec(200, "An endless stream of states.", "LiveState", (EVENT_STREAM,), ("X-Accel-Buffering",)),
+            ResponseSpec(
+                200, "An endless stream of states, or the first.", "LiveState", MEDIA_TYPES, ("X-Accel-Buffering",)
+            ),
         ),
         level=Feature.LIVE_QUERIES,
     )
@@ -99,6 +113,12 @@ class LiveRoutes:
             _parse_body, call.body, request.deadline_ns, at_once_bytes=QUERY_PARSED_AT_ONCE_BYTES_MAX
         )
         states = self._live.follow(request, database, queries)
+        if accepted_media(call.fields, MEDIA_TYPES) == JSON:
+            async with aclosing(states):
+                while (only := await anext(states)) is None:
+                    continue
+            request.indexes = only.snapshot
+            return StreamedResponse(200, JSON_HEADER, _stream_pieces(_format_state(only)))
         # Wait for the first state, so that a missing database or leader gets an error status.
         first = await anext(states)
         request.indexes = () if first is None else first.snapshot
@@ -116,7 +136,8 @@ async def _stream_events(
     async with aclosing(states):
         while True:
             call.is_resting = True
-            for piece in [KEEP_ALIVE] if state is None else _join_pieces(_format_state(state)):
+            event = [KEEP_ALIVE] if state is None else chain([b"event: state\ndata: "], _format_state(state), [b"\n\n"])
+            async for piece in _stream_pieces(event):
                 yield piece
             del state
             try:
@@ -130,18 +151,18 @@ async def _stream_events(
 
 
 def _format_state(state: LiveState) -> Iterator[bytes]:
-    """Yield the fragments of an event. No fragment ends inside a document."""
-    yield b'event: state\ndata: {"index":"%b","results":{' % b",".join([b"%d:%d" % each for each in state.snapshot])
+    """Yield the fragments of a state's JSON. No fragment ends inside a document."""
+    yield b'{"index":"%b","results":{' % b",".join([b"%d:%d" % each for each in state.snapshot])
     for number, (name, edits) in enumerate(state.edits.items()):
         yield b"%b%b:[" % (b"," if number else b"", orjson.dumps(name))
         for position, edit in enumerate(edits):
             yield b"," + edit if position else edit
         yield b"]"
     problems = {name: describe_error(error) for name, error in state.errors.items()}
-    yield b'},"errors":%b}\n\n' % orjson.dumps(problems) if problems else b"}}\n\n"
+    yield b'},"errors":%b}' % orjson.dumps(problems) if problems else b"}}"
 
 
-def _join_pieces(fragments: Iterator[bytes]) -> Iterator[bytes]:
+async def _stream_pieces(fragments: Iterable[bytes]) -> AsyncIterator[bytes]:
     piece = bytearray()
     for fragment in fragments:
         if len(piece) >= PIECE_BYTES:

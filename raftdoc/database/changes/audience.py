@@ -80,7 +80,7 @@ class _CollectionSubscriptions:
 
     def add(self, scope: FeedScope) -> Subscription[Any]:
         # Choose the least crowded keys. In `{"done": false, "team": 7}`, only the team narrows the candidates.
-        keys = min(filter(self._can_index, scope.key_choices), key=self._count_subscriptions, default=None)
+        keys = min(filter(self._can_index, scope.key_choices), key=self._estimate_crowding, default=None)
         subscription: Subscription[Any] = Subscription(scope, keys)
         self.members[scope.name] = subscription
         if keys is None:
@@ -127,8 +127,13 @@ class _CollectionSubscriptions:
             return False
         return len(self._by_path) + len(new_paths) <= INDEXED_PATHS_MAX
 
-    def _count_subscriptions(self, keys: FieldKeys) -> int:
-        return sum([len(self._by_path[path][1].get(key, ())) for path, key in keys if path in self._by_path])
+    def _estimate_crowding(self, keys: FieldKeys) -> float:
+        """Return the size of the keys' buckets, each weighted by the chance that a change has its key."""
+        crowding = 0.0
+        for path, key in keys:
+            by_key = self._by_path[path][1] if path in self._by_path else {}
+            crowding += (len(by_key.get(key, ())) + 1) / (len(by_key) + (key not in by_key))
+        return crowding
 
 
 class ParsedDocumentCache:

@@ -9,7 +9,7 @@
 The hub reads one change feed, and matches each change with the read sets of all results. A match invalidates that
 result, and its streams request a *round*. In a round, the hub takes a snapshot, reads the feed up to exactly that
 snapshot, and gives each waiting stream a *run* for each of its queries: the existing one if it is still valid, or else
-a new one in the snapshot. The hub never waits for a run, so a slow query delays only the streams that have it.
+a new one in the snapshot. The hub does not wait for a slow run, so a slow query delays only the streams that have it.
 
 Invariants:
 

@@ -104,7 +104,10 @@ def build_scopes(read_set: ReadSet) -> list[FeedScope]:
 
 
 def _build_scope(collection: str | None, filter: Any) -> FeedScope:
-    with suppress(InvalidQuery):  # The filter is too large for a feed.
+    """Return the scope of a filter, or a wider one if a feed cannot evaluate the filter, or if it is too large."""
+    with suppress(InvalidQuery):
+        return FeedScope(FeedScopeParameters(collection, filter))
+    with suppress(InvalidQuery):
         return FeedScope(FeedScopeParameters(collection, extract_portable_conditions(filter)))
     return FeedScope(FeedScopeParameters(collection))
 

@@ -45,8 +45,15 @@ CATCH_UP_NS_MAX: Final = NS_PER_S
 RESTARTS_MAX: Final = 3
 REST_FACTOR: Final = 3
 """After a run, its query rests this many times as long. So it takes at most a quarter of a core, under any writes."""
-REST_S_PER_STREAM: Final = 0.0002
-"""The hub's rest after a round, for each stream that it has served. Sending a state takes about half as long."""
+ROUND_NS_PER_STREAM: Final = 200_000
+"""A round lasts at least this long for each stream that it serves. Sending a state takes about half as long."""
+RUNS_IN_FLIGHT_MAX: Final = 16
+RUN_PATIENCE_S: Final = 0.05
+SNAPSHOT_AGE_NS_MAX: Final = 100 * NS_PER_MS
+"""Backpressure: a round starts only a few runs at a time, and leaves the remaining streams to the next round once its
+snapshot is this old. Otherwise a burst would queue its runs behind each other, until even cheap ones timed out, and each
+would have more changes to undo. A run that outlasts RUN_PATIENCE_S no longer counts, so slow queries block no others.
+"""
 CLOCK_RESULT_NS: Final = NS_PER_S
 """The lifetime of a result that depends on `$$NOW`."""
 ERROR_NS_MIN: Final = 2 * NS_PER_S
@@ -137,6 +144,7 @@ class LiveHub:
         self._runs: dict[Hashable, Run] = {}
         """The latest run of each key, for as long as a stream holds it."""
         self._run_count = 0
+        self._unfinished: set[asyncio.Task[Evaluation]] = set()
         self._waiting: dict[Subscriber, None] = {}
         self._feed_wait: asyncio.Timeout | None = None
         self.subscribers: dict[Subscriber, None] = {}
@@ -212,15 +220,26 @@ class LiveHub:
         served = [*self._waiting]
         while not await self._advance_to_new_snapshot():
             self._restart_feed()
+        started_ns, served_count = self._now_ns(), 0
         for subscriber in served:
+            if len(self._unfinished) >= RUNS_IN_FLIGHT_MAX:
+                await asyncio.wait(self._unfinished, timeout=RUN_PATIENCE_S)
+                self._unfinished.clear()
             await self._throttle.wait()
+            if served_count and self._now_ns() - started_ns > SNAPSHOT_AGE_NS_MAX:
+                break
             if subscriber in self._waiting:
-                del self._waiting[subscriber]
-                subscriber.snapshot = self.snapshot
-                subscriber.runs = {name: self._get_run(each, subscriber) for name, each in subscriber.wanted.items()}
-                self.hold(subscriber, [*subscriber.held, *subscriber.runs.values()])
-                subscriber.woken.set()
-        await asyncio.sleep(len(served) * REST_S_PER_STREAM)
+                self._serve(subscriber)
+                served_count += 1
+        await asyncio.sleep((started_ns + served_count * ROUND_NS_PER_STREAM - self._now_ns()) / NS_PER_S)
+
+    def _serve(self, subscriber: Subscriber) -> None:
+        del self._waiting[subscriber]
+        subscriber.snapshot = self.snapshot
+        subscriber.runs = {name: self._get_run(each, subscriber) for name, each in subscriber.wanted.items()}
+        self.hold(subscriber, [*subscriber.held, *subscriber.runs.values()])
+        if all(run.task.done() for run in subscriber.runs.values()):
+            subscriber.woken.set()
 
     async def _advance_to_new_snapshot(self) -> bool:
         """Take a snapshot, and read the feed up to it. Return False if the feed is too far behind."""
@@ -316,6 +335,8 @@ class LiveHub:
         self._watch(run, run.cover_scopes)
         execution = self._execute(run, wanted, self.snapshot)
         run.task = asyncio.get_running_loop().create_task(execution, context=subscriber.context.copy())
+        run.task.add_done_callback(self._unfinished.discard)
+        self._unfinished.add(run.task)
         return run
 
     async def _execute(self, run: Run, wanted: WantedQuery, snapshot: Snapshot) -> Evaluation:
