@@ -303,6 +303,8 @@ LIVE_RESULT_BYTES_MAX: Final = 4 * MIB
 LIVE_RUN_MS_MAX: Final = 2000
 LIVE_NODE_BYTES_MAX: Final = 256 * MIB
 """The memory of all live queries on a node, with their results."""
+LIVE_EXTERNAL_USER_BYTES_MAX: Final = 16 * MIB
+"""The part of it that one user of an identity provider, or one visitor, can take."""
 
 # Entries and proposals --------------------------------------------------------------------------
 ENTRY_COMMANDS_MAX: Final = 256

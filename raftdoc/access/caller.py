@@ -63,6 +63,11 @@ class Caller:
     def name(self) -> str:
         return self.identity.user
 
+    @property
+    def quota_holder(self) -> str:
+        """Whose limits apply: the user's, or for an anonymous visitor, its network's."""
+        return self.account + self.identity.token if self.identity.credential == "anonymous" else self.identity.user
+
 
 def is_administrator(caller: Caller | None) -> bool:
     """Return whether a caller may administer the cluster. Everybody may if the cluster has no users."""

@@ -110,6 +110,7 @@ LIMITS: dict[str, list[tuple[str, ...]]] = {
         ),
         ("One run of a query", f"{limits.LIVE_RUN_MS_MAX // 1000} s"),
         ("All queries and results of a node", format_size(limits.LIVE_NODE_BYTES_MAX)),
+        ("The same for one user of an issuer", format_size(limits.LIVE_EXTERNAL_USER_BYTES_MAX)),
     ],
     "transactions": [
         ("Limit", "Value", "Below cluster version 3"),

@@ -16,6 +16,7 @@ from raftdoc.database.changes.feeds import FeedStart
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import encode_token
 from raftdoc.database.live.evaluation import Evaluation, ReadSet, build_scopes, evaluate
+from raftdoc.database.live.memory import LiveMemory
 from raftdoc.database.live.queries import LiveQuery
 from raftdoc.database.store import DocumentStore
 from raftdoc.database.transaction_snapshots import Snapshot
@@ -30,8 +31,7 @@ from raftdoc.errors import (
     RaftdocError,
     Unavailable,
 )
-from raftdoc.limits import KIB, LIVE_NODE_BYTES_MAX, LIVE_RUN_MS_MAX, NS_PER_MS, NS_PER_S
-from raftdoc.primitives.shared_budget import SharedBudget
+from raftdoc.limits import KIB, LIVE_RUN_MS_MAX, NS_PER_MS, NS_PER_S
 from raftdoc.routing.pacing import Throttle
 from raftdoc.routing.requests import Request
 from raftdoc.telemetry.metrics import Counter
@@ -51,8 +51,8 @@ RUNS_IN_FLIGHT_MAX: Final = 16
 RUN_PATIENCE_S: Final = 0.05
 SNAPSHOT_AGE_NS_MAX: Final = 100 * NS_PER_MS
 """Backpressure: a round starts only a few runs at a time, and leaves the remaining streams to the next round once its
-snapshot is this old. Otherwise a burst would queue its runs behind each other, until even cheap ones timed out, and each
-would have more changes to undo. A run that outlasts RUN_PATIENCE_S no longer counts, so slow queries block no others.
+snapshot is this old. Otherwise a burst would queue its runs behind each other, until even cheap ones timed out, and
+each would have more changes to undo. A run that outlasts RUN_PATIENCE_S no longer counts, so it blocks no others.
 """
 CLOCK_RESULT_NS: Final = NS_PER_S
 """The lifetime of a result that depends on `$$NOW`."""
@@ -69,7 +69,7 @@ class LiveResources(NamedTuple):
     """The objects that all hubs and streams of a node share."""
 
     store: DocumentStore
-    memory: SharedBudget
+    memory: LiveMemory
     throttle: Throttle
     """Spreads the runs and the states of a round over iterations of the event loop."""
     run_count: Counter
@@ -125,10 +125,6 @@ class Run:
     edits: tuple[int, list[bytes] | None] = -1, None
     """A cache for the streams: the number of an earlier run, and the edits after it."""
     number: int = 0
-
-    @property
-    def user(self) -> str:
-        return "" if self.caller is None else self.caller.name
 
 
 class LiveHub:
@@ -374,12 +370,12 @@ class LiveHub:
             self.invalidate(run)
 
     def _charge_memory(self, run: Run, evaluation: Evaluation) -> None:
-        memory, byte_count = self._resources.memory, RUN_OVERHEAD_BYTES + sum(map(len, evaluation.documents))
-        if memory.admits_user(run.user, byte_count, LIVE_NODE_BYTES_MAX):
-            memory.take(run.user, byte_count)
+        byte_count = RUN_OVERHEAD_BYTES + sum(map(len, evaluation.documents))
+        try:
+            self._resources.memory.take(run.caller, byte_count)
             run.byte_count = byte_count
-        else:
-            evaluation.documents, evaluation.error = [], build_memory_error()
+        except OverBudget as error:
+            evaluation.documents, evaluation.error, evaluation.is_personal = [], error.copy(), True
             self._watch(run, ())
 
     def _schedule_next_run(self, run: Run, evaluation: Evaluation, started_ns: int) -> None:
@@ -395,10 +391,6 @@ class LiveHub:
     def _forget(self, run: Run) -> None:
         run.task.cancel()
         self.invalidate(run)
-        self._resources.memory.release(run.user, run.byte_count)
+        self._resources.memory.release(run.caller, run.byte_count)
         if self._runs.get(run.key) is run:
             del self._runs[run.key]
-
-
-def build_memory_error() -> OverBudget:
-    return OverBudget(f"the live queries of this node have reached their limit of {LIVE_NODE_BYTES_MAX} bytes")

@@ -9,14 +9,14 @@ from typing import Final, NamedTuple
 from raftdoc.access.caller import has_same_rights
 from raftdoc.database.live.edits import build_edits
 from raftdoc.database.live.evaluation import build_scopes, derive_cover
-from raftdoc.database.live.hub import LiveHub, LiveResources, Run, Subscriber, WantedQuery, build_memory_error
+from raftdoc.database.live.hub import LiveHub, LiveResources, Run, Subscriber, WantedQuery
+from raftdoc.database.live.memory import LiveMemory
 from raftdoc.database.live.queries import LiveQuery, NamedQueries
 from raftdoc.database.store import DocumentStore
 from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.document import encode_json
 from raftdoc.errors import AccessDenied, Draining, RaftdocError, Unavailable
-from raftdoc.limits import KIB, LIVE_NODE_BYTES_MAX, NS_PER_MS, NS_PER_S
-from raftdoc.primitives.shared_budget import SharedBudget
+from raftdoc.limits import KIB, NS_PER_MS, NS_PER_S
 from raftdoc.routing.pacing import Throttle
 from raftdoc.routing.requests import Request
 from raftdoc.telemetry.metrics import Registry
@@ -44,12 +44,14 @@ class LiveQueries:
 
     def __init__(self, store: DocumentStore, registry: Registry) -> None:
         runs = registry.counter("raftdoc_live_runs_total", "Executions of live queries.")
-        self._resources = LiveResources(store, SharedBudget(), Throttle(store.now_ns), runs)
+        self._resources = LiveResources(store, LiveMemory(), Throttle(store.now_ns), runs)
         self._hubs: dict[str, LiveHub] = {}
         self._is_ending = False
         registry.gauge("raftdoc_live_streams", "Open streams of live queries.", self._count_streams)
         registry.gauge(
-            "raftdoc_live_bytes", "Memory of live queries and their results.", lambda: self._resources.memory.used
+            "raftdoc_live_bytes",
+            "Memory of live queries and their results.",
+            lambda: self._resources.memory.by_account.used,
         )
 
     async def follow(
@@ -62,26 +64,24 @@ class LiveQueries:
             NotFound: the database does not exist.
             Unavailable, DeadlineExceeded: this node cannot keep the results current. Another node may.
         """
-        memory, user = self._resources.memory, request.user
+        memory, caller = self._resources.memory, request.caller
         valid = [query for query in queries.values() if isinstance(query, LiveQuery)]
         byte_count = len(queries) * QUERY_OVERHEAD_BYTES + PARSED_SIZE_FACTOR * sum([len(each.json) for each in valid])
         if self._is_ending:
             raise Draining("this node is stopping: open the stream on another one")
-        if not memory.admits_user(user, byte_count, LIVE_NODE_BYTES_MAX):
-            raise build_memory_error()
+        memory.take(caller, byte_count)
         hub = self._hubs.get(database)
         if hub is None or hub.error is not None:
             hub = self._hubs[database] = LiveHub(self._resources, database)
             self._resources.store.components.transaction_janitor.start_task(hub.follow())
         subscriber = Subscriber(request.caller)
         hub.subscribers[subscriber] = None
-        memory.take(user, byte_count)
         try:
             stream = _Stream(self._resources, hub, subscriber, request, database, queries)
             while True:
                 yield await stream.advance()
         finally:
-            memory.release(user, byte_count)
+            memory.release(caller, byte_count)
             hub.remove(subscriber)
             if not hub.subscribers and self._hubs.get(database) is hub:
                 del self._hubs[database]

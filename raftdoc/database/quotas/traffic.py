@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from raftdoc.access.caller import Caller
-from raftdoc.access.issuers import ANONYMOUS_ISSUER, issuer_of
+from raftdoc.access.issuers import issuer_of
 from raftdoc.access.quotas import NO_QUOTA, Quota
 from raftdoc.database.quotas.buckets import TokenBucket
 from raftdoc.database.quotas.rpcs import REPORT_TRAFFIC
@@ -334,8 +334,7 @@ def _list_holders(caller: Caller) -> tuple[Tenant, ...]:
     """Return the user and the issuer whose quotas apply to a caller."""
     if not caller.issuer:
         return (Tenant("user", caller.name),)
-    user = caller.account + caller.identity.token if caller.issuer == ANONYMOUS_ISSUER else caller.name
-    return Tenant("user", user), Tenant("issuer", caller.issuer)
+    return Tenant("user", caller.quota_holder), Tenant("issuer", caller.issuer)
 
 
 def _name_in_reports(tenant: Tenant) -> str:

@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.access.grants import Grant, Verb
-from raftdoc.database.live import evaluation, hub, streams
+from raftdoc.database.live import evaluation, hub, memory
 from raftdoc.errors import (
     TRANSIENT_ERRORS,
     AccessDenied,
@@ -351,8 +351,7 @@ async def test_a_full_node_rejects_results_by_name_and_then_new_streams(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await shop.put("o1", text="x" * 20_000)
-    for module in (hub, streams):
-        monkeypatch.setattr(module, "LIVE_NODE_BYTES_MAX", 10_000)
+    monkeypatch.setattr(memory, "LIVE_NODE_BYTES_MAX", 10_000)
     async with open_live(shop.world, ALL | {"none": {"collection": "carts"}}) as reader:
         assert isinstance(reader.results["all"], OverBudget)
         assert reader.results["none"] == []
