@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftdoc.auth.authenticator import Credential
+from raftdoc.api.protocol.credentials import parse_credential
 from raftdoc.database.live import memory, streams
 from raftdoc.database.live.queries import parse_live_request
 from raftdoc.errors import LoginRequired
@@ -36,7 +36,11 @@ async def tasks(locked: SendHttpRequest) -> None:
 
 async def follow(world: InProcessCluster, token: str) -> AsyncGenerator[Any, None]:
     database, request = world.database("n1"), world.request()
-    request.caller = await maybe_await(database.access.authenticate(Credential(None, token), "", request.deadline_ns))
+    request.caller = await maybe_await(
+        database.access.authenticate(
+            parse_credential({b"authorization": f"Bearer {token}".encode()}, ""), "", request.deadline_ns
+        )
+    )
     return database.live.follow(request, "shop", parse_live_request(BODY))
 
 
