@@ -68,7 +68,7 @@ def test_the_docker_build_context_builds_a_complete_wheel(context: Path, tmp_pat
 
 def is_source(path: Path) -> bool:
     return (
-        path.suffix in (".py", ".service", ".dat")
+        path.suffix in (".py", ".service", ".dat", ".js", ".json", ".md")
         or path.name == "py.typed"
         or (path.is_file() and "static" in path.parts)
     )

@@ -20,7 +20,7 @@ const documentText = (collection, id) => client.request("GET", `/v1/dbs/${create
 
 test("a document that is read and written back keeps its values and types", async () => {
   const body = `{"big":9007199254740993,"least":-9223372036854775808,"long":{"$numberLong":"5"},"double":1.152921504606847e18,"zero":-0.0,
-    "nan":{"$numberDouble":"NaN"},"at":{"$date":"2026-01-02T03:04:05.678Z"},"second":{"$date":"2026-01-02T03:04:05Z"},
+    "nan":{"$numberDouble":"NaN"},"at":{"$date":"2026-01-02T03:04:05.678Z"},"zoned":{"$date":"2026-01-02T03:04:05+02:00"},
     "micros":{"$date":"2026-01-02T03:04:05.678901Z"},"far":{"$date":{"$numberLong":"-9007199254740993"}},"price":{"$numberDecimal":"19.90"},
     "bytes":{"$binary":{"base64":"AP8=","subType":"00"}},"uuid":{"$binary":{"base64":"AAAAAAAAAAAAAAAAAAAAAA==","subType":"04"}},
     "oid":{"$oid":"65f0c0ffee0ddba11ad00001"},"digits":"\\" 12345678901234567890","__proto__":{"a":[0.1234567890123456]}}`;
@@ -29,10 +29,13 @@ test("a document that is read and written back keeps its values and types", asyn
   const values = database.collection("values");
   const read = await values.get("a");
   assert.deepEqual([read.big, read.long, read.nan, read.bytes], [9007199254740993n, 5n, NaN, Uint8Array.of(0, 255)]);
-  assert.deepEqual([read.at, read.second], [new Date("2026-01-02T03:04:05.678Z"), new Date("2026-01-02T03:04:05Z")]);
+  assert.deepEqual([read.at, read.micros], [new Date("2026-01-02T03:04:05.678Z"), new Date("2026-01-02T03:04:05.678Z")]);
   await values.put("a", read);
-  assert.equal(await documentText("values", "a"), before.replace(":05Z", ":05.000Z"));
+  assert.equal(await documentText("values", "a"), before);
   assert.equal(await values.count({ big: 9007199254740993n, at: read.at, digits: /^" 1/ }), 1);
+  read.micros.setTime(0);
+  await values.put("a", read);
+  assert.deepEqual((await values.get("a")).micros, new Date(0));
 });
 
 test("any id names its own document", async () => {
@@ -91,3 +94,34 @@ test("files are stored, listed, and transferred through signed URLs", async () =
   assert.deepEqual((await database.files("a/").toArray()).map((file) => [file.name, file.content_type]), [[name, "text/plain"], ["a/empty", "image/png"]]);
   assert.deepEqual([await database.deleteFile("c"), await database.deleteFile("c"), await database.download("c")], [true, false, null]);
 });
+
+for (const options of [{}, { parts: 2 }]) {
+  test(`live queries have each kind of write once they have caught up: ${JSON.stringify(options)}`, async (context) => {
+    const shop = await createDatabase(options);
+    const stock = shop.collection("stock");
+    const results = {};
+    const open = (name, collection, query) => {
+      const live = collection.live(query, (documents) => (results[name] = documents), { onError: (error) => (results[name] = error.code) });
+      context.after(live.close);
+      return live;
+    };
+    const live = open("stock", stock, { sort: { _id: 1 }, limit: 3 });
+    open("files", shop.collection("fs.files"), { pipeline: [{ $count: "n" }] });
+    await assert.rejects(open("invalid", stock, { filter: { $nope: 1 } }).caughtUp(), { code: "invalid_query" });
+    const writes = [
+      () => stock.insert({ _id: "b", long: 5n, at: new Date(0) }),
+      () => stock.bulk(["a", "c", "d"].map((_id) => ({ insert: { _id } }))),
+      () => stock.updateMany({}, { $inc: { qty: 1 } }),
+      () => shop.commit({ writes: [{ collection: "stock", delete: { _id: "a" } }] }),
+      () => stock.deleteMany({}),
+      () => shop.upload("a", "text"),
+      () => shop.deleteFile("a"),
+    ];
+    for (const write of writes) {
+      await write();
+      await live.caughtUp();
+      const seen = [results.stock, results.files[0]?.n ?? 0];
+      assert.deepEqual(seen, [await stock.find({}, { limit: 3 }).toArray(), (await shop.files().toArray()).length], String(write));
+    }
+  });
+}

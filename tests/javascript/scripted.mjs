@@ -206,12 +206,13 @@ test("caughtUp waits for the state that has the client's write in every group", 
   assert.deepEqual(seen, ["", "a", "é"]);
 });
 
-test("caughtUp gets a new stream if the state names none of the write's groups", async (context) => {
-  const [stock] = scripted([stream({ results: { 0: [] } }, {}), ok({}, { "Raftdoc-Index": "3:1" }), stream({ results: { 0: [A] } })]);
+test("caughtUp waits until the stream has followed a split, and counts the writes from before it", async (context) => {
+  const states = [{ results: { 0: [] } }, { index: "7:9", results: { 0: [A] } }, { index: "10:3,11:1", results: { 0: [B] } }, { results: { 0: [C] } }];
+  const [stock] = scripted([stream(...states), ok({}, { "Raftdoc-Index": "7:20" }), ok({}, { "Raftdoc-Index": "10:3" })]);
   const seen = [];
   const live = watch(context, stock, {}, seen);
   await live.caughtUp();
-  await stock.insert({});
+  await Promise.all([stock.insert({}), stock.insert({})]);
   await live.caughtUp();
-  assert.deepEqual(seen, ["", "a"]);
+  assert.deepEqual(seen, ["", "a", "é"]);
 });

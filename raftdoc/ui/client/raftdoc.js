@@ -19,7 +19,7 @@ const BACKOFF_MS_MAX = 2_000;
 /** Enough retries for a failover, but not for an overload that lasts. Every call earns `RETRIES_PER_CALL` back. */
 const RETRY_BUDGET_MAX = 32;
 const RETRIES_PER_CALL = 0.2;
-/** A node sends the state of live queries at least every 2 seconds, and a line of a change feed at least every 5. */
+/** A node sends a heartbeat at least every 2 seconds for live queries, and every 5 for a change feed. */
 const LIVE_SILENCE_MS = 3_500;
 const FEED_SILENCE_MS = 15_000;
 /** A rejected stream works again only after somebody has changed something, such as the user's rights. */
@@ -30,7 +30,8 @@ const NDJSON = "application/x-ndjson";
 /** @typedef {Record<string, any>} Fields A document, filter, update, projection or stage of a pipeline. */
 /** @typedef {"applied" | "not_applied" | "unknown"} Outcome */
 /** @typedef {Record<string, 1 | -1> | Map<string, 1 | -1>} Sort */
-/** @typedef {(context: {rejection: RaftdocError | null}) => string | undefined | Promise<string | undefined>} TokenSource */
+/** @typedef {string | null | undefined} Token Without a token, the client is an anonymous visitor. */
+/** @typedef {(context: {rejection: RaftdocError | null}) => Token | Promise<Token>} TokenSource */
 
 /**
  * @typedef {object} CallOptions The options of any call. The client's options are their defaults.
@@ -60,7 +61,7 @@ const NDJSON = "application/x-ndjson";
 /** @typedef {{_id: any, status: number, etag?: string, modified?: boolean}} OperationResult */
 /** @typedef {{matched: number, modified: number, upserted_id: any}} UpdateResult */
 /** @typedef {{name: string, bytes: number, content_type: string, etag: string, sha256: string | null, uploaded_ms: number}} FileInfo */
-/** @typedef {{filter?: Fields, sort?: Sort, skip?: number, limit?: number, projection?: Fields} | {pipeline: Fields[]}} LiveQuery */
+/** @typedef {({filter?: Fields, sort?: Sort, skip?: number, limit?: number, projection?: Fields} | {pipeline: Fields[]}) & {collation?: Fields}} LiveQuery */
 
 /**
  * @template T
@@ -153,9 +154,10 @@ function nullIf(...codes) {
 
 // Values -------------------------------------------------------------------------------------------
 
-const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
-/** A `Date` cannot hold microseconds. */
-const MILLISECOND_DATE = /:\d\d(?:\.\d{1,3}0*)?Z$/;
+/** A pattern for whole strings would overflow the stack on a long string with many escapes. */
+const ESCAPE_QUOTE_OR_NUMBER = /\\.|"|-?\d[\d.eE+-]*/g;
+/** The stored text of each parsed date. A `Date` cannot hold microseconds, but they must survive when it is written back. */
+const DATE_TEXTS = /** @type {WeakMap<Date, string>} */ (new WeakMap());
 
 /**
  * Parse the JSON of a node. An integer that a number would round becomes a BigInt. A type tag becomes a JavaScript value if
@@ -165,13 +167,17 @@ const MILLISECOND_DATE = /:\d\d(?:\.\d{1,3}0*)?Z$/;
  * @returns {any}
  */
 export function parse(text) {
-  const tagged = /\d{16}/.test(text) ? text.replace(STRING_OR_NUMBER, tagUnsafeInteger) : text;
+  const tagged = /\d{16}/.test(text) ? tagUnsafeIntegers(text) : text;
   return tagged.includes('"$') ? JSON.parse(tagged, (_, value) => fromTag(value)) : JSON.parse(tagged);
 }
 
-/** @param {string} token */
-function tagUnsafeInteger(token) {
-  return /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token)) ? `{"$numberLong":"${token}"}` : token;
+/** @param {string} text */
+function tagUnsafeIntegers(text) {
+  let isInString = false;
+  return text.replace(ESCAPE_QUOTE_OR_NUMBER, (token) => {
+    if (token === '"') isInString = !isInString;
+    return !isInString && /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token)) ? `{"$numberLong":"${token}"}` : token;
+  });
 }
 
 /** @param {any} value */
@@ -179,7 +185,11 @@ function fromTag(value) {
   if (value === null || typeof value !== "object") return value;
   if (typeof value.$numberLong === "string") return BigInt(value.$numberLong);
   if (typeof value.$numberDouble === "string") return Number(value.$numberDouble);
-  if (typeof value.$date === "string" && MILLISECOND_DATE.test(value.$date)) return new Date(value.$date);
+  if (typeof value.$date === "string" && !Number.isNaN(Date.parse(value.$date))) {
+    const date = new Date(value.$date);
+    DATE_TEXTS.set(date, value.$date);
+    return date;
+  }
   if (value.$binary?.subType === "00") return Uint8Array.from(atob(value.$binary.base64), (byte) => byte.charCodeAt(0));
   return value;
 }
@@ -197,7 +207,7 @@ export function stringify(value, name = "the value") {
   if (typeof value === "number") return formatNumber(value);
   if (typeof value === "bigint") return `{"$numberLong":"${value}"}`;
   if (Array.isArray(value)) return `[${Array.from(value, (each) => stringify(each, `an element of ${name}`)).join(",")}]`;
-  if (value instanceof Date) return `{"$date":"${value.toISOString()}"}`;
+  if (value instanceof Date) return stringify({ $date: formatDate(value) });
   if (value instanceof RegExp) return stringify({ $regularExpression: { pattern: value.source, options: value.flags.replace(/[dgu]/g, "") } });
   if (value instanceof Uint8Array) {
     const base64 = btoa(Array.from(value, (byte) => String.fromCharCode(byte)).join(""));
@@ -208,6 +218,12 @@ export function stringify(value, name = "the value") {
   if (kind !== "Object" && kind !== "Map") throw new TypeError(`${name} is of type ${kind}, which raftdoc cannot store`);
   const fields = kind === "Map" ? [...value] : Object.entries(value);
   return `{${fields.map(([field, each]) => `${JSON.stringify(String(field))}:${stringify(each, field)}`).join(",")}}`;
+}
+
+/** @param {Date} date */
+function formatDate(date) {
+  const stored = DATE_TEXTS.get(date);
+  return stored && Date.parse(stored) === date.getTime() ? stored : date.toISOString();
 }
 
 /** @param {number} value */
@@ -291,7 +307,10 @@ async function* readChunks(response, { signal, timeoutMs = TIMEOUT_MS }) {
   const reader = response.body?.getReader();
   if (!reader) return;
   try {
-    for (let chunk; !(chunk = await withTimeout(reader.read(), timeoutMs)).done; ) yield chunk.value;
+    for (let chunk; !(chunk = await withTimeout(reader.read(), timeoutMs)).done; ) {
+      signal?.throwIfAborted();
+      yield chunk.value;
+    }
   } catch (error) {
     signal?.throwIfAborted();
     throw error instanceof RaftdocError ? error : connectionError("The connection to the node broke.", error);
@@ -367,7 +386,7 @@ export function etagOf(response) {
 
 // Transport ----------------------------------------------------------------------------------------
 
-/** @typedef {{url: string, token: Promise<string | undefined>}} Target The node and the credential of one attempt. */
+/** @typedef {{url: string, token: Promise<Token>}} Target The node and the credential of one attempt. */
 
 /** Sends requests to one node until that fails, then to the next. Holds the token, and makes all decisions about retries. */
 class Transport {
@@ -375,7 +394,7 @@ class Transport {
   #node = 0;
   #defaults;
   #tokenSource;
-  /** The cached token, which concurrent requests share. @type {Promise<string | undefined> | null} */
+  /** The cached token, which concurrent requests share. @type {Promise<Token> | null} */
   #token = null;
   /** The 401 that invalidated the previous token. @type {RaftdocError | null} */
   #rejection = null;
@@ -383,7 +402,7 @@ class Transport {
   /** Whether nodes accept the timestamps in this machine's idempotency keys. A visitor's clock can be far off. */
   #isClockRight = true;
 
-  /** @param {string[]} urls @param {CallOptions & {token?: string | TokenSource}} options */
+  /** @param {string[]} urls @param {CallOptions & {token?: Token | TokenSource}} options */
   constructor(urls, { token, ...defaults }) {
     const isHttp = (/** @type {string} */ url) => /^https?:\/\/[^/]/i.test(url) || (url.startsWith("/") && "location" in globalThis);
     if (!urls.length || !urls.every(isHttp)) throw new TypeError(`expected URLs such as http://127.0.0.1:8101, not ${JSON.stringify(urls)}`);
@@ -597,7 +616,7 @@ class Transport {
 
 /** Parse a `Raftdoc-Index` into the log index of each Raft group. @param {string} text */
 function parseIndex(text) {
-  return new Map(text.split(",").filter(Boolean).map((pair) => pair.split(":")).map(([group, index]) => [group, Number(index)]));
+  return new Map(text.split(",").filter(Boolean).map((pair) => pair.split(":")).map(([group, index]) => [Number(group), Number(index)]));
 }
 
 /** Call an application's callback. Its exception is reported as uncaught, and does not affect other callbacks. @param {() => void} callback */
@@ -623,7 +642,7 @@ class LiveStream {
   #connection = new AbortController();
   #isReopening = false;
   #writeCount = 0;
-  /** The client's writes that no state has included yet, oldest first. @type {{number: number, index: Map<string, number>}[]} */
+  /** The client's writes that no state has included yet, oldest first. @type {{number: number, index: Map<number, number>}[]} */
   #unseenWrites = [];
 
   /** @param {Transport} transport @param {string} path */
@@ -700,16 +719,13 @@ class LiveStream {
     }
   }
 
-  /** @param {Map<string, number>} state @param {number} writeCountAtOpen */
+  /** @param {Map<number, number>} state @param {number} writeCountAtOpen */
   #dropSeenWrites(state, writeCountAtOpen) {
-    this.#unseenWrites = this.#unseenWrites.filter(({ number, index }) => {
-      // The first state of a stream is linearizable, so it includes the writes that had finished when the stream was opened.
-      if (number <= writeCountAtOpen) return false;
-      const shared = [...index].filter(([group]) => state.has(group));
-      // After a split, the write and the state can name different groups. Only a new stream is then known to include the write.
-      if (!shared.length) this.#reopenSoon();
-      return !shared.length || shared.some(([group, logIndex]) => logIndex > (state.get(group) ?? 0));
-    });
+    // A split replaces a group by groups with higher ids, which have all of its writes.
+    const newestGroup = Math.max(...state.keys());
+    const isReached = (/** @type {number[]} */ [group, logIndex]) => (state.get(group) ?? (group < newestGroup ? Infinity : 0)) >= logIndex;
+    // The first state of a stream is linearizable, so it includes the writes that had finished when the stream was opened.
+    this.#unseenWrites = this.#unseenWrites.filter(({ number, index }) => number > writeCountAtOpen && ![...index].every(isReached));
   }
 
   /** @param {Subscription} subscription @param {any[] | RaftdocError | undefined} result @param {boolean} isCurrent */
@@ -821,7 +837,7 @@ export class Client {
 
   /**
    * @param {string | string[]} urls the nodes, in order of preference
-   * @param {CallOptions & {token?: string | TokenSource}} [options] a `token` function is called before the first request, and
+   * @param {CallOptions & {token?: Token | TokenSource}} [options] a `token` function is called before the first request, and
    *   again with the `rejection` after a node has rejected its token
    */
   constructor(urls, options = {}) {
