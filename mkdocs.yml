@@ -36,6 +36,7 @@ nav:
       - guide/geo.md
       - guide/changes.md
       - guide/files.md
+      - guide/web.md
       - guide/import-export.md
       - guide/sharding.md
       - guide/splitting.md
