@@ -15,9 +15,8 @@ import signal
 import ssl
 import struct
 import sys
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
@@ -28,8 +27,9 @@ import pymongo
 from pymongo.errors import PyMongoError
 
 import raftdoc
+from raftdoc.client.options import CallOptions
 
-from .machine import LOOPBACK, ComparisonFailed, Machine, output_of, processor_s
+from .machine import LOOPBACK, Machine, output_of, processor_s
 
 DATABASE = "bench"
 USER, PASSWORD = "ada", "a password for this benchmark"
@@ -47,15 +47,10 @@ class Rejected(Exception):
 FAILURES = (PyMongoError, raftdoc.RaftdocError, Rejected, OSError, EOFError)
 
 
-async def eventually(attempt: Call) -> Any:
-    """Repeat a call until it returns a true value, and return that."""
-    until = time.monotonic() + SETUP_TIMEOUT_S
-    while time.monotonic() < until:
-        with suppress(*FAILURES):
-            if result := await attempt():
-                return result
-        await asyncio.sleep(0.1)
-    raise ComparisonFailed("a server did not become ready in time")
+async def wait_for_server(driver: pymongo.AsyncMongoClient[Document]) -> None:
+    """Wait until a driver has selected its server, which has to be the primary unless the connection is direct."""
+    with pymongo.timeout(SETUP_TIMEOUT_S):
+        await driver.admin.command("ping")
 
 
 # Servers ---------------------------------------------------------------------------------------------------------
@@ -90,14 +85,15 @@ class Cluster:
             options |= {"tls": True, "tlsCAFile": str(self.certificates / "ca.crt")}
         if self.is_locked:
             options |= {"username": USER, "password": PASSWORD}
+        options["serverSelectionTimeoutMS"] = SETUP_TIMEOUT_S * 1000
         if node is not None:
             return pymongo.AsyncMongoClient(LOOPBACK, self.port + node, directConnection=True, **options)
         hosts = [f"{LOOPBACK}:{self.port + each}" for each in self.processes]
         return pymongo.AsyncMongoClient(hosts, replicaSet="rs", w="majority", journal=True, **options)
 
     async def primary(self) -> int:
-        async with self.driver(serverSelectionTimeoutMS=SETUP_TIMEOUT_S * 1000, heartbeatFrequencyMS=500) as driver:
-            await eventually(partial(driver.admin.command, "ping"))
+        async with self.driver(heartbeatFrequencyMS=500) as driver:
+            await wait_for_server(driver)
             return (await driver.primary)[1] - self.port
 
     async def lock(self) -> None:
@@ -135,7 +131,7 @@ class MongoCluster(Cluster):
             self.spawn(node, [*command, "--replSet", "rs", "--wiredTigerCacheSizeGB", 1, *self._security_flags(node)])
         for node in self.processes:
             async with self.driver(node) as driver:
-                await eventually(partial(driver.admin.command, "ping"))
+                await wait_for_server(driver)
         members = [{"_id": node, "host": f"{LOOPBACK}:{self.port + node}"} for node in self.processes]
         async with self.driver(0) as driver:
             await driver.admin.command("replSetInitiate", {"_id": "rs", "members": members})
@@ -183,19 +179,16 @@ class RaftdocCluster(Cluster):
             self.spawn(node, [sys.executable, "-m", "raftdoc", "serve", *flags])
         await self.primary()
         async with self.client() as client:
-            await eventually(partial(self._create_database, client))
+            await client.create_database(DATABASE, {"parts": self.shards} if self.shards > 1 else None)
 
     def _addresses(self, first_port: int) -> str:
         return ",".join(f"n{node}={LOOPBACK}:{first_port + node}" for node in range(self.size))
-
-    async def _create_database(self, client: raftdoc.AsyncClient) -> bool:
-        await client.create_database(DATABASE, {"parts": self.shards} if self.shards > 1 else None)
-        return True
 
     def client(self) -> raftdoc.AsyncClient:
         options: dict[str, Any] = {"user": USER, "password": PASSWORD} if self.is_locked else {}
         if self.certificates:
             options["tls_ca"] = self.certificates / "ca.crt"
+        options["call_options"] = CallOptions(timeout_s=SETUP_TIMEOUT_S)
         scheme = "https" if self.certificates else "http"
         return raftdoc.AsyncClient(
             [f"{scheme}://{LOOPBACK}:{self.http_port + node}" for node in self.processes], **options
@@ -203,18 +196,18 @@ class RaftdocCluster(Cluster):
 
     async def _groups(self) -> list[Document]:
         async with self.client() as client:
-            return (await eventually(client.cluster))["groups"]
+            return (await client.cluster())["groups"]
 
     async def term(self) -> int:
         return sum(group["term"] for group in await self._groups())
 
     async def leader(self) -> int:
         """Return the node that leads the database."""
-
-        async def find() -> str | None:
-            return next(group["leader"] for group in await self._groups() if group["database"] == DATABASE)
-
-        return int((await eventually(find)).removeprefix("n"))
+        async with self.client() as client:
+            # A linearizable read waits until there is a leader.
+            await client[DATABASE].list_collections()
+        leader = next(group["leader"] for group in await self._groups() if group["database"] == DATABASE)
+        return int(leader.removeprefix("n"))
 
 
 class Servers:
@@ -330,7 +323,7 @@ async def open_store(cluster: Cluster, interface: str, timeout_s: float, **optio
             yield Store(client[DATABASE].with_options(timeout_s=timeout_s), cluster.isolation)
     else:
         async with cluster.driver(timeoutMS=timeout_s * 1000, **options) as driver:
-            await eventually(partial(driver.admin.command, "ping"))
+            await wait_for_server(driver)
             yield Store(driver[DATABASE])
 
 
