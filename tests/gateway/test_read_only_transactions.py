@@ -15,6 +15,7 @@ from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.client.client import AsyncClient
 from raftdoc.database.reads.earlier_states import STATES_MAX
+from raftdoc.database.transactions.coordinator import TwoPhaseCoordinator
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
@@ -162,6 +163,17 @@ async def test_snapshot_moves_forward_while_the_reads_are_valid(
     assert len(await transact([get(0), *[get(8)] * (parts == 1), change(own, 1), get(1), add(1)])) == 1
     assert await own["bank"]["accounts"].get(1) == {"_id": 1, "n": 2}
     assert not has_change_log(world)
+
+
+@pytest.mark.parametrize("parts", [3])
+async def test_snapshot_has_all_of_a_commit_that_its_shards_have_not_finished(
+    own: AsyncClient, transact: Transact, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(TwoPhaseCoordinator, "_broadcast_decision", lambda *_, **__: asyncio.sleep(0))
+        await change(own, *ACCOUNTS)()
+    (seen,) = await transact([get(0), change(own, *ACCOUNTS), *map(get, ACCOUNTS)])
+    assert {account["n"] for account in seen} == {1}
 
 
 @pytest.mark.parametrize("parts", [3])

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from raftdoc.simulation.nodes.plan import INTERACTIVE_SEED_OFFSET, INTERACTIVE_SEED_PERIOD, MS, NodeRunPlan
@@ -30,6 +32,14 @@ BUGS = (
         level="nodes",
     ),
 )
+SHARDED = replace(CONTENDED, has_interactive_shards=True, think_ns=5 * MS)
+UNCHECKED_REFRESH = InjectedBug(
+    "a snapshot of shards that moves forward without validating the reads",
+    "raftdoc.database.transaction_snapshots",
+    "if snapshot and checks:",
+    "if False:",
+    level="nodes",
+)
 
 
 def test_read_only_transactions_finish_and_are_serializable_under_contention() -> None:
@@ -51,3 +61,10 @@ def test_list_checker_detects_an_injected_bug(bug: InjectedBug) -> None:
     caught = find_first_failing_seed(bug, range(20), plan=CONTENDED)
     assert caught is not None
     assert "list-append: illegal" in caught.verdict
+
+
+def test_list_checker_detects_an_injected_bug_with_shards() -> None:
+    caught = find_first_failing_seed(UNCHECKED_REFRESH, range(20), plan=SHARDED)
+    assert caught is not None
+    assert "list-append: illegal" in caught.verdict
+    assert run_seed(caught.seed, plan=SHARDED).is_ok

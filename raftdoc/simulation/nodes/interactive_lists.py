@@ -24,9 +24,10 @@ from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.routing.requests import Request
 from raftdoc.simulation.nodes.actors import ActorWorld
-from raftdoc.simulation.nodes.clients import DATABASE, build_increment
+from raftdoc.simulation.nodes.clients import build_increment
 from raftdoc.simulation.nodes.lists import LISTS_COLLECTION, STEPS_MAX, ListClient, build_append, fill_in_read_results
 from raftdoc.simulation.nodes.process import SimulatedProcess
+from raftdoc.simulation.nodes.shards import ShardedListClient
 from raftdoc.simulation.nodes.swaps import SHARED_NAME
 from raftdoc.statemachine.transactions import checks
 
@@ -34,21 +35,24 @@ from raftdoc.statemachine.transactions import checks
 class InteractiveListClient(ListClient):
     def __init__(self, world: ActorWorld, number: int, random: Random) -> None:
         super().__init__(world, number, random)
-        self.database = SHARED_NAME if world.plan.split_counts else DATABASE
+        if world.plan.split_counts:
+            self.database = SHARED_NAME
 
     async def _run_operation(self) -> None:
         keys = self._random.sample(self.lists, self._random.randint(1, STEPS_MAX))
-        appends = [step for step in [self._random_step()] if step[0] == "append"]
+        appended = self._random.sample(self.lists, self._random.choice((0, 0, 1, 2)))
+        appends = [["append", key, self._new_unique_number()] for key in appended]
         steps = [["r", key, None] for key in keys] + appends
         idempotency = self._new_idempotency_key(f"txn {steps}") if appends else None
         invoked = self._record_invocation("txn", LISTS_COLLECTION, steps, id=idempotency and idempotency.key)
-        if (found := await self._read_or_fail(invoked, partial(self._read_lists, keys))) is None:
+        if (found := await self._read_or_fail(invoked, partial(self._read_lists, keys, bool(appends)))) is None:
             return
         phase, lists, reads = found
         if idempotency is not None and not phase.is_outdated:
-            writes = [build_append(LISTS_COLLECTION, key, value) for _, key, value in appends]
+            writes = [build_append(self._collection_of(key), key, value) for _, key, value in appends]
             # Also change a field that no query reads.
-            writes.append(build_increment(LISTS_COLLECTION, self._random.choice(self.lists), 1, upsert=True))
+            touched = self._random.choice(self.lists)
+            writes.append(build_increment(self._collection_of(touched), touched, 1, upsert=True))
             checked = [read.check for read in reads]
             await self._send_and_record(
                 invoked,
@@ -63,32 +67,42 @@ class InteractiveListClient(ListClient):
             self._record_completion(invoked, "fail", None, error=Conflict.code)
 
     async def _read_lists(
-        self, keys: list[str], process: SimulatedProcess
+        self, keys: list[str], will_write: bool, process: SimulatedProcess
     ) -> tuple[ReadPhase, dict[str, list[int]], list[TransactionRead]]:
         phase, lists, reads = ReadPhase(), dict[str, list[int]](), list[TransactionRead]()
         snapshots = process.database.transaction_snapshots
         while len(lists) < len(keys):
             await asyncio.sleep(self._random.random() * self._plan.think_ns / NS_PER_S)
             key, request, is_by_id = keys[len(lists)], self._build_request(process, None), self._random.random() < 0.5
-            await snapshots.begin_read(phase, request, (self.database, LISTS_COLLECTION, is_by_id), reads)
+            await snapshots.begin_read(phase, request, (self.database, self._collection_of(key), is_by_id), reads)
             read = self._get if is_by_id and not phase.is_frozen else self._query
             bodies, check = await read(process.database, request, key)
             reads.append(TransactionRead(check, request.indexes))
             if await snapshots.finish_read(phase, request, reads[-1:], reads):
                 lists[key] = [value for body in bodies for value in orjson.loads(body).get("values", ())]
+        if will_write and not phase.is_outdated:
+            snapshots.end_phase(phase)
         return phase, lists, reads
 
     async def _get(self, on: Database, request: Request, key: str) -> tuple[list[bytes], TransactionCheck]:
-        found = await get_document_or_none(on, request, self.database, LISTS_COLLECTION, key)
+        found = await get_document_or_none(on, request, self.database, self._collection_of(key), key)
         check = checks.revision_check(id_key(key), found.revision if found else 0)
-        return [found.body] if found else [], TransactionCheck(LISTS_COLLECTION, key, check)
+        return [found.body] if found else [], TransactionCheck(self._collection_of(key), key, check)
 
     async def _query(self, on: Database, request: Request, key: str) -> tuple[list[bytes], TransactionCheck]:
         await on.transaction_snapshots.enable_change_log(request, self.database)
         read, bodies = parse_find({"filter": {"_id": {"$gte": key, "$lte": key}}, "projection": {"values": 1}}), []
         with suppress_missing("collection"):
             work = PreparedRead.from_request(read, make_find_work)
-            bodies = (await on.run_as_given(request, self.database, LISTS_COLLECTION, work, max_time_ms=None)).documents
+            bodies = (
+                await on.run_as_given(request, self.database, self._collection_of(key), work, max_time_ms=None)
+            ).documents
         projection = find_read_projection(read, on.level)
         check = checks.unchanged_check(read.body["filter"], request.oldest or request.indexes, projection)
-        return bodies, TransactionCheck(LISTS_COLLECTION, None, check)
+        return bodies, TransactionCheck(self._collection_of(key), None, check)
+
+
+class ShardedInteractiveListClient(InteractiveListClient, ShardedListClient):
+    async def _run_operation(self) -> None:
+        if await self._ensure_created():
+            await super()._run_operation()

@@ -108,8 +108,8 @@ def _effects_to_resolve(world: World) -> dict[str, list[RaftPosition]]:
         )
     ]
     sent = {key for client in senders for key in client.idempotency_keys}
-    # Only these clients send writes without a key, for which a node generates one.
-    made = world.watch.node_keys if senders else set()
+    # Only these clients send writes without a key, for which a node generates one. So does a read refresh in shards.
+    made = world.watch.node_keys if senders or world.plan.has_interactive_shards else set()
     effects = {}
     for key, positions in world.watch.effects.items():
         if key in made or key.partition(DERIVED_KEY_SEPARATOR)[0] in sent:

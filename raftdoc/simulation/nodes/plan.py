@@ -106,6 +106,8 @@ class NodeRunPlan:
     """The number of additional clients that append to lists and read them in transactions."""
     interactive_list_client_count: int = 0
     """The number of such clients with projected reads and read-only transactions, which follow the splits."""
+    has_interactive_shards: bool = False
+    """Whether they use the sharded database instead."""
     reader_count: int = 0
     """The number of feed readers. If non-zero, the plan also has clients that validate filters, and an operator that
     changes the retention of the change log.
@@ -432,7 +434,9 @@ def random_split_plan(random: Random) -> NodeRunPlan:
 def random_interactive_plan(random: Random) -> NodeRunPlan:
     """Return a plan with projected reads and read-only transactions. In half of them, their database is split."""
     plan = replace(random_split_plan(random), interactive_list_client_count=4)
-    return plan if random.random() < 0.5 else replace(plan, split_counts=())
+    return (
+        plan if random.random() < 0.5 else replace(plan, split_counts=(), has_interactive_shards=random.random() < 0.5)
+    )
 
 
 def random_name_swap_plan(random: Random) -> NodeRunPlan:

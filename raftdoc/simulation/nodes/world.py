@@ -47,7 +47,7 @@ from raftdoc.simulation.nodes.gateway import (
     ClientGateway,
     DatabaseAction,
 )
-from raftdoc.simulation.nodes.interactive_lists import InteractiveListClient
+from raftdoc.simulation.nodes.interactive_lists import InteractiveListClient, ShardedInteractiveListClient
 from raftdoc.simulation.nodes.ledger import ChangeLedger
 from raftdoc.simulation.nodes.lists import ListClient
 from raftdoc.simulation.nodes.liveness import LivenessChecker
@@ -163,7 +163,8 @@ class World:
         self._add_clients(SearchClient, plan.search_client_count, random)
         self._unique_clients = self._add_clients(UniqueClient, plan.unique_client_count, random)
         self._add_clients(FilteredWriteClient, plan.filtered_write_client_count, random)
-        self._add_clients(InteractiveListClient, plan.interactive_list_client_count, random)
+        interactive = ShardedInteractiveListClient if plan.has_interactive_shards else InteractiveListClient
+        self._add_clients(interactive, plan.interactive_list_client_count, random)
         self._expiry_clients: list[ExpiryClient] = []
         if plan.split_counts:
             self._add_split_clients(random)
