@@ -237,11 +237,19 @@ class Authenticator:
         if credential.certificate:
             return self._callers.resolve(Identity(credential.certificate, "certificate"))
         if credential.may_be_visitor and (anonymous := access.issuers.get(ANONYMOUS_ISSUER)) is not None:
-            return self._callers.resolve(Identity(VISITOR_NAME, "anonymous", anonymous.epoch, network_of(address)))
+            return self._admit_visitor(anonymous.epoch, address)
         raise LoginRequired(
             "this cluster is locked: send a user and a password (Authorization: Basic), or a token (Authorization: "
             "Bearer)"
         )
+
+    def _admit_visitor(self, epoch: int, address: str) -> Caller:
+        key = b"visitor " + address.encode()
+        if (known := self._known.get(key)) is not None:
+            return known[0]
+        caller = self._callers.resolve(Identity(VISITOR_NAME, "anonymous", epoch, network_of(address)))
+        self._cache_caller(key, caller, 0)
+        return caller
 
     def renew_caller(self, caller: Caller | None) -> Caller | None:
         """See `CallerResolver.refresh`."""

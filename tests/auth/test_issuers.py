@@ -2,15 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import asyncio
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
+from ipaddress import ip_network
+from pathlib import Path
+from typing import Any
 
+import orjson
 import pytest
 import pytest_asyncio
 
-from tests.auth.conftest import SendHttpRequest
-from tests.auth.provider import Provider, serve_provider
+from raftdoc.api.server import HttpServer, HttpSettings
+from raftdoc.auth.authenticator import Credential
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.options import ClientOptions
+from raftdoc.database.quotas.traffic import BUCKETS_BEFORE_EVICTION, TrafficLimiter
+from raftdoc.ids import NodeId
+from raftdoc.limits import NS_PER_MS
+from raftdoc.server.backups.access_records import AccessRecordsEncoder
+from raftdoc.telemetry.metrics import Registry
+from raftdoc.tools.backup.access import store_access
+from raftdoc.tools.backup.restore_users import restore_users
+from raftdoc.tools.backup.target import Folder
+from tests.api.wire import Wire, request_bytes
+from tests.auth.conftest import PASSWORD, SendHttpRequest
+from tests.auth.provider import AUDIENCE, Provider, make_key, serve_provider
+from tests.database.world import DayOffsetClock, InProcessCluster
 
-pytestmark = pytest.mark.asyncio
+Serve = Callable[[str], Awaitable[HttpServer]]
 
 TASKS = "/v1/dbs/shop/collections/tasks"
 OWN_OR_TEAM = {"filter": {"$or": [{"owner": "$user.claims.sub"}, {"team": {"$in": "$user.claims.teams"}}]}}
@@ -25,6 +47,19 @@ async def provider(locked: SendHttpRequest) -> AsyncIterator[Provider]:
         created = await locked("PUT", "/v1/issuers/web", provider.settings("member"), by="ada")
         assert (created.status, created.json()) == (201, {"created": True, "pending": []})
         yield provider
+
+
+@asynccontextmanager
+async def connect_with(world: InProcessCluster, settings: HttpSettings) -> AsyncIterator[Wire]:
+    """Yield a connection to another HTTP server of n1."""
+    server = HttpServer(world.database("n1"), settings, Registry(), world.members["n1"].fatal.append)
+    await server.start("127.0.0.1", 0)
+    wire = await Wire.open(server.port)
+    try:
+        yield wire
+    finally:
+        await wire.close()
+        await server.close(drain_s=1)
 
 
 async def list_ids(ask: SendHttpRequest, token: str, on: str = "n1") -> list[str]:
@@ -46,3 +81,393 @@ async def test_claims_filter_reads_and_writes_on_every_node(locked: SendHttpRequ
         assert (await locked("PUT", f"{TASKS}/docs/b", {"team": "blue"}, by=alice, on=node)).status == 403
         assert (await locked("GET", f"{TASKS}/docs/c", by=alice, on=node)).status == 404
     assert provider.fetch_count == 1
+
+
+# Tokens ---------------------------------------------------------------------------------------------
+
+
+async def test_a_bad_token_is_a_401_that_names_the_cause(locked: SendHttpRequest, provider: Provider) -> None:
+    key, now_s = provider.keys[0], int(time.time())
+    header, claims, signature = provider.token().split(".")
+    causes = {
+        provider.token("alice", make_key("other")._replace(id=key.id)): "signature is wrong",
+        f"{header}.{provider.token('bob').split('.')[1]}.{signature}": "signature is wrong",
+        f"{header}.{claims}.": "signature is wrong",
+        provider.token("alice", make_key("other")): "unknown key 'other'",
+        key.sign(provider.claims(), alg="none"): "algorithm 'none'",
+        key.sign(provider.claims(), alg="HS256"): "algorithm 'HS256'",
+        key.sign(provider.claims(), alg=["ES256"]): "algorithm",
+        key.sign(provider.claims(), alg="RS256"): "algorithm RS256 is not that of the issuer's key",
+        key.sign(provider.claims(), typ="logout+jwt"): "type",
+        key.sign(provider.claims(), crit=["b64"]): "crit",
+        key.sign(provider.claims(), kid=1): "kid",
+        provider.token(iss=provider.url + "/"): "issuer",
+        provider.token(iss=None): "issuer",
+        provider.token(aud="other"): "audience",
+        provider.token(aud=[]): "audience",
+        provider.token(aud=None): "audience",
+        provider.token(exp=now_s - 60): "expired",
+        provider.token(exp=None): "exp",
+        provider.token(exp=str(now_s + 60)): "exp",
+        provider.token(exp=1e300): "exp",
+        provider.token(nbf=now_s + 600): "not valid yet",
+        provider.token(iat=now_s + 600): "not valid yet",
+        **{provider.token(sub): "subject" for sub in (None, "", 7, "a\nb", "a" * 256)},
+        f"{header}.{claims}": "not a signed JWT",
+        f"{header}.W10.{signature}": "not a signed JWT",
+        f"{header}.A.{signature}": "not a signed JWT",
+    }
+    for token, cause in causes.items():
+        response = await locked("GET", "/v1/me", by=token)
+        assert (response.status, response.code) == (401, "login_required"), cause
+        assert cause in response.json()["detail"]
+        # Basic would make a browser show its own login dialog.
+        assert response["WWW-Authenticate"] == 'Bearer realm="raftdoc"'
+    for token in (provider.token(aud=["other", AUDIENCE], nbf=now_s + 5), key.sign(provider.claims(), kid=None)):
+        assert (await locked("GET", "/v1/me", by=token)).status == 200
+
+
+async def test_fixed_keys_of_every_type_are_accepted_without_a_provider(locked: SendHttpRequest) -> None:
+    provider = Provider("not a URL")
+    provider.keys = [make_key(algorithm, algorithm) for algorithm in ("RS256", "ES256", "ES384", "ES512", "EdDSA")]
+    assert (await locked("PUT", "/v1/issuers/web", provider.fixed_settings("read"), by="ada")).status == 201
+    for key in (*provider.keys, provider.keys[0]._replace(algorithm="PS512")):
+        assert (await locked("GET", "/v1/me", by=provider.token("alice", key))).status == 200, key.algorithm
+
+
+async def test_a_token_is_verified_once_even_if_access_changes(
+    locked: SendHttpRequest, provider: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    token = provider.token()
+    assert (await locked("GET", "/v1/me", by=token)).status == 200
+    monkeypatch.delattr("raftdoc.auth.token_verifier.find_signing_key")
+    assert (await locked("PUT", "/v1/roles/member", {"grants": []}, by="ada")).status == 200
+    assert (await locked("GET", "/v1/me", by=token)).json()["grants"] == []
+
+
+async def test_a_page_of_an_allowed_origin_can_send_a_token_and_read_the_401(
+    world: InProcessCluster, provider: Provider
+) -> None:
+    page = "https://app.example.com"
+    settings = HttpSettings(cors_origins=frozenset({page}))
+    async with connect_with(world, settings) as wire:
+        assert "Authorization" in (await wire.call("OPTIONS", "/v1/me", Origin=page))["Access-Control-Allow-Headers"]
+        for token, status in ((provider.token(), 200), (provider.token(exp=1), 401)):
+            response = await wire.call("GET", "/v1/me", Origin=page, Authorization=f"Bearer {token}")
+            assert (response.status, response["Access-Control-Allow-Origin"]) == (status, page)
+
+
+# Users ----------------------------------------------------------------------------------------------
+
+
+async def test_users_with_the_same_subject_are_different_users(locked: SendHttpRequest, provider: Provider) -> None:
+    own = {"filter": {"owner": "$user.name"}}
+    await locked(
+        "PUT", "/v1/roles/member", {"grants": [{"database": "shop", "verbs": {"read": own, "write": own}}]}, by="ada"
+    )
+    assert (await locked("PUT", "/v1/issuers/app", provider.settings("member", audience="app"), by="ada")).status == 201
+    web, app = provider.token("ada"), provider.token("ada", aud="app")
+    me = (await locked("GET", "/v1/me", by=web)).json()
+    assert (me["user"], me["credential"], me["issuer"], me["claims"]["sub"]) == ("web:ada", "jwt", "web", "ada")
+    for by, status in ((web, 201), (app, 422), ("ada", 422)):
+        assert (
+            await locked("PUT", f"{TASKS}/docs/a", {"owner": "web:ada"}, by=by, Idempotency_Key="k")
+        ).status == status
+    assert (await list_ids(locked, web), await list_ids(locked, app)) == (["a"], [])
+    assert (await locked("PUT", "/v1/users/web:ada", {}, by="ada")).status == 400
+    assert [user["name"] for user in (await locked("GET", "/v1/users", by="ada")).json()["users"]] == ["ada"]
+    assert {each["user"] for each in (await locked("GET", "/v1/diagnostics/usage", by="ada")).json()["users"]} >= {"web:", "app:"}
+
+
+async def test_users_of_an_issuer_get_no_credential_and_never_admin(
+    locked: SendHttpRequest, provider: Provider
+) -> None:
+    assert (await locked("PUT", "/v1/issuers/web", provider.settings("root"), by="ada")).status == 409
+    assert (await locked("PUT", "/v1/roles/member", {"grants": [], "roles": ["root"]}, by="ada")).status == 200
+    token = provider.token("ada")
+    assert (await locked("GET", "/v1/dbs/shop/collections/orders/docs/1", by=token)).status == 200
+    for method, path, body in (
+        ("GET", "/v1/users", None),
+        ("DELETE", "/v1/issuers/web", None),
+        ("POST", "/v1/login", None),
+        ("PUT", "/v1/tokens/t", {}),
+        ("PUT", "/v1/tokens/t", {"user": "ada"}),
+        ("DELETE", "/v1/tokens/t", None),
+        ("PATCH", "/v1/users/ada", {"password": PASSWORD}),
+    ):
+        assert (await locked(method, path, body, by=token)).status == 403, (method, path)
+
+
+async def test_a_user_without_the_claims_of_a_filter_can_read_and_write_nothing(
+    locked: SendHttpRequest, provider: Provider
+) -> None:
+    others = {"filter": {"team": {"$ne": "$user.claims.team"}}}
+    grant = {"database": "shop", "verbs": {"read": others, "write": others}}
+    await locked("PUT", "/v1/roles/member", {"grants": [grant]}, by="ada")
+    assert (await locked("PUT", f"{TASKS}/docs/a", {}, by=provider.token(team="red"))).status == 201
+    upsert = {"filter": {"n": 1}, "update": {"$set": {"m": 1}}, "upsert": True}
+    for token in (provider.token(), provider.token(team={"$regularExpression": {"pattern": "x", "options": ""}})):
+        assert await list_ids(locked, token) == []
+        assert (await locked("PUT", f"{TASKS}/docs/b", {}, by=token)).status == 403
+        assert (await locked("POST", f"{TASKS}/update", upsert, by=token)).status == 403
+        assert (await locked("DELETE", f"{TASKS}/docs/a", by=token)).status == 404
+
+
+async def test_visitors_are_admitted_only_while_the_anonymous_issuer_exists(
+    locked: SendHttpRequest, provider: Provider
+) -> None:
+    readable = {"filter": {"$or": [{"public": True}, {"owner": {"$ne": "$user.name"}}]}}
+    await locked("PUT", "/v1/roles/public", {"grants": [{"database": "shop", "verbs": {"read": readable}}]}, by="ada")
+    for id, task in {"a": {"public": True}, "b": {"owner": "ada"}}.items():
+        await locked("PUT", f"{TASKS}/docs/{id}", task, by="ada")
+    assert (await locked("GET", f"{TASKS}/docs/a")).status == 401
+    assert (await locked("PUT", "/v1/issuers/anonymous", {"roles": ["public"]}, by="ada")).status == 201
+    assert await list_ids(locked, "") == ["a"]
+    assert (await locked("GET", "/v1/me")).json()["user"] == "anonymous:visitor"
+    assert (await locked("GET", "/v1/me", Raftdoc_Page="1")).status == 401
+    assert (await locked("PUT", f"{TASKS}/docs/c", {})).status == 401
+    assert (await locked("GET", f"{TASKS}/docs/a", by=provider.token(exp=1))).status == 401
+    assert (await locked("GET", f"{TASKS}/docs/a", by=provider.token(iss=""))).status == 401
+    assert (await locked("DELETE", "/v1/issuers/anonymous", by="ada")).status == 200
+    assert (await locked("GET", f"{TASKS}/docs/a")).status == 401
+
+
+@pytest.mark.parametrize("node_count", [3])
+@pytest.mark.parametrize("cause", ["expiry", "deletion", "audience", "roles", "key"])
+async def test_a_feed_ends_when_its_token_is_no_longer_accepted(
+    locked: SendHttpRequest, provider: Provider, world: InProcessCluster, serve: Serve, cause: str
+) -> None:
+    await world.stop(NodeId("n3"))
+    await world.start(NodeId("n3"), clock := DayOffsetClock())
+    await locked("PUT", f"{TASKS}/docs/first", {"owner": "alice"}, by="ada", on="n3")
+    wire = await Wire.open((await serve("n3")).port)
+    headers = {"Authorization": f"Bearer {provider.token()}", "Accept": "text/event-stream"}
+    await wire.send(request_bytes("GET", f"{TASKS}/changes", **headers))
+    await wire.read_until(b"event: token")
+    # Neither of these changes concerns the feed.
+    await locked("PUT", "/v1/issuers/web", provider.settings("member", "monitor", quota=None), by="ada")
+    await locked("PUT", f"{TASKS}/docs/before", {"owner": "alice"}, by="ada")
+    await wire.read_until(b'"before"')
+    if cause == "expiry":
+        clock.days = 1
+    elif cause == "deletion":
+        await locked("DELETE", "/v1/issuers/web", by="ada")
+    else:
+        provider.keys = [make_key("second")] if cause == "key" else provider.keys
+        change = {"audience": {"audience": "other"}, "roles": {"roles": []}}.get(cause, {})
+        await locked("PUT", "/v1/issuers/web", provider.settings("member") | change, by="ada")
+    await locked("PUT", f"{TASKS}/docs/after", {"owner": "alice"}, by="ada")
+    rest = await wire.read_until(b"\r\n0\r\n\r\n")
+    await wire.close()
+    assert b'"after"' not in rest
+    assert (b"access_denied" if cause == "roles" else b"login_required") in rest
+
+
+# Keys -----------------------------------------------------------------------------------------------
+
+
+async def test_a_new_key_is_fetched_once_and_the_removed_key_stops_working(
+    locked: SendHttpRequest, provider: Provider, world: InProcessCluster
+) -> None:
+    old = provider.token()
+    assert (await locked("GET", "/v1/me", by=old)).status == 200
+    provider.keys = [make_key("second")]
+    gate, deadline_ns = world.database("n1").access, world.request().deadline_ns
+    logins: list[Any] = [gate.authenticate(Credential(secret=provider.token(sub)), "", deadline_ns) for sub in "abc"]
+    assert [caller.name for caller in await asyncio.gather(*logins)] == ["web:a", "web:b", "web:c"]
+    assert provider.fetch_count == 2
+    assert (await locked("GET", "/v1/me", by=old)).status == 401
+    assert (await locked("GET", "/v1/issuers/web", by="ada")).json()["key_ids"] == ["second"]
+
+
+async def test_unknown_key_ids_cannot_flood_the_provider(
+    locked: SendHttpRequest, provider: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.auth.issuer_keys.FETCH_PAUSE_NS", 1 << 60)
+    for number in range(20):
+        token = provider.keys[0].sign(provider.claims(), kid=str(number), jku=f"{provider.url}/keys")
+        assert (await locked("GET", "/v1/me", by=token)).status == 401
+    assert provider.fetch_count == 2
+
+
+@pytest.mark.parametrize("node_count", [3])
+async def test_stored_keys_outlast_the_provider_and_a_restart_but_not_their_removal(
+    locked: SendHttpRequest, provider: Provider, world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    provider.is_down, token = True, provider.token()
+    changed = await locked("PUT", "/v1/issuers/web", provider.settings("member", "monitor"), by="ada")
+    assert "status 503" in changed.json()["keys_error"]
+    monkeypatch.setattr("raftdoc.auth.issuer_keys.REFRESH_INTERVAL_S", 0.01)
+    await world.stop(NodeId("n3"))
+    restarted = await world.start(NodeId("n3"))
+    await world.wait_until("its fetches have failed", lambda: provider.fetch_count > 3)
+    for node in ("n2", "n3"):
+        assert (await locked("GET", "/v1/me", by=token, on=node)).status == 200
+    provider.is_down, provider.keys = False, [make_key("second")]
+    catalog = restarted.directory.catalog
+    await world.wait_until("it has the new key", lambda: catalog.access.issuers["web"].keys[0].id == "second")
+    assert (await locked("GET", "/v1/me", by=token, on="n3")).status == 401
+
+
+@pytest.mark.parametrize(
+    ("metadata", "reason"),
+    [
+        ({"issuer": "https://other.invalid"}, "calls itself"),
+        ({"jwks_uri": "http://keys.invalid"}, "must be an https URL"),
+        ({"jwks_uri": None}, "must be an https URL"),
+        ({"padding": "x" * 300_000}, "more than"),
+        (None, "did not respond"),
+    ],
+    ids=["issuer", "http", "no_keys", "size", "time"],
+)
+async def test_a_bad_provider_is_reported_and_its_tokens_get_a_503(
+    locked: SendHttpRequest, metadata: dict[str, Any] | None, reason: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serve_provider() as provider:
+        provider.metadata = metadata or {}
+        if metadata is None:
+            monkeypatch.setattr("raftdoc.auth.issuer_keys.FETCH_TIMEOUT_S", 0.01)
+            provider.may_respond.clear()
+        assert reason in (await locked("PUT", "/v1/issuers/web", provider.settings(), by="ada")).json()["keys_error"]
+        assert (await locked("GET", "/v1/me", by=provider.token())).status == 503
+
+
+# Administration -------------------------------------------------------------------------------------
+
+
+async def test_invalid_settings_are_rejected_and_change_nothing(locked: SendHttpRequest, provider: Provider) -> None:
+    before, jwk = (await locked("GET", "/v1/issuers", by="ada")).json(), provider.keys[0].to_jwk()
+    invalid: dict[str, list[Any]] = {
+        "issuer": [
+            None,
+            1,
+            "http://login.invalid",
+            "login.invalid",
+            "https://a@login.invalid",
+            "https://[",
+            "https://a?b",
+        ],
+        "audience": [None, "", [], [1]],
+        "roles": [None, "member"],
+        "quota": [1, {"bytes": 1}],
+        "user_quota": [{"connections": 0}],
+        "jwks": [
+            [jwk],
+            {"keys": []},
+            *(
+                {"keys": [jwk | each]}
+                for each in ({"d": "AA"}, {"x": "AA"}, {"x": 1}, {"alg": "ES384"}, {"use": "enc"})
+            ),
+            {"keys": [{"kty": "oct", "k": "c2VjcmV0"}]},
+            {"keys": [{"kty": "RSA", "e": "AQAB", "n": "_" * 128}]},
+        ],
+    }
+    for field, values in invalid.items():
+        for value in values:
+            response = await locked("PUT", "/v1/issuers/web", provider.settings() | {field: value}, by="ada")
+            assert (response.status, response.json()["errors"][0]["pointer"].split("/")[1]) == (400, field), response.body
+    for name, settings, status in (
+        ("a:b", provider.settings(), 400),
+        ("anonymous", provider.settings(), 400),
+        ("web", provider.settings("missing"), 404),
+        ("twin", provider.settings(), 409),
+    ):
+        assert (await locked("PUT", f"/v1/issuers/{name}", settings, by="ada")).status == status
+    assert (await locked("PUT", "/v1/issuers/web", provider.settings(), by="ada", If_None_Match="*")).status == 412
+    assert (await locked("DELETE", "/v1/roles/member", by="ada")).code == "role_in_use"
+    assert (await locked("DELETE", "/v1/issuers/twin", by="ada")).code == "issuer_not_found"
+    assert (await locked("GET", "/v1/issuers", by="ada")).json() == before
+
+
+async def test_an_open_cluster_rejects_issuers(ask: SendHttpRequest) -> None:
+    response = await ask("PUT", "/v1/issuers/anonymous", {"roles": ["read"]})
+    assert (response.status, "administrator" in response.json()["detail"]) == (409, True)
+
+
+async def test_issuers_are_restored_with_the_users(
+    provider: Provider, world: InProcessCluster, serve: Serve, tmp_path: Path
+) -> None:
+    url = f"http://127.0.0.1:{(await serve('n1')).port}"
+
+    def connect() -> AsyncClient:
+        return AsyncClient([url], ClientOptions(discover=False), user="ada", password=PASSWORD)
+
+    async with connect() as ada:
+        await ada.create_issuer("anonymous", roles=["read@news"], user_quota={"connections": None})
+        await ada.create_issuer("own", issuer="own", audience="a", roles=["member"], jwks=provider.jwks())
+        before = await ada.issuers()
+        access = world.processes[NodeId("n1")].directory.catalog.access
+        store_access(Folder(tmp_path), orjson.loads(AccessRecordsEncoder(has_keys=True).encode(access, {})), 1)
+        for issuer in before:
+            await ada.drop_issuer(issuer["name"])
+        await ada.drop_role("member")
+        await restore_users(connect, Folder(tmp_path), None, str(tmp_path))
+        for issuer in before:
+            assert await ada.issuer(issuer["name"]) | {"created_ms": 0} == issuer | {"created_ms": 0}
+
+
+# Quotas ---------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def traffic(world: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> TrafficLimiter:
+    """The limiter of n1. Its clock stands still, so that no bucket is refilled."""
+    traffic, now_ns = world.database("n1").traffic, world.node("n1").clock.now_ns()
+    monkeypatch.setattr(traffic, "_now_ns", lambda: now_ns)
+    return traffic
+
+
+@pytest.mark.usefixtures("traffic")
+async def test_rates_limit_each_user_and_all_users_together(locked: SendHttpRequest, provider: Provider) -> None:
+    settings = provider.settings("member", quota={"requests_per_s": 5}, user_quota={"requests_per_s": 3})
+    await locked("PUT", "/v1/issuers/web", settings, by="ada")
+    for sub, count, tenant in (("alice", 3, "user web:alice"), ("bob", 2, "issuer web")):
+        token = provider.token(sub)
+        responses = [await locked("GET", "/v1/cluster", by=token) for _ in range(count + 1)]
+        assert [response.status for response in responses] == [200] * count + [429]
+        assert tenant in responses[-1].json()["detail"]
+    assert (await locked("GET", "/v1/dbs", by="ada")).status == 200
+
+
+@pytest.mark.usefixtures("traffic")
+async def test_the_rate_of_visitors_is_counted_by_address(locked: SendHttpRequest, world: InProcessCluster) -> None:
+    await locked("PUT", "/v1/issuers/anonymous", {"roles": [], "user_quota": {"requests_per_s": 1}}, by="ada")
+    settings = HttpSettings(trusted_proxies=(ip_network("127.0.0.1"),))
+    statuses = {"192.0.2.1": 200, "::ffff:192.0.2.1": 429, "192.0.2.2": 200, "2001:db8::1": 200, "2001:db8::2": 429}
+    async with connect_with(world, settings) as wire:
+        for address, status in statuses.items():
+            assert (await wire.call("GET", "/v1/me", X_Forwarded_For=address)).status == status, address
+
+
+async def test_connections_are_limited_for_each_user_and_for_all_users_together(
+    locked: SendHttpRequest, provider: Provider, serve: Serve
+) -> None:
+    settings = provider.settings("member", quota={"connections": 3}, user_quota={"connections": 2})
+    await locked("PUT", "/v1/issuers/web", settings, by="ada")
+    port = (await serve("n1")).port
+    async with AsyncExitStack() as stack:
+        for sub, status in (("alice", 200), ("alice", 200), ("alice", 429), ("bob", 200), ("kim", 429)):
+            wire = await Wire.open(port)
+            stack.push_async_callback(wire.close)
+            assert (await wire.call("GET", "/v1/me", Authorization=f"Bearer {provider.token(sub)}")).status == status
+
+
+async def test_memory_does_not_grow_with_the_number_of_users(
+    locked: SendHttpRequest, provider: Provider, world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.auth.token_verifier.VERIFIED_TOKENS_MAX", 10)
+    database, now_ns = world.database("n1"), world.node("n1").clock.now_ns()
+    for number in range(30):
+        task = {"owner": str(number)}
+        assert (await locked("PUT", f"{TASKS}/docs/{number}", task, by=provider.token(str(number)))).status == 201
+    assert len(database.access._verifier._verified) == 10
+    assert {*database.tenants.by_name["shop"].accounts} <= {"", "ada", "web:"}
+    caller, traffic = next(iter(database.access._verifier._verified.values())), database.traffic
+    monkeypatch.setattr(traffic, "_now_ns", lambda: now_ns)
+    for number in range(3 * BUCKETS_BEFORE_EVICTION):
+        now_ns += 10 * NS_PER_MS
+        user = replace(caller, identity=caller.identity._replace(user=f"web:{number}"))
+        assert traffic.admit("", user, 101)[1] is not None
+        await traffic.receive_report(world.request(), NodeId("n2"), [], [])
+    assert len(traffic._buckets) <= BUCKETS_BEFORE_EVICTION
+    assert [tenant for tenant, _ in traffic.list_throttled()] == [("issuer", "web")]

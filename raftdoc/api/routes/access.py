@@ -435,7 +435,7 @@ class AccessRoutes:
         responses=(ResponseSpec(200, "The whole list.", "Tokens"),),
     )
     async def list_tokens(self, call: Call) -> Response:
-        caller = call.request.caller
+        caller = _require_local_caller(call)
         tokens = await self._accounts.list_tokens(call.request)
         return json_response(
             {"tokens": [_describe_token(token) for token in tokens if _can_manage_user(caller, token.user)]}
@@ -455,9 +455,7 @@ class AccessRoutes:
         level=Feature.ACCESS_CONTROL,
     )
     async def create_token(self, call: Call) -> Response:
-        name, caller = parse_name(call.parameters[0]), call.request.caller
-        if caller is not None and caller.issuer:
-            raise AccessDenied("the users of an issuer cannot create tokens")
+        name, caller = parse_name(call.parameters[0]), _require_local_caller(call)
         body = parse_body_fields(call, ("user", "roles", "ttl_ms", "hash", "seed"))
         exclude_from_fingerprint(call, body, "seed")
         user = body.get("user", None if caller is None else caller.name)
@@ -519,7 +517,7 @@ class AccessRoutes:
         level=Feature.ACCESS_CONTROL,
     )
     async def delete_token(self, call: Call) -> Response:
-        name, caller = parse_name(call.parameters[0]), call.request.caller
+        name, caller = parse_name(call.parameters[0]), _require_local_caller(call)
         hash = None
         if caller is not None and not caller.rights.is_allowed(Verb.ADMIN):
             tokens = await self._accounts.list_tokens(call.request)
@@ -578,6 +576,13 @@ def _parse_ttl_ms(value: object) -> int | None:
             pointer="/ttl_ms",
         )
     return value
+
+
+def _require_local_caller(call: Call) -> Caller | None:
+    caller = call.request.caller
+    if caller is not None and caller.issuer:
+        raise AccessDenied(f"{caller.name} is not a stored user, and so has no tokens")
+    return caller
 
 
 def _can_manage_user(caller: Caller | None, user: str) -> bool:

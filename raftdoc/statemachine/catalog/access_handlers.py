@@ -159,7 +159,7 @@ def set_issuer(target: CatalogSlice, command: Command) -> Outcome:
     record = IssuerRecord(name, settings, settings.fixed_keys, known.created_ms if known else time_ms, number, number)
     if known is not None and known.settings.url == settings.url:
         # The fetched keys stay, because the provider may be down.
-        keys = known.keys if settings.uses_discovery else record.keys
+        keys = known.keys if settings.uses_discovery and known.settings.uses_discovery else record.keys
         is_same_audience = set(known.settings.audiences) == set(settings.audiences)
         record = record._replace(keys=keys, epoch=known.epoch if is_same_audience else number)
     target.set_access(access.with_change(issuers={**access.issuers, name: record}), AccessKind.ISSUER, name, record)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -11,9 +12,10 @@ import pytest
 from raftdoc import Client
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Watch
-from raftdoc.client.errors import Unreachable
+from raftdoc.client.errors import LoginRequired, Unreachable
 from raftdoc.client.watch import Change
 from raftdoc.testing import LocalCluster
+from tests.auth.provider import AUDIENCE, Provider
 from tests.cli.access.terminal import Terminal
 
 pytestmark = pytest.mark.processes
@@ -426,3 +428,18 @@ def test_denied_restore_names_the_required_roles(cluster: LocalCluster, ada: Ter
         client.drop_database("mine")
         for name in ("less", "more"):
             client.drop_token(name)
+
+
+def test_issuer_commands_admit_and_lock_out_the_users_of_a_provider(ada: Terminal, cluster: LocalCluster) -> None:
+    provider, keys = Provider(), ada.home / "keys.json"
+    keys.write_text(json.dumps(provider.jwks()))
+    options = ["--issuer", provider.url, "--audience", AUDIENCE, "--role", "read@shop", "--jwks", str(keys)]
+    added = ada.run("issuer", "add", "web", *options, "--requests-per-s", "none", "--user-requests-per-s", "70")
+    assert (added.code, added.output) == (0, "created web\n")
+    row = ada.run("issuer", "list").output.splitlines()[1]
+    assert row.split() == ["web", provider.url, AUDIENCE, "read@shop", "1", "none", "70"]
+    with Client(cluster.urls, token=provider.token()) as client:
+        assert client.whoami()["user"] == "web:alice"
+        assert [ada.run("issuer", "drop", "web").code for _ in range(2)] == [0, 1]
+        with pytest.raises(LoginRequired):
+            client.whoami()
