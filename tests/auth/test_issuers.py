@@ -21,7 +21,7 @@ from raftdoc.client.client import AsyncClient
 from raftdoc.client.options import ClientOptions
 from raftdoc.database.quotas.traffic import BUCKETS_BEFORE_EVICTION, TrafficLimiter
 from raftdoc.ids import NodeId
-from raftdoc.limits import NS_PER_MS
+from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.server.backups.access_records import AccessRecordsEncoder
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.tools.backup.access import store_access
@@ -176,7 +176,10 @@ async def test_users_with_the_same_subject_are_different_users(locked: SendHttpR
     assert (await list_ids(locked, web), await list_ids(locked, app)) == (["a"], [])
     assert (await locked("PUT", "/v1/users/web:ada", {}, by="ada")).status == 400
     assert [user["name"] for user in (await locked("GET", "/v1/users", by="ada")).json()["users"]] == ["ada"]
-    assert {each["user"] for each in (await locked("GET", "/v1/diagnostics/usage", by="ada")).json()["users"]} >= {"web:", "app:"}
+    assert {each["user"] for each in (await locked("GET", "/v1/diagnostics/usage", by="ada")).json()["users"]} >= {
+        "web:",
+        "app:",
+    }
 
 
 async def test_users_of_an_issuer_get_no_credential_and_never_admin(
@@ -365,7 +368,9 @@ async def test_invalid_settings_are_rejected_and_change_nothing(locked: SendHttp
     for field, values in invalid.items():
         for value in values:
             response = await locked("PUT", "/v1/issuers/web", provider.settings() | {field: value}, by="ada")
-            assert (response.status, response.json()["errors"][0]["pointer"].split("/")[1]) == (400, field), response.body
+            assert (response.status, response.json()["errors"][0]["pointer"].split("/")[1]) == (400, field), (
+                response.body
+            )
     for name, settings, status in (
         ("a:b", provider.settings(), 400),
         ("anonymous", provider.settings(), 400),
@@ -411,8 +416,8 @@ async def test_issuers_are_restored_with_the_users(
 
 @pytest.fixture
 def traffic(world: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> TrafficLimiter:
-    """The limiter of n1. Its clock stands still, so that no bucket is refilled."""
-    traffic, now_ns = world.database("n1").traffic, world.node("n1").clock.now_ns()
+    """The limiter of n1. Its clock stands still in the future, so that no bucket is refilled."""
+    traffic, now_ns = world.database("n1").traffic, world.node("n1").clock.now_ns() + 3600 * NS_PER_S
     monkeypatch.setattr(traffic, "_now_ns", lambda: now_ns)
     return traffic
 
@@ -468,6 +473,5 @@ async def test_memory_does_not_grow_with_the_number_of_users(
         now_ns += 10 * NS_PER_MS
         user = replace(caller, identity=caller.identity._replace(user=f"web:{number}"))
         assert traffic.admit("", user, 101)[1] is not None
-        await traffic.receive_report(world.request(), NodeId("n2"), [], [])
-    assert len(traffic._buckets) <= BUCKETS_BEFORE_EVICTION
+    await world.wait_until("the full buckets are evicted", lambda: len(traffic._buckets) <= BUCKETS_BEFORE_EVICTION)
     assert [tenant for tenant, _ in traffic.list_throttled()] == [("issuer", "web")]

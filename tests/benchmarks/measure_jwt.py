@@ -13,6 +13,7 @@ import asyncio
 import statistics
 import tempfile
 import time
+from itertools import chain
 from pathlib import Path
 
 from raftdoc.client.client import AsyncClient
@@ -20,7 +21,7 @@ from raftdoc.client.options import ClientOptions
 from tests.api.wire import request_bytes
 from tests.auth.provider import AUDIENCE, Provider, make_key
 from tests.benchmarks.measure_access import PASSWORD
-from tests.benchmarks.measure_tls import cpu_us, format_ratios
+from tests.benchmarks.measure_tls import format_ratios
 from tests.integration.processes import Cluster, NodeProcess
 
 DOCUMENT_PATH = "/v1/dbs/shop/collections/orders/docs/1"
@@ -29,51 +30,59 @@ USUAL_CLAIMS = {"email": "alice@example.com", "name": "Alice", "groups": [f"grou
 
 
 class Reader(asyncio.Protocol):
-    """Repeats one request until a deadline. It parses nothing, so that the node is the bottleneck."""
+    """A connection that repeats one request. It parses nothing, so that the node is the bottleneck."""
 
-    def __init__(self, token: str, until_s: float) -> None:
+    def __init__(self, token: str) -> None:
         self._request = request_bytes("GET", DOCUMENT_PATH, Authorization=f"Bearer {token}")
-        self._until_s = until_s
-        self._count = 0
-        self.done: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
-        self._transport = transport
-        transport.write(self._request)
+        self.transport = transport
+
+    def run(self, seconds: float) -> asyncio.Future[int]:
+        """Send requests for some time. The result is their number."""
+        self._until_s, self._count = time.monotonic() + seconds, 0
+        self._done: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self.transport.write(self._request)
+        return self._done
 
     def data_received(self, data: bytes) -> None:
         self._count += 1
         if not data.startswith(b"HTTP/1.1 200 "):
-            self.done.set_exception(RuntimeError(data))
+            self._done.set_exception(RuntimeError(data))
         elif time.monotonic() >= self._until_s:
-            self.done.set_result(self._count)
+            self._done.set_result(self._count)
         else:
-            self._transport.write(self._request)
-            return
-        self._transport.close()
+            self.transport.write(self._request)
 
 
-async def measure(node: NodeProcess, tokens: list[str], seconds: float) -> float:
-    """Return the node's CPU time per request in microseconds, with one connection for each token."""
+async def connect(node: NodeProcess, token: str) -> Reader:
+    port = int(node.url.rpartition(":")[2])
+    return (await asyncio.get_running_loop().create_connection(lambda: Reader(token), "127.0.0.1", port))[1]
+
+
+def cpu_us(pid: int) -> float:
+    """Return the CPU time of a process. The clock ticks in its `stat` file are too coarse for short rounds."""
+    return sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1000
+
+
+async def measure(node: NodeProcess, readers: list[Reader], seconds: float) -> float:
+    """Return the node's CPU time per request, in microseconds."""
     assert node.process is not None
-    before_us, loop = cpu_us(node.process.pid), asyncio.get_running_loop()
-    readers = [Reader(token, time.monotonic() + seconds) for token in tokens]
-    for reader in readers:
-        await loop.create_connection(lambda reader=reader: reader, "127.0.0.1", int(node.url.rpartition(":")[2]))  # type: ignore[misc]
-    count = sum(await asyncio.gather(*[reader.done for reader in readers]))
+    before_us = cpu_us(node.process.pid)
+    count = sum(await asyncio.gather(*[reader.run(seconds) for reader in readers]))
     return (cpu_us(node.process.pid) - before_us) / count
 
 
 async def prepare(cluster: Cluster, connections: int) -> dict[str, list[str]]:
-    """Create a document and both kinds of credential. Each connection with a JWT is a user of its own."""
+    """Create a document and both kinds of credential. Each connection has its own token."""
     provider, urls = Provider(), [node.url for node in cluster.nodes]
     provider.keys = [make_key("benchmark", "RS256")]
-    async with AsyncClient(urls, ClientOptions()) as client:
+    async with AsyncClient(urls, ClientOptions(discover=False)) as client:
         await client["shop"]["orders"].insert_one({"_id": "1", "customer": "alice", "qty": 3})
         await client.create_user("ada", PASSWORD, roles=["root"])
-    async with AsyncClient(urls, ClientOptions(), user="ada", password=PASSWORD) as client:
-        token = (await client.create_token("load", roles=["read@shop"])).token
+    async with AsyncClient(urls, ClientOptions(discover=False), user="ada", password=PASSWORD) as client:
+        tokens = [(await client.create_token(f"t{n}", roles=["read@shop"])).token for n in range(connections)]
         await client.create_issuer(
             "web",
             issuer=provider.url,
@@ -84,14 +93,14 @@ async def prepare(cluster: Cluster, connections: int) -> dict[str, list[str]]:
             user_quota=HIGH_QUOTA,
         )
     jwts = [provider.token(f"user-{number}", **USUAL_CLAIMS) for number in range(connections)]
-    return {"API token": [token] * connections, "JWT": jwts}
+    return {"API token": tokens, "JWT": jwts}
 
 
 async def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=["jwt"], default="jwt", help="the comparison; there is only one")
-    parser.add_argument("--rounds", type=int, default=13)
-    parser.add_argument("--seconds", type=float, default=1)
+    parser.add_argument("--rounds", type=int, default=21)
+    parser.add_argument("--seconds", type=float, default=0.5)
     parser.add_argument("--connections", type=int, default=32)
     parser.add_argument("--data", type=Path, help="where the data is written")
     options = parser.parse_args()
@@ -101,11 +110,14 @@ async def main() -> None:
             leader = await cluster.wait_for_leader("shop")
             tokens = await prepare(cluster, options.connections)
             costs_us: dict[str, list[float]] = {kind: [] for kind in tokens}
-            for each in tokens.values():
+            readers = {kind: [await connect(leader, token) for token in each] for kind, each in tokens.items()}
+            for each in readers.values():
                 await measure(leader, each, 0.5)
             for number in range(options.rounds):
                 for kind in sorted(tokens, reverse=number % 2 == 1):
-                    costs_us[kind].append(await measure(leader, tokens[kind], options.seconds))
+                    costs_us[kind].append(await measure(leader, readers[kind], options.seconds))
+            for reader in chain(*readers.values()):
+                reader.transport.close()
     for kind, costs in costs_us.items():
         print(f"{kind:9}  {statistics.median(costs):.1f} us of CPU per GET")
     ratios = [jwt / token for token, jwt in zip(*costs_us.values(), strict=True)]

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftdoc.limits import NS_PER_S
+from raftdoc.limits import NS_PER_MS, NS_PER_S
 
 CONTENTION_NS: Final = 2 * NS_PER_S
 """How long a bucket counts as contended after it has rejected a request. A client retries after one second."""
+REFILL_INTERVAL_NS: Final = 20 * NS_PER_MS
+"""`try_spend` refills at most this often. A burst can exceed the bucket by the tokens of this time, which is 2%."""
 
 
 class TokenBucket:
@@ -17,13 +19,15 @@ class TokenBucket:
     billionths of a token, so that the arithmetic is exact.
     """
 
-    __slots__ = ("_balance", "_rate", "_rejected_ns", "_updated_ns")
+    __slots__ = ("_balance", "_rate", "_rejected_ns", "_updated_ns", "unreported")
 
     def __init__(self, rate: int, now_ns: int) -> None:
         self._rate = rate
         self._balance = rate * NS_PER_S
         self._updated_ns = now_ns
         self._rejected_ns: int | None = None
+        self.unreported = 0
+        """The tokens that this process has spent since its last report."""
 
     @property
     def rate(self) -> int:
@@ -48,6 +52,25 @@ class TokenBucket:
 
     def spend(self, count: int) -> None:
         self._balance -= count * NS_PER_S
+
+    def spend_here(self, count: int) -> None:
+        """Spend tokens for the requests of this process, which it must report."""
+        self.spend(count)
+        self.unreported += count
+
+    def try_spend(self, now_ns: int) -> bool:
+        """Fast path: `spend_here` one token, if there is one. It skips a refill if the last one was recent."""
+        if now_ns - self._updated_ns > REFILL_INTERVAL_NS:
+            self.refill(self._rate, now_ns)
+        if self._balance < NS_PER_S:
+            return False
+        self._balance -= NS_PER_S
+        self.unreported += 1
+        return True
+
+    def take_unreported(self) -> int:
+        count, self.unreported = self.unreported, 0
+        return count
 
     def cap_debt(self, seconds: int) -> None:
         """Forgive the debt beyond this many seconds of the rate."""

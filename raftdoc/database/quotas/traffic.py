@@ -46,8 +46,6 @@ THROTTLING_WINDOW_NS: Final = 300 * NS_PER_S
 """How long the health report mentions a tenant after its last throttled request."""
 BUCKETS_BEFORE_EVICTION: Final = 1000
 """Above this many buckets, the full ones are evicted whenever the number has doubled."""
-REUSE_BUCKETS_NS: Final = 250 * NS_PER_MS
-"""How long `try_admit_again` skips the refill. A burst can exceed a rate by the tokens of this time."""
 
 TenantKind: TypeAlias = Literal["database", "user", "issuer"]
 
@@ -82,11 +80,9 @@ class TrafficLimiter:
         self._buckets: dict[Tenant, TokenBucket] = {}
         self._evicted_ns = 0
         self._buckets_max = BUCKETS_BEFORE_EVICTION
-        self._last_buckets: dict[object, tuple[Caller, int, dict[Tenant, TokenBucket]]] = {}
-        """For each connection of an issuer's user: its caller, until when its buckets may be reused, and these."""
+        self._last_buckets: dict[object, tuple[Caller, TokenBucket | None, TokenBucket | None]] = {}
+        """For each connection of an issuer's user: its last caller, and the buckets of the user and the issuer."""
         self._queues: dict[tuple[Tenant, ...], _WaitQueue] = {}
-        self._unreported = Counter[Tenant]()
-        """The tokens that this process has spent since its last report."""
         self._holders: dict[object, tuple[Tenant, ...]] = {}
         """For each connection to this process that counts: its user, and its issuer if it has one."""
         self._connections = Counter[Tenant]()
@@ -122,12 +118,16 @@ class TrafficLimiter:
         The request's database must have no rate. If this returns False, call `add_connection` and `admit`.
         """
         last = self._last_buckets.get(connection)
-        if last is None or last[0] is not caller or now_ns > last[1]:
+        if last is None or last[0] is not caller:
             return False
-        for bucket in last[2].values():
-            if bucket.tokens < 1:
-                return False
-        self._spend(last[2], 1)
+        _, user, issuer = last
+        if user is not None and not user.try_spend(now_ns):
+            return False
+        if issuer is not None and not issuer.try_spend(now_ns):
+            if user is not None:
+                user.spend_here(-1)
+            return False
+        self._has_news.set()
         return True
 
     def try_admit_in_order(self, database: str, caller: Caller | None) -> bool:
@@ -202,9 +202,8 @@ class TrafficLimiter:
         return record.settings.quota if kind == "issuer" else record.settings.user_quota
 
     def _spend(self, buckets: dict[Tenant, TokenBucket], count: int) -> None:
-        for tenant, bucket in buckets.items() if count else ():
-            bucket.spend(count)
-            self._unreported[tenant] += count
+        for bucket in buckets.values() if count else ():
+            bucket.spend_here(count)
             self._has_news.set()
 
     # Connections ------------------------------------------------------------------------------------
@@ -224,7 +223,7 @@ class TrafficLimiter:
             self._connections.update(holders)
             self._note_connection_change(holders)
         if caller.issuer:
-            self._last_buckets[connection] = caller, self._now_ns() + REUSE_BUCKETS_NS, self._find_buckets("", caller)
+            self._last_buckets[connection] = caller, self._refill(holders[0]), self._refill(holders[1])
 
     def _check_connection_count(self, tenant: Tenant) -> None:
         if (limit := self._quota_of(tenant).connections) is None:
@@ -270,12 +269,13 @@ class TrafficLimiter:
                 async with asyncio.timeout(CONNECTIONS_REPEAT_S if connections else None):
                     await self._has_news.wait()
             self._has_news.clear()
-            spent, self._unreported, had_connections = self._unreported, Counter(), bool(connections)
+            spent = [(*tenant, each.take_unreported()) for tenant, each in self._buckets.items() if each.unreported]
+            had_connections = bool(connections)
             connections = {
                 _name_in_reports(each): n for each, n in self._connections.items() if self._is_reported(each)
             }
             if spent or connections or had_connections:
-                report = [(*tenant, count) for tenant, count in spent.items()], [*connections.items()]
+                report = spent, [*connections.items()]
                 await fan_out(self._send_report(peer, *report) for peer in self._directory.nodes() if peer != self._me)
             self._evict_idle()
             await asyncio.sleep(REPORT_INTERVAL_S)
@@ -307,7 +307,7 @@ class TrafficLimiter:
             return
         self._evicted_ns = now_ns
         for tenant in list(self._buckets):
-            if (bucket := self._refill(tenant)) is not None and bucket.tokens == bucket.rate:
+            if (bucket := self._refill(tenant)) is not None and bucket.tokens == bucket.rate and not bucket.unreported:
                 del self._buckets[tenant]
         self._buckets_max = max(BUCKETS_BEFORE_EVICTION, 2 * len(self._buckets))
         self._last_buckets.clear()
