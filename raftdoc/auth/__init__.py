@@ -13,6 +13,7 @@ Where to find the logic for:
 
 - which user sent a request: `authenticator.Authenticator.authenticate`; for the cluster secret,
   `_identify_signed_token`
+- why a JWT is rejected: `access.web_tokens.parse_web_token`, then `token_verifier.TokenVerifier`
 - how long a session lasts: `authenticator.Authenticator.open_session`
 - which nodes are `pending` after an access change: `accounts.Accounts._commit_change`
 - when a node is too stale to authenticate anyone: `authenticator.Authenticator.is_access_state_fresh`

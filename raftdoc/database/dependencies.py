@@ -92,7 +92,7 @@ class Platform:
     reaches: Callable[[str], Awaitable[bool]] = is_reachable
     """Returns whether anything accepts connections at `host:port`."""
     fetch_json: Callable[[str], Awaitable[Any]] = _fail_to_fetch
-    """Returns the JSON document at a URL of an identity provider, or raises Unavailable."""
+    """Returns the JSON document at a URL of an identity provider, or raises Unavailable. Simulated nodes have none."""
     resident_bytes: Callable[[], int] = lambda: 0
     """Returns the resident memory of the process."""
     object_count: Callable[[], int] = lambda: 0

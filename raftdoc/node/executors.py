@@ -52,7 +52,7 @@ class Executors:
         return context.run(lambda: run_in_thread(tenant, self._applier, work, *args))
 
     def run_password_hash(self, work: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
-        """Hash a password. There is only one thread for this, so that logins cannot starve queries."""
+        """Hash a password or verify a JWT. There is only one thread, so that logins cannot starve queries."""
         return self._loop.run_in_executor(self._hasher, work, *args)
 
     def run_search_index_build(self, work: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:

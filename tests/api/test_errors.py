@@ -107,6 +107,7 @@ MISSING = (
     "collection",
     "document",
     "index",
+    "issuer",
     "operation",
     "request",
     "group",

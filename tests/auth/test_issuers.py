@@ -19,7 +19,7 @@ from raftdoc.api.server import HttpServer, HttpSettings
 from raftdoc.auth.authenticator import Credential
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.options import ClientOptions
-from raftdoc.database.quotas.traffic import BUCKETS_BEFORE_EVICTION, TrafficLimiter
+from raftdoc.database.quotas.traffic import BUCKETS_BEFORE_EVICTION, Tenant, TrafficLimiter
 from raftdoc.ids import NodeId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.server.backups.access_records import AccessRecordsEncoder
@@ -389,6 +389,13 @@ async def test_an_open_cluster_rejects_issuers(ask: SendHttpRequest) -> None:
     assert (response.status, "administrator" in response.json()["detail"]) == (409, True)
 
 
+async def test_issuers_and_claims_need_cluster_version_5() -> None:
+    async with InProcessCluster(1, old=["n1"], old_level=4) as world, connect_with(world, HttpSettings()) as wire:
+        for path, body in (("/v1/issuers/anonymous", {"roles": []}), ("/v1/roles/member", MEMBER)):
+            response = await wire.call("PUT", path, orjson.dumps(body), Content_Type="application/json")
+            assert response.code == "upgrade_unfinished"
+
+
 async def test_issuers_are_restored_with_the_users(
     provider: Provider, world: InProcessCluster, serve: Serve, tmp_path: Path
 ) -> None:
@@ -475,3 +482,31 @@ async def test_memory_does_not_grow_with_the_number_of_users(
         assert traffic.admit("", user, 101)[1] is not None
     await world.wait_until("the full buckets are evicted", lambda: len(traffic._buckets) <= BUCKETS_BEFORE_EVICTION)
     assert [tenant for tenant, _ in traffic.list_throttled()] == [("issuer", "web")]
+
+
+async def test_a_proxys_connection_counts_for_its_latest_user(
+    locked: SendHttpRequest, provider: Provider, serve: Serve
+) -> None:
+    await locked("PUT", "/v1/issuers/web", provider.settings("member", user_quota={"connections": 1}), by="ada")
+    tokens = {sub: provider.token(sub) for sub in ("alice", "bob")}
+    for sub in ("alice", "bob", "alice", "bob"):
+        assert (await locked("GET", "/v1/me", by=tokens[sub])).status == 200
+    wire = await Wire.open((await serve("n1")).port)
+    for sub, status in (("alice", 200), ("bob", 429)):
+        assert (await wire.call("GET", "/v1/me", Authorization=f"Bearer {tokens[sub]}")).status == status
+    await wire.close()
+
+
+@pytest.mark.parametrize("node_count", [3])
+async def test_the_quota_of_an_issuer_holds_over_all_nodes(
+    locked: SendHttpRequest, provider: Provider, world: InProcessCluster, traffic: TrafficLimiter
+) -> None:
+    settings = provider.settings("member", quota={"requests_per_s": 100, "connections": 1})
+    await locked("PUT", "/v1/issuers/web", settings, by="ada")
+    token = provider.token()
+    for _ in range(3):
+        assert (await locked("GET", "/v1/me", by=token, on="n2")).status == 200
+    await world.wait_until(
+        "n1 has all reports", lambda: (bucket := traffic._buckets.get(Tenant("issuer", "web"))) and bucket.tokens == 97
+    )
+    assert (await locked("GET", "/v1/me", by=provider.token("bob"))).code == "too_many_connections"

@@ -24,6 +24,7 @@ NOTES = {
     "path_not_found": "No endpoint has this path.",
     "user_not_found": "The user does not exist.",
     "role_not_found": "The role does not exist.",
+    "issuer_not_found": "The issuer does not exist.",
     "token_not_found": "The token does not exist.",
     "database_not_found": "The database does not exist.",
     "collection_not_found": "The collection does not exist.",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from raftdoc import limits
 from raftdoc.access.grants import GRANTS_MAX
+from raftdoc.auth.signatures import KEYS_MAX
 from raftdoc.gateway.reads.cursors import CURSORS_MAX, IDLE_S_MAX
 from raftdoc.gateway.reads.cursors import HELD_BYTES_MAX as CURSOR_BYTES_MAX
 from raftdoc.gateway.request.command import WRITES_MAX as MONGO_WRITES_MAX
@@ -67,6 +68,7 @@ LIMITS: dict[str, list[tuple[str, ...]]] = {
         ("Collections of a database; files take three of them", format_count(limits.COLLECTIONS_MAX)),
         ("Users", format_count(limits.USERS_MAX)),
         ("Tokens", format_count(limits.TOKENS_MAX)),
+        ("Issuers; keys of each", f"{limits.ISSUERS_MAX}; {KEYS_MAX}"),
         ("Roles", format_count(limits.ROLES_MAX)),
         ("Custom roles that other roles inherit", format_count(limits.INHERITED_ROLES_MAX)),
         ("Pairs of a role and a role that it inherits directly", format_count(limits.INHERITANCE_LINKS_MAX)),

@@ -46,6 +46,8 @@ THROTTLING_WINDOW_NS: Final = 300 * NS_PER_S
 """How long the health report mentions a tenant after its last throttled request."""
 BUCKETS_BEFORE_EVICTION: Final = 1000
 """Above this many buckets, the full ones are evicted whenever the number has doubled."""
+METERS_MAX: Final = 10_000
+"""As many as there are verified tokens in the cache of `auth.token_verifier`."""
 
 TenantKind: TypeAlias = Literal["database", "user", "issuer"]
 
@@ -53,6 +55,15 @@ TenantKind: TypeAlias = Literal["database", "user", "issuer"]
 class Tenant(NamedTuple):
     kind: TenantKind
     name: str
+
+
+class _Meter(NamedTuple):
+    """What the requests of an issuer's user are counted in. It is valid until access changes or buckets are evicted."""
+
+    access_number: int
+    holders: tuple[Tenant, ...]
+    user_bucket: TokenBucket | None
+    issuer_bucket: TokenBucket | None
 
 
 @dataclass(slots=True)
@@ -80,8 +91,8 @@ class TrafficLimiter:
         self._buckets: dict[Tenant, TokenBucket] = {}
         self._evicted_ns = 0
         self._buckets_max = BUCKETS_BEFORE_EVICTION
-        self._last_buckets: dict[object, tuple[Caller, TokenBucket | None, TokenBucket | None]] = {}
-        """For each connection of an issuer's user: its last caller, and the buckets of the user and the issuer."""
+        self._meters: dict[tuple[str, str], _Meter] = {}
+        """By `Identity.user` and `Identity.token`, which tells visitors apart."""
         self._queues: dict[tuple[Tenant, ...], _WaitQueue] = {}
         self._holders: dict[object, tuple[Tenant, ...]] = {}
         """For each connection to this process that counts: its user, and its issuer if it has one."""
@@ -113,14 +124,19 @@ class TrafficLimiter:
         return admitted, RateLimited(detail, retry_after_ms=-(-bucket.wait_ns // NS_PER_MS))
 
     def try_admit_again(self, connection: object, caller: Caller, now_ns: int) -> bool:
-        """Fast path for the users of issuers, who always have quotas: admit another request on a connection.
+        """Fast path for the users of issuers, who always have quotas: count another request and its connection.
 
         The request's database must have no rate. If this returns False, call `add_connection` and `admit`.
         """
-        last = self._last_buckets.get(connection)
-        if last is None or last[0] is not caller:
+        identity = caller.identity
+        meter = self._meters.get((identity.user, identity.token))
+        if meter is None:
             return False
-        _, user, issuer = last
+        number, holders, user, issuer = meter
+        if number != caller.number:
+            return False
+        if self._holders.get(connection) is not holders and not self._try_hand_over(connection, holders, caller):
+            return False
         if user is not None and not user.try_spend(now_ns):
             return False
         if issuer is not None and not issuer.try_spend(now_ns):
@@ -219,11 +235,26 @@ class TrafficLimiter:
             self.remove_connection(connection)
             for tenant in holders:
                 self._check_connection_count(tenant)
-            self._holders[connection] = holders
             self._connections.update(holders)
             self._note_connection_change(holders)
+        self._holders[connection] = holders
         if caller.issuer:
-            self._last_buckets[connection] = caller, self._refill(holders[0]), self._refill(holders[1])
+            if len(self._meters) >= METERS_MAX:
+                self._meters.clear()
+            self._meters[caller.name, caller.identity.token] = _Meter(
+                caller.number, holders, *map(self._refill, holders)
+            )
+
+    def _try_hand_over(self, connection: object, holders: tuple[Tenant, ...], caller: Caller) -> bool:
+        """Count a connection for another user of the same issuer. Behind a proxy, this happens with each request."""
+        earlier, user, limit = self._holders.get(connection), holders[0], caller.quota and caller.quota.connections
+        count = self._connections.get(user, 0)
+        if earlier is None or earlier[-1] != holders[-1] or (limit and count >= limit):
+            return False
+        self._holders[connection] = holders
+        self._connections[user] = count + 1
+        self._uncount(earlier[0])
+        return True
 
     def _check_connection_count(self, tenant: Tenant) -> None:
         if (limit := self._quota_of(tenant).connections) is None:
@@ -239,12 +270,13 @@ class TrafficLimiter:
     def remove_connection(self, connection: object) -> None:
         if (holders := self._holders.pop(connection, None)) is None:
             return
-        self._last_buckets.pop(connection, None)
         for tenant in holders:
-            self._connections[tenant] -= 1
-            if not self._connections[tenant]:
-                del self._connections[tenant]
+            self._uncount(tenant)
         self._note_connection_change(holders)
+
+    def _uncount(self, tenant: Tenant) -> None:
+        if left := self._connections.pop(tenant) - 1:
+            self._connections[tenant] = left
 
     def _note_connection_change(self, holders: Sequence[Tenant]) -> None:
         if any(map(self._is_reported, holders)):
@@ -310,7 +342,7 @@ class TrafficLimiter:
             if (bucket := self._refill(tenant)) is not None and bucket.tokens == bucket.rate and not bucket.unreported:
                 del self._buckets[tenant]
         self._buckets_max = max(BUCKETS_BEFORE_EVICTION, 2 * len(self._buckets))
-        self._last_buckets.clear()
+        self._meters.clear()
         self._throttled = {tenant: self._throttled[tenant] for tenant, _ in self.list_throttled()}
 
     # Diagnostics ------------------------------------------------------------------------------------
