@@ -11,7 +11,7 @@ from raftdoc.access.caller import Caller, has_same_rights
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import follows_files, grant_filter_of
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
-from raftdoc.database.live.queries import LiveQuery
+from raftdoc.database.live.queries import LiveQuery, build_query_without_input
 from raftdoc.database.read_set import QueryReadSet
 from raftdoc.database.store import DocumentStore
 from raftdoc.document import encode_json
@@ -35,8 +35,9 @@ from raftdoc.limits import LIVE_DOCUMENTS_MAX, LIVE_RESULT_BYTES_MAX, LIVE_RUN_M
 from raftdoc.query.filters.portable import extract_portable_conditions
 from raftdoc.query.reads.answers import FindResult
 from raftdoc.read_sets.collations import drop_string_conditions
-from raftdoc.read_sets.dependencies import ReadSetEntry, derive_read_set, uses_synonyms
+from raftdoc.read_sets.dependencies import ReadSetEntry, derive_read_set, joined_collections, uses_synonyms
 from raftdoc.routing.requests import Request
+from raftdoc.routing.rpc.encoding import RemoteCosts
 
 ReadSet: TypeAlias = list[tuple[str | None, Any]]
 """Collections, each with a filter that includes the caller's row filter. None stands for all collections."""
@@ -76,11 +77,7 @@ async def evaluate(
     """Run a query in the snapshot `request.at`. `cover` is from `derive_cover`. A missing collection is empty."""
     evaluation = Evaluation(cover, cover, is_personal=cover is WHOLE_DATABASE, uses_clock=NOW in query.json)
     try:
-        with suppress_missing("collection"):
-            try:
-                await _run_directly(store, request, database, query, evaluation)
-            except (IsView, DefaultCollation):
-                await _run_indirectly(store, request, database, query, evaluation)
+        await _run(store, request, database, query, evaluation)
     except Fatal:
         raise
     except RaftdocError as error:
@@ -92,8 +89,9 @@ async def evaluate(
             evaluation.error = QueryOverBudget(detail, pointer="", mongo_code=BAD_VALUE)
             # Without a read set, writes do not repeat the query, so it does not hold up the others of its stream.
             evaluation.read_set = DEFINITIONS
-    # A query that this node has run on its own has `work`. Other nodes look up the caller's rights themselves.
-    if request.caller is not None and request.work is None and not evaluation.is_personal:
+    # Safety: other nodes look up the caller's rights themselves, and may find newer ones than the query's key has.
+    has_run_here = request.work is not None and not isinstance(request.work.costs, RemoteCosts)
+    if request.caller is not None and not has_run_here and not evaluation.is_personal:
         evaluation.is_personal = not await _are_rights_unchanged(store, request.caller)
     return evaluation
 
@@ -112,6 +110,22 @@ def _build_scope(collection: str | None, filter: Any) -> FeedScope:
     return FeedScope(FeedScopeParameters(collection))
 
 
+async def _run(store: DocumentStore, request: Request, database: str, query: LiveQuery, evaluation: Evaluation) -> None:
+    with suppress_missing("collection"):
+        try:
+            await _run_directly(store, request, database, query, evaluation)
+        except (IsView, DefaultCollation):
+            await _run_indirectly(store, request, database, query, evaluation)
+        return
+    # The collection is missing, but a union still has the documents of the others. It can run on any of them.
+    if b'"$unionWith"' in query.json:
+        for name in dict.fromkeys(joined_collections(query.read.body.get("pipeline"))):
+            rest = await store.aside_if_large(0, build_query_without_input, name, query.read.body, is_brief=False)
+            with suppress_missing("collection"):
+                await _run_indirectly(store, request, database, rest, evaluation)
+                return
+
+
 async def _run_directly(
     store: DocumentStore, request: Request, database: str, query: LiveQuery, evaluation: Evaluation
 ) -> None:
@@ -127,7 +141,7 @@ async def _run_directly(
 async def _run_indirectly(
     store: DocumentStore, request: Request, database: str, query: LiveQuery, evaluation: Evaluation
 ) -> None:
-    """Run a query that reads a view, or takes the default collation of its collection."""
+    """Run a query that reads a view, takes the default collation of its collection, or stands in for another."""
     request.joined_reads, evaluation.is_personal = None, True
     try:
         answer = await store.run_query(request, database, query.collection, query.work, max_time_ms=LIVE_RUN_MS_MAX)

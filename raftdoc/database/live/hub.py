@@ -16,10 +16,11 @@ from raftdoc.database.changes.feeds import FeedStart
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import encode_token
 from raftdoc.database.live.evaluation import Evaluation, ReadSet, build_scopes, evaluate
-from raftdoc.database.live.memory import LiveMemory
+from raftdoc.database.live.memory import KEY_BYTES, PARSED_SIZE_FACTOR, RUN_OVERHEAD_BYTES, LiveMemory
 from raftdoc.database.live.queries import LiveQuery
 from raftdoc.database.store import DocumentStore
 from raftdoc.database.transaction_snapshots import Snapshot
+from raftdoc.document import encode_json
 from raftdoc.errors import (
     Compacted,
     DatabaseReplaced,
@@ -31,7 +32,7 @@ from raftdoc.errors import (
     RaftdocError,
     Unavailable,
 )
-from raftdoc.limits import KIB, LIVE_RUN_MS_MAX, NS_PER_MS, NS_PER_S
+from raftdoc.limits import LIVE_RUN_MS_MAX, NS_PER_MS, NS_PER_S
 from raftdoc.routing.pacing import Throttle
 from raftdoc.routing.requests import Request
 from raftdoc.telemetry.metrics import Counter
@@ -43,6 +44,10 @@ STEP_TIMEOUT_NS: Final = 3 * NS_PER_S
 CATCH_UP_NS_MAX: Final = NS_PER_S
 """If the feed needs longer to reach a snapshot, the hub skips its backlog, and runs all queries again."""
 RESTARTS_MAX: Final = 3
+MATCHING_NS_MAX: Final = 100 * NS_PER_MS
+"""After a batch has taken this long, every candidate counts as a match, and so leaves the index. Otherwise the
+unindexed filters of one client, times the documents of a bulk, would stall all streams.
+"""
 REST_FACTOR: Final = 3
 """After a run, its query rests this many times as long. So it takes at most a quarter of a core, under any writes."""
 ROUND_NS_PER_STREAM: Final = 200_000
@@ -59,8 +64,10 @@ CLOCK_RESULT_NS: Final = NS_PER_S
 ERROR_NS_MIN: Final = 2 * NS_PER_S
 ERROR_NS_MAX: Final = 60 * NS_PER_S
 """The lifetime of an error doubles between these bounds. Its cause, such as an index build, can end without a write."""
-RUN_OVERHEAD_BYTES: Final = 4 * KIB
-"""The approximate memory of a run's task, scopes and index entries."""
+LOST_SNAPSHOTS_MAX: Final = 2
+"""A run can lose its snapshot to a split or a drop, and is then repeated. If that happens more often in a row, as in a
+busy capped collection, the query fails by its name, so that the others of its stream go on.
+"""
 
 _FEED: Final = FeedScopeParameters(with_old=True, with_schema=True)
 
@@ -112,6 +119,8 @@ class Run:
     cover_scopes: list[FeedScope]
     error_ns: int
     """The lifetime of the previous run's error, or 0. It becomes the lifetime of this run's error."""
+    lost_snapshot_count: int
+    """How many consecutive runs of the query have failed with `Compacted`."""
     task: asyncio.Task[Evaluation] = field(init=False)
     scopes: Sequence[FeedScope] = ()
     """The scopes under which the run is in the hub's index."""
@@ -125,6 +134,9 @@ class Run:
     edits: tuple[int, list[bytes] | None] = -1, None
     """A cache for the streams: the number of an earlier run, and the edits after it."""
     number: int = 0
+
+    def has_expired(self, now_ns: int) -> bool:
+        return self.expires_ns is not None and self.expires_ns <= now_ns
 
 
 class LiveHub:
@@ -289,12 +301,13 @@ class LiveHub:
 
     async def _dispatch(self, feed_batch: FeedBatch) -> None:
         """Invalidate the runs that a batch affects, and move the feed past it."""
+        until_ns = self._now_ns() + MATCHING_NS_MAX
         for event in feed_batch.batch.events:
             if event.operation != "end" and self._index.covers(event.collection, event.to):
-                await self._dispatch_event(event)
+                await self._dispatch_event(event, until_ns)
         self._since = encode_token(feed_batch.epoch, self._scope.name, feed_batch.batch.reached)
 
-    async def _dispatch_event(self, event: ChangeFeedEvent) -> None:
+    async def _dispatch_event(self, event: ChangeFeedEvent, until_ns: int) -> None:
         is_known = event.old is not None or event.operation == "insert"
         bodies = [body for body in (event.document, event.old) if body is not None] if is_known else []
         parse = ParsedDocumentCache()
@@ -306,8 +319,9 @@ class LiveHub:
         for scope, runs in [(each.scope, [*each.waiters]) for each in candidates]:
             await self._throttle.wait()
             is_match = True
-            with suppress(QueryOverBudget):
-                is_match = not bodies or any(scope.matches_filter(body, parse) for body in bodies)
+            if bodies and self._now_ns() < until_ns:
+                with suppress(QueryOverBudget):
+                    is_match = any(scope.matches_filter(body, parse) for body in bodies)
             for run in runs if is_match else ():
                 self.invalidate(run)
 
@@ -323,9 +337,13 @@ class LiveHub:
     def _get_run(self, wanted: WantedQuery, subscriber: Subscriber) -> Run:
         """Return a run that has the query's result in the current snapshot, or will have it."""
         last = self._runs.get(wanted.key)
-        if last is not None and last.is_valid:
+        if last is None:
+            start = wanted.cover, wanted.scopes, 0, 0
+        elif last.is_valid and not last.has_expired(self._now_ns()):
             return last
-        start = (wanted.cover, wanted.scopes, 0) if last is None else (last.cover, last.cover_scopes, last.error_ns)
+        else:
+            self.invalidate(last)
+            start = last.cover, last.cover_scopes, last.error_ns, last.lost_snapshot_count
         self._run_count += 1
         run = self._runs[wanted.key] = Run(wanted.key, subscriber.caller, *start, number=self._run_count)
         self._watch(run, run.cover_scopes)
@@ -355,7 +373,8 @@ class LiveHub:
     async def _watch_read_set(self, run: Run, evaluation: Evaluation, *, is_brief: bool) -> None:
         """Narrow the scopes of a finished run from its cover to its read set, or discard its outcome."""
         error, aside = evaluation.error, self._store.aside_if_large
-        if error is not None and (error.retryable or isinstance(error, Compacted)):
+        run.lost_snapshot_count = run.lost_snapshot_count + 1 if isinstance(error, Compacted) else 0
+        if error is not None and (error.retryable or 0 < run.lost_snapshot_count <= LOST_SNAPSHOTS_MAX):
             run.failure = error
         elif evaluation.cover != run.cover:
             # Safety: the hub may have missed changes, and still have given this run to later rounds (invariant 2).
@@ -370,12 +389,13 @@ class LiveHub:
             self.invalidate(run)
 
     def _charge_memory(self, run: Run, evaluation: Evaluation) -> None:
-        byte_count = RUN_OVERHEAD_BYTES + sum(map(len, evaluation.documents))
+        byte_count = RUN_OVERHEAD_BYTES + sum(map(len, evaluation.documents)) + sum(map(_estimate_bytes, run.scopes))
         try:
             self._resources.memory.take(run.caller, byte_count)
             run.byte_count = byte_count
         except OverBudget as error:
             evaluation.documents, evaluation.error, evaluation.is_personal = [], error.copy(), True
+            evaluation.read_set = []
             self._watch(run, ())
 
     def _schedule_next_run(self, run: Run, evaluation: Evaluation, started_ns: int) -> None:
@@ -394,3 +414,8 @@ class LiveHub:
         self._resources.memory.release(run.caller, run.byte_count)
         if self._runs.get(run.key) is run:
             del self._runs[run.key]
+
+
+def _estimate_bytes(scope: FeedScope) -> int:
+    """Return the memory of a watched scope. The read set of a join can be far larger than the query and its result."""
+    return PARSED_SIZE_FACTOR * len(encode_json(scope.subject.filter)) + KEY_BYTES * sum(map(len, scope.key_choices))

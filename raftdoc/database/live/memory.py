@@ -2,10 +2,19 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from raftdoc.access.caller import Caller
 from raftdoc.errors import OverBudget
-from raftdoc.limits import LIVE_EXTERNAL_USER_BYTES_MAX, LIVE_NODE_BYTES_MAX
+from raftdoc.limits import KIB, LIVE_EXTERNAL_USER_BYTES_MAX, LIVE_NODE_BYTES_MAX
 from raftdoc.primitives.shared_budget import SharedBudget
+
+QUERY_OVERHEAD_BYTES: Final = 2 * KIB
+PARSED_SIZE_FACTOR: Final = 8
+"""A parsed query or filter takes this multiple of the length of its JSON. A query adds about QUERY_OVERHEAD_BYTES."""
+RUN_OVERHEAD_BYTES: Final = 4 * KIB
+KEY_BYTES: Final = 200
+"""The approximate memory of a run's task and scopes, and of each value under which the hub can index a scope."""
 
 
 class LiveMemory:

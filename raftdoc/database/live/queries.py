@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import dropwhile
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.document import encode_json
@@ -13,10 +14,13 @@ from raftdoc.query.reads.answers import FindResult, make_aggregate_work, make_fi
 from raftdoc.query.reads.paging import Paging
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import ReadRequest, parse_aggregate, parse_find
+from raftdoc.query.values.collation import specification_of
 
 _OPTION_FIELDS: Final = ("collation", "hint", "require_index")
 FIND_FIELDS: Final = ("collection", "filter", "sort", "projection", "skip", "limit", *_OPTION_FIELDS)
 PIPELINE_FIELDS: Final = ("collection", "pipeline", *_OPTION_FIELDS)
+_GENERATING_STAGES: Final = ("$unionWith", "$facet")
+"""The stages that can yield documents without input."""
 
 
 class LiveQuery(NamedTuple):
@@ -50,6 +54,15 @@ def parse_live_request(body: dict[str, Any]) -> NamedQueries:
         except InvalidRequest as error:
             queries[name] = error.copy()
     return queries
+
+
+def build_query_without_input(collection: str, body: dict[str, Any]) -> LiveQuery:
+    """Return a query that runs a pipeline on a collection, but reads none of its documents."""
+    # The earlier stages yield nothing, and some of them would have to come first.
+    stages = dropwhile(lambda stage: stage.keys().isdisjoint(_GENERATING_STAGES), body["pipeline"])
+    pipeline = [{"$match": {"_id": {"$in": []}}}, *stages]
+    collation = body.get("collation") or specification_of(None)
+    return _parse_query({"collection": collection, "pipeline": pipeline, "collation": collation})
 
 
 def _parse_query(spec: object) -> LiveQuery:

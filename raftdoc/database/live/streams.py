@@ -10,13 +10,13 @@ from raftdoc.access.caller import has_same_rights
 from raftdoc.database.live.edits import build_edits
 from raftdoc.database.live.evaluation import build_scopes, derive_cover
 from raftdoc.database.live.hub import LiveHub, LiveResources, Run, Subscriber, WantedQuery
-from raftdoc.database.live.memory import LiveMemory
+from raftdoc.database.live.memory import PARSED_SIZE_FACTOR, QUERY_OVERHEAD_BYTES, LiveMemory
 from raftdoc.database.live.queries import LiveQuery, NamedQueries
 from raftdoc.database.store import DocumentStore
 from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.document import encode_json
 from raftdoc.errors import AccessDenied, Draining, RaftdocError, Unavailable
-from raftdoc.limits import KIB, NS_PER_MS, NS_PER_S
+from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.routing.pacing import Throttle
 from raftdoc.routing.requests import Request
 from raftdoc.telemetry.metrics import Registry
@@ -26,9 +26,6 @@ HEARTBEAT_NS: Final = 2 * NS_PER_S
 FAILURES_MAX: Final = 8
 BACKOFF_NS_MIN: Final = 10 * NS_PER_MS
 """The backoff after a round without a state doubles from this value, so FAILURES_MAX rounds outlast an election."""
-QUERY_OVERHEAD_BYTES: Final = 2 * KIB
-PARSED_SIZE_FACTOR: Final = 8
-"""A parsed query takes about QUERY_OVERHEAD_BYTES, and this multiple of the length of its JSON."""
 
 
 class LiveState(NamedTuple):
@@ -168,7 +165,7 @@ class _Stream:
     async def _request_round_if_due(self) -> None:
         subscriber, now_ns = self._subscriber, self._now_ns()
         for run in subscriber.runs.values():
-            if run.is_valid and run.expires_ns is not None and run.expires_ns <= now_ns:
+            if run.is_valid and run.has_expired(now_ns):
                 self._hub.invalidate(run)
         if self._round_due_ns is None:
             rests_ns = [run.rest_until_ns for run in subscriber.runs.values() if not run.is_valid]

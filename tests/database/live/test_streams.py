@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from typing import Any
@@ -11,10 +12,12 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.access.grants import Grant, Verb
+from raftdoc.database.changes.scope import FeedScope
 from raftdoc.database.live import evaluation, hub, memory
 from raftdoc.errors import (
     TRANSIENT_ERRORS,
     AccessDenied,
+    Compacted,
     Draining,
     InvalidQuery,
     InvalidRequest,
@@ -145,6 +148,27 @@ async def test_a_result_that_depends_on_the_clock_changes_without_a_write(shop: 
         assert await reader.read_change() != first
 
 
+async def test_a_new_stream_does_not_get_the_expired_result_of_a_paused_one(shop: Shop) -> None:
+    await shop.put("o1")
+    queries = {"now": {"collection": "orders", "projection": {"now": "$$NOW"}}}
+    async with open_live(shop.world, queries) as paused:
+        await let_pass(2)
+        async with open_live(shop.world, queries) as reader:
+            assert reader.results != paused.results
+
+
+async def test_a_bulk_is_not_matched_with_every_unindexed_filter(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    await shop.put("first")
+    ranges = {f"q{n}": {"collection": "orders", "filter": {"n": {"$gt": n}}} for n in range(100)}
+    async with open_live(shop.world, ranges), open_live(shop.world, {"all": {"collection": "carts"}}) as reader:
+        matches_filter, match_count = FeedScope.matches_filter, itertools.count()
+        monkeypatch.setattr(FeedScope, "matches_filter", lambda *given: (next(match_count), matches_filter(*given))[1])
+        await shop.insert_orders(1000)
+        await shop.put("c1", "carts")
+        await reader.read_change()
+        assert next(match_count) < 100 * 1000 // 2
+
+
 # Collections and databases --------------------------------------------------------------------------
 
 
@@ -163,6 +187,17 @@ async def test_a_query_follows_its_collection_name_through_creation_rename_and_d
         await wait_for(["d1"])
         await shop.database.drop_collection(shop.request(), "shop", "orders")
         await wait_for([])
+
+
+async def test_a_union_has_the_other_collections_while_its_own_is_missing(shop: Shop) -> None:
+    await shop.put("c1", "carts")
+    union = [{"$match": {"paid": True}}, {"$unionWith": "drafts"}, {"$unionWith": "carts"}]
+    async with open_live(shop.world, {"union": {"collection": "orders", "pipeline": union}}) as reader:
+        assert reader.ids("union") == ["c1"]
+        for id, collection, ids in (("d1", "drafts", ["d1", "c1"]), ("o1", "orders", ["o1", "d1", "c1"])):
+            await shop.put(id, collection, paid=True)
+            await reader.read_change()
+            assert reader.ids("union") == ids
 
 
 async def test_a_query_of_a_view_follows_its_source_and_its_definition(shop: Shop) -> None:
@@ -270,6 +305,33 @@ async def test_a_result_is_not_shared_if_another_node_has_run_it_with_newer_righ
     assert await asyncio.gather(read_first("bob"), read_first("cy")) == [["o1", "o2"], ["o1"]]
 
 
+async def test_a_node_without_a_replica_does_not_share_a_result_of_newer_rights(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with InProcessCluster(4) as world:
+        shop = Shop(world)
+        await shop.create(1)
+        await shop.put("o1", team="red")
+        await shop.put("o2", team="blue")
+        for user in ("bob", "cy"):
+            await shop.grant(user, {"team": "red"})
+        (node,) = [id for id in world.ids if shop.record.group not in world.node(id).replicas]
+        evaluate = hub.evaluate
+
+        async def promote_and_evaluate(store: Any, request: Any, *rest: Any) -> Any:
+            monkeypatch.undo()
+            await shop.grant(request.user, None)
+            await let_pass(0.1)
+            return await evaluate(store, request, *rest)
+
+        async def read_first(user: str) -> list[str]:
+            async with open_live(world, ALL, on=node, user=user) as reader:
+                return reader.ids("all")
+
+        monkeypatch.setattr(hub, "evaluate", promote_and_evaluate)
+        assert await asyncio.gather(read_first("bob"), read_first("cy")) == [["o1", "o2"], ["o1"]]
+
+
 # Bad queries ----------------------------------------------------------------------------------------
 
 
@@ -322,6 +384,40 @@ async def test_a_query_that_takes_too_long_is_rejected_and_not_repeated_for_each
         await shop.put("new", n=1)
         await reader.read_change()
         assert (reader.ids("one"), shop.metric("runs_total")) == (["new"], 3)
+
+
+async def test_a_query_that_keeps_losing_its_snapshot_fails_by_its_name(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await shop.database.create_collection(shop.request(), "shop", "log", {"cap_bytes": 4096, "cap_documents": 1})
+    await shop.put("first", "log")
+    evaluate, numbers = hub.evaluate, itertools.count()
+
+    async def evict_and_evaluate(store: Any, request: Any, database: str, query: Any, cover: Any) -> Any:
+        if query.collection == "log":
+            await shop.put(f"l{next(numbers)}", "log")
+            await let_pass(0.1)
+            for process in shop.world.processes.values():
+                process.database.components.queries.earlier_states.close()
+        return await evaluate(store, request, database, query, cover)
+
+    monkeypatch.setattr(hub, "evaluate", evict_and_evaluate)
+    async with open_live(shop.world, ALL | {"log": {"collection": "log"}}) as reader:
+        assert isinstance(reader.results["log"], Compacted)
+        await shop.put("o1")
+        while not reader.ids("all"):
+            await reader.read_change()
+        monkeypatch.undo()
+        await reader.read_change()
+        assert len(reader.ids("log")) == 1
+
+
+async def test_the_values_that_a_join_has_looked_up_count_as_memory(shop: Shop) -> None:
+    await shop.put("o1", buyers=[*range(1000)])
+    await shop.put("bob", "people")
+    join = {"$lookup": {"from": "people", "localField": "buyers", "foreignField": "_id", "as": "people"}}
+    async with open_live(shop.world, {"n": {"collection": "orders", "pipeline": [join, {"$project": {"people": 1}}]}}):
+        assert shop.metric("bytes") > 1000 * 200
 
 
 async def test_a_slow_query_does_not_delay_other_streams(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
