@@ -370,7 +370,7 @@ class ProposalQueue:
                         # The revision contains the plain entry index only in an old database. Otherwise add the index
                         # explicitly.
                         is_told = outcome.revision >> REVISION_ORDINAL_BITS == entry.index
-                        told = outcome if is_told else outcome._replace(entry_index=entry.index)
+                        told = outcome if is_told else outcome.with_entry_index(entry.index)
                         proposal.waiter.set_result(told)
             else:
                 self._fail_batch(batch, NotLeader(self.group, leader))

@@ -232,7 +232,7 @@ class _ArchiveWaiter(NamedTuple):
         return self.waiter.done()
 
     def set_result(self, result: Outcome, /) -> None:
-        self.waiter.set_result(result._replace(entry_index=self.end))
+        self.waiter.set_result(result.with_entry_index(self.end))
 
     def set_exception(self, exception: BaseException, /) -> None:
         self.waiter.set_exception(exception)

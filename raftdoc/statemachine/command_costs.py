@@ -53,6 +53,8 @@ def estimate_weight(state: DatabaseState, command: bytes) -> int:
     delete.
     """
     op, size = command[OP_OFFSET], len(command)
+    if op in _OVERWRITE_ONE_OPS and (state.log is None or state.log.first_old is None):
+        return size
     if op in WRAPPING_OPS:
         return max(size, estimate_weight(state, unwrap_fence(command)))
     if (
@@ -78,7 +80,7 @@ def estimate_weight(state: DatabaseState, command: bytes) -> int:
         return size if expiring is None else size + expire.documents_max * expiring.mean_document_bytes
     if op == Op.PUT_MANY and state.log is not None and state.log.first_old is not None:
         return ENTRY_BYTES_MAX
-    if op != Op.MODIFY and not (op in _OVERWRITE_ONE_OPS and state.log is not None and state.log.first_old is not None):
+    if op != Op.MODIFY and op not in _OVERWRITE_ONE_OPS:
         return size
     write = decode(command)
     collection, id_key = state.collections.get(write.collection), write.step[1] if op == Op.MODIFY else write.id_key
