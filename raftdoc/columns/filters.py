@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import numpy as np
 import pyarrow as pa
@@ -25,11 +25,6 @@ from raftdoc.query.filters.allowance import MatchBudget
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.matcher import compile_node, make_leaf_test
 from raftdoc.query.values.regex import CACHED_POSITIONS_MAX, Pattern
-
-LeafNode: TypeAlias = (
-    ast.Compare | ast.In | ast.CollatedComparison | ast.Exists | ast.TypeIs | ast.Regex | ast.ElemMatch
-    | ast.ArraySize | ast.Mod | ast.BitTest | ast.InRegion
-)  # fmt: skip
 
 BRANCHES_MAX: Final = 64
 """With more branches, the row engine is faster, because it looks them up in an index."""
@@ -76,7 +71,7 @@ class _Matcher:
                 return ~(yield from self.test(child, subjects))
             case ast.ExprMatch(expression):
                 return (yield from truthy_mask((yield from self._evaluator.evaluate_expression(expression, subjects))))
-        assert isinstance(node, LeafNode), node
+        assert isinstance(node, ast.LeafNode), node
         if not node.path:
             return (yield from self._test_values(node, subjects))
         if may_have_array_index(node.path) or is_array_index(node.path[0]):
@@ -99,7 +94,7 @@ class _Matcher:
                 found = (yield from self.test(child, subjects)) == has
         return found
 
-    def _test_at_path(self, node: LeafNode, column: Column, path: Path) -> Pausable[Mask]:
+    def _test_at_path(self, node: ast.LeafNode, column: Column, path: Path) -> Pausable[Mask]:
         """Return the rows in which any of the `values_at` a path passes the leaf's test."""
         if path:
             passes = yield from self._test_at_path(node, field_column(column, path[0]), path[1:])
@@ -116,7 +111,7 @@ class _Matcher:
             passes[parents[(yield from self._test_values(node, elements))]] = True
         return passes
 
-    def _test_values(self, node: LeafNode, column: Column) -> Pausable[Mask]:
+    def _test_values(self, node: ast.LeafNode, column: Column) -> Pausable[Mask]:
         """Apply a leaf's test to the values themselves, without looking at the elements of arrays."""
         if not len(column):
             return np.zeros(0, bool)
@@ -128,7 +123,7 @@ class _Matcher:
             )
         return passes
 
-    def _test_vectorised(self, node: LeafNode, column: Column) -> Pausable[tuple[Mask, Mask]]:
+    def _test_vectorised(self, node: ast.LeafNode, column: Column) -> Pausable[tuple[Mask, Mask]]:
         """Return two masks: the values that pass the test, and the values that the row engine must decide."""
         none = np.zeros(len(column), bool)
         match node:

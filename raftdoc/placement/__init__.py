@@ -40,9 +40,6 @@ from raftdoc.placement.exposure import Exposure, FailureDomains
 from raftdoc.placement.feasibility import check_policy, explain_unmet_policy
 from raftdoc.placement.placement import (
     choose_catalog_voters,
-    choose_first_leader,
-    choose_replicas,
-    compute_target_replicas,
     find_awaited_nodes,
     find_held_groups,
     place_new_groups,

@@ -41,16 +41,6 @@ FAULT_TOLERANT_VOTERS_MIN: Final = 3
 NO_LOAD: Final = GroupLoad()
 
 
-def choose_replicas(view: PlacementView, count: int) -> tuple[NodeId, ...]:
-    """Return the sorted nodes for a new group with `count` replicas, or fewer nodes if there are not enough."""
-    return tuple(sorted(_fill_with_live_nodes(view, NO_POLICY, (), count, view.replica_counts())))
-
-
-def choose_first_leader(view: PlacementView, replicas: Collection[NodeId]) -> NodeId:
-    """Return the replica that should lead a new group: the one whose node leads the fewest groups."""
-    return _pick_node_leading_fewest(Counter([group.leader for group in view.groups]), replicas)
-
-
 def _pick_node_leading_fewest(led: Counter[NodeId | None], replicas: Collection[NodeId]) -> NodeId:
     return min(replicas, key=lambda node: (led[node], node))
 

@@ -596,6 +596,7 @@ class RocksEngine:
         self._translated.on_fatal = on_fatal
 
     def get(self, key: bytes) -> bytes | None:
+        # This translates errors as `with self._translated` does, and saves its two calls on the hottest read.
         try:
             value: bytes | None = self._db.get(key)
         except Exception as error:

@@ -16,8 +16,6 @@ from raftdoc.placement import (
     PlacementMove,
     PlacementView,
     choose_catalog_voters,
-    choose_first_leader,
-    choose_replicas,
     find_groups_at_risk,
     place_new_groups,
     plan_moves,
@@ -123,8 +121,8 @@ def test_replica_counts_are_even_if_each_node_has_its_own_host(node_count: int, 
 def test_new_groups_go_to_different_hosts_first_and_then_to_the_least_loaded() -> None:
     nodes = [node(1, host="a"), node(2, host="a"), node(3, host="b"), node(4, host="c"), node(5, host="c")]
     view = view_of(*nodes, groups=(group(1, 1, 3, 4),))
-    assert choose_replicas(view, 3) == ("n2", "n3", "n5")
-    assert choose_replicas(view_of(*nodes[:2]), 3) == ("n1", "n2")
+    assert place_new_groups(view, 3, 1)[0][0] == ("n2", "n3", "n5")
+    assert place_new_groups(view_of(*nodes[:2]), 3, 1)[0][0] == ("n1", "n2")
 
 
 def test_a_replica_on_a_dead_member_stays_until_somebody_removes_the_member() -> None:
@@ -188,7 +186,7 @@ def test_balancing_moves_followers_before_the_leader() -> None:
 
 def test_initial_leader_is_the_node_that_leads_the_fewest_groups() -> None:
     view = view_of(*map(node, range(1, 4)), groups=(group(1, 1, 2, 3, leader=1), group(2, 1, 2, 3, leader=2)))
-    assert choose_first_leader(view, [NodeId("n1"), NodeId("n2"), NodeId("n3")]) == "n3"
+    assert place_new_groups(view, 3, 1) == [(("n1", "n2", "n3"), "n3")]
 
 
 def test_catalog_has_up_to_five_voters_and_an_odd_number_from_three_on() -> None:
@@ -231,7 +229,7 @@ def test_the_groups_of_one_database_are_spread_with_their_leaders() -> None:
 
 def test_full_nodes_are_the_last_choice_for_new_groups_and_catalog_voters() -> None:
     full = [node(number)._replace(free_bytes=0) for number in (1, 2)]
-    assert choose_replicas(view_of(*full, node(3), node(4), node(5)), 3) == ("n3", "n4", "n5")
+    assert place_new_groups(view_of(*full, node(3), node(4), node(5)), 3, 1)[0][0] == ("n3", "n4", "n5")
     view = view_of(*full, node(3), node(4), node(5, "draining"))
     assert choose_catalog_voters(view, list(view.nodes)) == ("n1", "n3", "n4")
 

@@ -11,7 +11,6 @@ from raftdoc.placement import (
     NodeView,
     PlacementView,
     choose_catalog_voters,
-    choose_replicas,
     count_distinct_nodes,
     find_groups_at_risk,
     place_new_groups,
@@ -56,7 +55,7 @@ def test_node_has_at_most_one_replica_per_group_and_one_catalog_vote(
 
 
 def test_one_machine_has_one_replica_however_many_cores() -> None:
-    assert choose_replicas(cluster(4), 3) == ("n1",)
+    assert place_new_groups(cluster(4), 3, 1)[0][0] == ("n1",)
 
 
 def test_replicas_spread_over_the_new_cores_of_every_node() -> None:

@@ -33,7 +33,7 @@ def create_chunk_semaphore(byte_counts: Iterable[int], window_factor: int) -> as
     return asyncio.Semaphore(max(1, sum([byte_count <= BYTES_IN_FLIGHT for byte_count in sums])))
 
 
-def check_fits_atomic_command(byte_counts: Iterable[int], what: str = "an atomic batch") -> None:
+def check_fits_atomic_command(byte_counts: Iterable[int]) -> None:
     """Check that atomic writes fit in one command.
 
     Raises:
@@ -41,7 +41,7 @@ def check_fits_atomic_command(byte_counts: Iterable[int], what: str = "an atomic
     """
     byte_count = sum(byte_counts)
     if byte_count > ATOMIC_BATCH_BYTES_MAX:
-        raise TooLarge(what, limit=ATOMIC_BATCH_BYTES_MAX, came=byte_count)
+        raise TooLarge("an atomic batch", limit=ATOMIC_BATCH_BYTES_MAX, came=byte_count)
 
 
 def choose_reported_error(errors: Sequence[RaftdocError]) -> RaftdocError:

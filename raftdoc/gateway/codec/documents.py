@@ -60,7 +60,7 @@ def try_convert_batch(documents: Sequence[Any], bytes_max: int) -> tuple[list[Do
 
     Return None if one of them is unusual or invalid.
     """
-    sent_ids = [each.get("_id") if type(each) is dict else None for each in documents]
+    sent_ids: list[Any] = [each.get("_id") if type(each) is dict else None for each in documents]
     id_types = {*map(type, sent_ids)}
     if id_types != {ObjectId} and not id_types <= {int, str}:
         return None

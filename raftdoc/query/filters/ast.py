@@ -264,28 +264,22 @@ class GeoNear:
         return self.nearness if isinstance(self.nearness, DistanceQuery) else self.nearness(context)
 
 
+LeafNode: TypeAlias = (
+    Compare | In | CollatedComparison | Exists | TypeIs | Regex | ElemMatch | ArraySize | Mod | BitTest | InRegion
+)
+"""A test of the values at one path."""
 FilterNode: TypeAlias = (
-    Always
+    LeafNode
+    | Always
     | And
     | Or
     | Nor
     | Not
-    | Compare
-    | In
-    | CollatedComparison
-    | Exists
-    | TypeIs
-    | Regex
-    | ElemMatch
-    | ArraySize
     | All
-    | Mod
-    | BitTest
     | ExprMatch
     | SchemaMatch
     | TextCondition
     | VectorSearchMatch
-    | InRegion
     | GeoNear
 )
 

@@ -39,6 +39,7 @@ from raftdoc.query.filters.ast import (
     GeoNear,
     In,
     InRegion,
+    LeafNode,
     Mod,
     Nor,
     Not,
@@ -240,21 +241,7 @@ def _compile_expression_predicate(expression: Expression, context: EvaluationCon
     return predicate
 
 
-def make_leaf_test(
-    node: Compare
-    | In
-    | CollatedComparison
-    | Exists
-    | TypeIs
-    | Regex
-    | ElemMatch
-    | ArraySize
-    | Mod
-    | BitTest
-    | InRegion,
-    context: EvaluationContext | None,
-    allowance: MatchBudget,
-) -> tuple[ValueTest, bool]:
+def make_leaf_test(node: LeafNode, context: EvaluationContext | None, allowance: MatchBudget) -> tuple[ValueTest, bool]:
     """Return the test of a leaf, and whether it also tests the elements of an array at the end of its path."""
     match node:
         case Compare():
@@ -313,21 +300,7 @@ def make_element_finder(
     return find
 
 
-def _compile_leaf(
-    node: Compare
-    | In
-    | CollatedComparison
-    | Exists
-    | TypeIs
-    | Regex
-    | ElemMatch
-    | ArraySize
-    | Mod
-    | BitTest
-    | InRegion,
-    context: EvaluationContext | None,
-    allowance: MatchBudget,
-) -> Predicate:
+def _compile_leaf(node: LeafNode, context: EvaluationContext | None, allowance: MatchBudget) -> Predicate:
     test, expands = make_leaf_test(node, context, allowance)
     path = node.path
     if not path:

@@ -20,7 +20,6 @@ from raftdoc.document import parse_json
 from raftdoc.document.tagged import regex_value
 from raftdoc.errors import InvalidDocument, format_for_message
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
-from raftdoc.primitives.type_tags import TAGS
 
 _INTEGER: Final = re.compile(r"-?[0-9]{1,19}")
 _MARKS: Final = re.compile(rb'"\$(?:numberInt|uuid|symbol|undefined|regex"|date"\s*:\s*[-0-9]|binary"\s*:\s*")')
@@ -82,5 +81,3 @@ _READERS: Final[dict[str, Callable[[dict[str, Any]], Any]]] = {
     "$symbol": lambda value: value["$symbol"],
     "$undefined": lambda _: None,
 }
-TYPE_NAMES: Final = TAGS | frozenset(_READERS)
-"""An object with one of these field names is either a value of that type or an error."""
