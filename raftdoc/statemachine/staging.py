@@ -59,6 +59,8 @@ LONG_KEY_BYTES: Final = 16 * KIB
 """Keys above this length count as long. Only indexes have such keys, and only from cluster version 3 on."""
 LONG_KEYS_BYTES_MAX: Final = MIB
 
+_PREFETCHED_KEYS_MIN: Final = 8
+"""Fewer keys are read faster one by one than in a batch."""
 _SINGLE_SORT_KEYS_MAX: Final = 4096
 """Sorting this many keys takes about a millisecond."""
 _CHECKSUM_BYTES: Final = 8
@@ -318,7 +320,7 @@ class StagedWrites:
         """Return a key's value, including this slice's pending writes."""
         if key in self.changes:
             return self.changes[key]
-        if key not in self.fetched and len(self.foreseen) > 1:
+        if key not in self.fetched and len(self.foreseen) >= _PREFETCHED_KEYS_MIN:
             self._prefetch(key)
         if key in self.fetched:
             return self.fetched.pop(key)
