@@ -84,6 +84,11 @@ except ImportError as error:
 WRITE_BUFFER_BYTES: Final = 48 * MIB
 """Larger than what is applied between two of the node's flushes, so that RocksDB starts no flush of its own."""
 WRITE_BUFFERS_MAX: Final = 2
+UNCACHE_AGGRESSIVENESS: Final = 300
+"""Evict the cached blocks of a deleted table, unless hardly any are cached.
+
+Otherwise constant updates of a few documents would fill the whole block cache with blocks that nobody can read.
+"""
 BASE_LEVEL_BYTES: Final = 32 * MIB
 """The capacity of the level below the flushed files.
 
@@ -574,6 +579,9 @@ class RocksEngine:
                     raise
                 self._links = _create_symlink_directory(directory)
                 self._db = open_at(self._links.name)
+            if not read_only:
+                # The binding has no setter for this option.
+                self._db.set_options({"uncache_aggressiveness": str(UNCACHE_AGGRESSIVENESS)})
         self._write_options = WriteOptions()
         self._write_options.disable_wal = True  # type: ignore[assignment, method-assign]  # a property, whatever the stub says
         self._write_options.no_slowdown = True

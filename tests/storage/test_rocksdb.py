@@ -527,3 +527,15 @@ def test_erase_leaves_no_trace_in_the_tables_and_waits_for_readers(
         list(steps)
         assert not [path for path in tmp_path.glob("*.sst") if secret in path.read_bytes()]
         assert dict(engine.scan(*ALL)) == {b"a": b"kept", **kept}
+
+
+def test_block_cache_drops_the_blocks_of_deleted_tables(tmp_path: Path) -> None:
+    engine, cached_bytes = RocksEngine(tmp_path), []
+    for number in range(6):
+        changes = {b"%05d" % key: b"%d" % number * 200 for key in range(2000)}
+        engine.write(changes)
+        engine.compact([ALL])
+        assert engine.get_many(list(changes)) == list(changes.values())
+        cached_bytes.append(engine.statistics()["block_cache_bytes"])
+    engine.close()
+    assert cached_bytes[-1] < 3 * cached_bytes[0]
