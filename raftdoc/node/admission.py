@@ -13,7 +13,7 @@ rationed under overload. Further rejections are delayed, which slows down caller
 connections wait in the kernel.
 
 Only requests for documents have a lane. Raft's messages, health checks, metrics, logins and administration never wait
-here, and neither does the rest of work that has begun: a cursor's next batch, a commit, or the share of a shard.
+here, and neither does the rest of work that has begun: a cursor's next batch, a driver's commit, or a shard's share.
 """
 
 from __future__ import annotations
