@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import cache
 from typing import Any, Final
 
 import orjson
@@ -59,7 +58,6 @@ RETRY_AFTER_MS: Final = 1000
 RETRYABLE_STATUSES: Final = frozenset({429, 503, 507})
 
 
-@cache
 def status_of(cls: type[RaftdocError]) -> int:
     """Return the HTTP status of an error class."""
     return next(STATUS_BY_ERROR[above] for above in cls.__mro__ if above in STATUS_BY_ERROR)
