@@ -205,7 +205,7 @@ class RaftdocCluster(Cluster):
         """Return the node that leads the database."""
         async with self.client() as client:
             # A linearizable read waits until there is a leader.
-            await client[DATABASE].list_collections()
+            await client[DATABASE].collections()
         leader = next(group["leader"] for group in await self._groups() if group["database"] == DATABASE)
         return int(leader.removeprefix("n"))
 
