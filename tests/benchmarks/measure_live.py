@@ -177,15 +177,18 @@ async def measure(cluster: LocalCluster, options: argparse.Namespace) -> None:
         async with open_streams(cluster, options.streams) as delays_ms:
             print(f"{options.streams} streams have their first state after {time.monotonic() - started_s:.1f} s")
             write_count = await write_at_rate(add_task, rate, seconds)
-            await asyncio.sleep(2)
+            # A task is missing if its stream has skipped so many states that the task has left the list again.
+            end_s = time.monotonic() + 5
+            while len(delays_ms) < write_count * TEAM_SIZE and time.monotonic() < end_s:  # noqa: ASYNC110  # two ends
+                await asyncio.sleep(0.1)
             name = f"write to result, {len(delays_ms)} of {write_count * TEAM_SIZE}"
             print(format_percentiles(name, delays_ms))
 
         leader, rounds = cluster.nodes[0], []
         for _ in range(options.rounds):
-            for group in (await client.cluster())["groups"]:
-                await client.transfer_leader(group["group"], leader)
-            await asyncio.sleep(1)
+            while others := [each for each in (await client.cluster())["groups"] if each["leader"] != leader]:
+                await asyncio.gather(*[client.transfer_leader(each["group"], leader) for each in others])
+                await asyncio.sleep(0.2)
             without = await measure_cpu_us(cluster.pid(leader), plain, rate, seconds / 4)
             async with open_streams(cluster, options.streams):
                 rounds.append((*without, *await measure_cpu_us(cluster.pid(leader), live, rate, seconds / 4)))
