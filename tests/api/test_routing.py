@@ -96,8 +96,10 @@ async def test_every_get_route_also_supports_head(shop: Api) -> None:
     await shop("PUT", "/v1/dbs/shop/files/index.html", b"a file")
     await shop("PUT", "/v1/users/ada", {"password": "correct horse", "roles": ["root"]})
     ada = {"Authorization": encode_basic_auth("ada", "correct horse")}
+    await shop("PUT", "/v1/issuers/anonymous", {"roles": []}, **ada)
     values = {"{db}": "shop", "{collection}": "orders", "{id}": "1", "{key}": "k1", "{index}": "a_1"}
     values |= {"{node}": "n1", "{operation}": "join-n1", "{user}": "ada", "{role}": "root", "{file}": "index.html"}
+    values["{issuer}"] = "anonymous"
     for operation in OPERATIONS:
         if EVENT_STREAM in operation.media_types:
             continue  # a feed never ends: see test_feeds
