@@ -356,6 +356,8 @@ class Feature:
     """A write by a unique value asks the shard of the value's claim where the document is."""
     PINNED_UPDATES: Final = 5
     """The primary shard can record only the id that an update by filter has found. The write then runs by that id."""
+    CAPPED_SNAPSHOTS: Final = 5
+    """The change log has the position of a deleted document of a capped collection, so a snapshot can put it back."""
     LIVE_QUERIES: Final = 5
     """A feed can report all changes of collections and indexes, which live queries need."""
     NORMALIZED_SEARCH: Final = 5

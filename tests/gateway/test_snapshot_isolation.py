@@ -153,9 +153,10 @@ async def test_a_snapshot_has_views_and_the_order_of_a_capped_collection(shop: A
         assert await shop.few.distinct("_id", session=session) == ["a", "b", "c"]
         assert await shop.few.find_one({"_id": "b"}, session=session) == STOCK[1]
         assert await log.find({}, session=session).to_list() == [{"_id": 2}, {"_id": 1}]
-        await log.insert_one({"_id": 3})
-        with pytest.raises(OperationFailure, match="capped"):
-            await log.find_one({}, session=session)
+        for evicting in (3, 4, 5):
+            await log.insert_one({"_id": evicting})
+            assert await log.find({}, session=session).to_list() == [{"_id": 2}, {"_id": 1}]
+            assert await log.find({}, session=session).sort("$natural", -1).to_list() == [{"_id": 1}, {"_id": 2}]
         await session.abort_transaction()
 
 

@@ -62,18 +62,19 @@ def rewind(target: DatabaseSlice, log: ChangeLog | None, index: Index, wanted: W
         if (collection := target.collection(name)) is not None
     ]
     # Delete all documents before rewriting any: one may now hold a unique key that another held earlier.
-    for collection, id_key, old, _ in documents:
-        keeps_place = old is not None and collection.is_capped
-        if not keeps_place and (stored := staged.get(collection.prefix + id_key)) is not None:
+    for collection, id_key, _, _ in documents:
+        if (stored := staged.get(collection.prefix + id_key)) is not None:
             delete_document(target, collection, id_key, stored, PLACEHOLDER_REVISION)
+    # As in a restore, a capped collection must not evict the documents that are put back.
+    target.is_restoring = True
     for collection, id_key, old, number in documents:
         if old is not None:
             # If a newer index cannot index the old document, the index is marked failed in the draft and is not used.
-            write_document(
-                target, collection, id_key, old, staged.get(collection.prefix + id_key), decided=PLACEHOLDER_REVISION
-            )
-            if collection.order is not None and not collection.is_capped:
+            write_document(target, collection, id_key, old, None, decided=PLACEHOLDER_REVISION)
+            if collection.order is not None:
                 collection.order.move(staged, id_key, number)
+                collection.order.evicted = min(collection.order.evicted, max(number - 1, 0))
+    target.is_restoring = False
 
 
 def _find_old_documents(
@@ -101,11 +102,9 @@ def _find_old_documents(
         ):
             found[change.collection, change.id_key] = _OldDocument(change.old, change.order)
             byte_count += change.byte_count
-        earlier = found.get((change.collection, change.id_key))
-        if change.operation == "delete" and earlier is not None and earlier.body is not None:
-            collection = target.collection(change.collection)
-            if collection is not None and collection.is_capped:
-                # The log does not record the deleted document's position in the insertion order.
+            is_unplaced = change.old is not None and not change.order
+            if is_unplaced and (collection := target.collection(change.collection)) and collection.is_capped:
+                # Below `Feature.CAPPED_SNAPSHOTS`, the log lacks the document's position in the insertion order.
                 raise _build_compacted_error(
                     index, f"the capped collection {change.collection} has deleted documents of the snapshot"
                 )

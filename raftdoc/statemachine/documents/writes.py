@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from raftdoc.levels import Feature
 from raftdoc.limits import ENTRY_WORK_BYTES_MAX
 from raftdoc.statemachine.capped.order import OrderIndex
 from raftdoc.statemachine.changes.log import DELETE, INSERT, REPLACE
@@ -170,7 +171,8 @@ def delete_document(target: DatabaseSlice, collection: Collection, id_key: bytes
     # A deletion is a change of the document like any other, and uses a revision.
     revision = decided or staged.allocate_revisions()
     if target.writer is not None:
-        # A snapshot read needs the number to put the document back, which it cannot do in a capped collection.
-        logged_number = number if number and not collection.is_capped else 0
-        target.writer.add(staged, DELETE, collection, id_key, revision, None, old, logged_number)
+        # A snapshot read needs the number to put the document back.
+        if number and collection.is_capped and staged.progress.feature_level < Feature.CAPPED_SNAPSHOTS:
+            number = 0
+        target.writer.add(staged, DELETE, collection, id_key, revision, None, old, number)
     return revision
