@@ -9,6 +9,7 @@ modules that are listed below it.
     live                   live queries
     files                  files of any size (GridFS)
     outputs                `$out` and `$merge`
+    empty_input            runs a pipeline whose collections do not exist
     read_set               the data that a query in a transaction has read, and therefore depends on
     store                  `DocumentStore`: documents, queries, feeds, collections and indexes
     rpc_handlers           the table that maps each kind of RPC to its handler

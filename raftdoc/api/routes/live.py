@@ -66,7 +66,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "limit": COUNT_SCHEMA,
             "pipeline": array_of(_OBJECT) | {"description": "Stages instead of a filter, without `$out` and `$merge`."},
             "collation": COLLATION,
-            "hint": {"type": ["string", "object"]},
+            "hint": STRING_SCHEMA,
             "require_index": {"type": "boolean"},
         },
         required=("collection",),

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeAlias
 
 from raftdoc.access.caller import Caller, has_same_rights
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import follows_files, grant_filter_of
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
-from raftdoc.database.live.queries import LiveQuery, build_query_without_input
+from raftdoc.database.empty_input import run_on_no_documents
+from raftdoc.database.live.queries import LiveQuery, build_query_without_input, has_generating_stage
 from raftdoc.database.read_set import QueryReadSet
 from raftdoc.database.store import DocumentStore
 from raftdoc.document import encode_json
@@ -31,7 +32,7 @@ from raftdoc.errors import (
 )
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.ids import CATALOG_GROUP
-from raftdoc.limits import LIVE_DOCUMENTS_MAX, LIVE_RESULT_BYTES_MAX, LIVE_RUN_MS_MAX, NS_PER_S
+from raftdoc.limits import LIVE_DOCUMENTS_MAX, LIVE_RESULT_BYTES_MAX, LIVE_RUN_MS_MAX, NS_PER_MS, NS_PER_S
 from raftdoc.query.filters.portable import extract_portable_conditions
 from raftdoc.query.reads.answers import FindResult
 from raftdoc.read_sets.collations import drop_string_conditions
@@ -117,13 +118,18 @@ async def _run(store: DocumentStore, request: Request, database: str, query: Liv
         except (IsView, DefaultCollation):
             await _run_indirectly(store, request, database, query, evaluation)
         return
-    # The collection is missing, but a union still has the documents of the others. It can run on any of them.
-    if b'"$unionWith"' in query.json:
-        for name in dict.fromkeys(joined_collections(query.read.body.get("pipeline"))):
-            rest = await store.aside_if_large(0, build_query_without_input, name, query.read.body, is_brief=False)
-            with suppress_missing("collection"):
-                await _run_indirectly(store, request, database, rest, evaluation)
-                return
+    if not has_generating_stage(body := query.read.body):
+        return
+    # The collection is missing, but the pipeline still has a result. It can run on any collection that it joins.
+    for name in dict.fromkeys([*joined_collections(body["pipeline"]), query.collection]):
+        rest = await store.aside_if_large(0, build_query_without_input, name, body, is_brief=False)
+        with suppress_missing("collection"):
+            await _run_indirectly(store, request, database, rest, evaluation)
+            return
+    assert rest.work.paging is not None
+    step = replace(request, deadline_ns=store.now_ns() + LIVE_RUN_MS_MAX * NS_PER_MS)
+    answer = await run_on_no_documents(store, step, rest.read.query.pipeline, rest.work.paging, is_brief=False)
+    evaluation.documents = _take_documents(store, answer)
 
 
 async def _run_directly(

@@ -65,8 +65,8 @@ ERROR_NS_MIN: Final = 2 * NS_PER_S
 ERROR_NS_MAX: Final = 60 * NS_PER_S
 """The lifetime of an error doubles between these bounds. Its cause, such as an index build, can end without a write."""
 LOST_SNAPSHOTS_MAX: Final = 2
-"""A run can lose its snapshot to a split or a drop, and is then repeated. If that happens more often in a row, as in a
-busy capped collection, the query fails by its name, so that the others of its stream go on.
+"""A run can lose its snapshot to a split or a drop, and is then repeated. If that happens more often in a row, as
+under a huge bulk, the query fails by its name, so that the others of its stream go on.
 """
 
 _FEED: Final = FeedScopeParameters(with_old=True, with_schema=True)

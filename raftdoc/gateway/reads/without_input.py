@@ -6,21 +6,18 @@ documents from it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
+from raftdoc.database.empty_input import run_on_no_documents
 from raftdoc.errors import NotFound, suppress_missing
 from raftdoc.gateway.reads.cursors import FIRST_PAGE_SIZE
 from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.query.aggregate import parse_pipeline
-from raftdoc.query.context import EvaluationContext
-from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.reads import answers, requests
-from raftdoc.query.reads.paging import RemainingRows
 from raftdoc.query.reads.prepared import PreparedRead
 
 DOCUMENTS_STAGE: Final = "$documents"
@@ -50,23 +47,12 @@ async def run_without_input(database: Database, command: MongoCommand, pipeline:
 
 async def run_without_collections(database: Database, command: MongoCommand, pipeline: list[Any]) -> answers.FindResult:
     """Run a pipeline as if none of its collections existed. This reads nothing from storage."""
-    now = tagged_date(command.request.now_ms or database.wall_ms(), "")
-    context = EvaluationContext(now=now, seed=database.now_ns(), reader=_EmptyJoinSource())
     collation = requests.parse_body_collation(command.with_collation({}))
     parsed = await database.aside_if_large(
         command.size, partial(parse_pipeline, pipeline, "/pipeline", collation=collation)
     )
-    # `$range` and `$unwind` can turn a few documents into millions.
-    context.budget.on_loop = can_run_inline(pipeline)
     step = command.build_step_request()
-    with database.open_spill(step.user) as spill:
-        context.budget.spill = spill
-        made = parsed.run(iter(()), context)
-        steps = answers.build_paged_result(made, lambda: answers.ReadStats(0, 0, None), FIRST_PAGE_SIZE, context.budget)
-        answer = await database.finish_steps(steps, context.budget, step.deadline_ns, cancellation=step.cancellation)
-        if isinstance(answer.rest, RemainingRows):
-            spill.detach(answer.rest.spool.file)
-        return database.results.retain_remainder(step, answer)
+    return await run_on_no_documents(database, step, parsed, FIRST_PAGE_SIZE, is_brief=can_run_inline(pipeline))
 
 
 def with_empty_input(pipeline: list[Any]) -> list[Any]:
@@ -86,13 +72,3 @@ async def _find_readable_collection(database: Database, command: MongoCommand, g
     return next(
         (name for name in names if caller is None or caller.rights.is_allowed(Verb.READ, command.database, name)), None
     )
-
-
-class _EmptyJoinSource:
-    """The join source for collections that do not exist."""
-
-    def documents(self, collection: str) -> Iterator[Any]:
-        return iter(())
-
-    def get_finder(self, collection: str) -> None:
-        return None

@@ -29,6 +29,7 @@ from raftdoc.errors import (
     UnknownOption,
 )
 from raftdoc.ids import NodeId
+from raftdoc.statemachine.changes import rewind
 from tests.database.live.readers import open_live, request_of
 from tests.database.resharding.shop import ShopFixture
 from tests.database.virtual_time import let_pass
@@ -215,6 +216,18 @@ async def test_a_query_of_a_view_follows_its_source_and_its_definition(shop: Sho
         assert reader.ids("view") == ["c1"]
 
 
+async def test_a_pipeline_that_needs_no_input_has_its_result_while_its_collection_is_missing(shop: Shop) -> None:
+    queries = {
+        "facet": {"collection": "orders", "pipeline": [{"$match": {"a": 1}}, {"$facet": {"all": [{"$count": "n"}]}}]},
+        "given": {"collection": "orders", "pipeline": [{"$documents": [{"_id": 1}]}, {"$unionWith": "carts"}]},
+    }
+    async with open_live(shop.world, queries) as reader:
+        assert reader.results == {"facet": [{"all": []}], "given": [{"_id": 1}]}
+        await shop.put("c1", "carts")
+        await reader.read_change()
+        assert reader.ids("given") == [1, "c1"]
+
+
 async def test_a_default_collation_applies_to_the_result_and_to_the_read_set(shop: Shop) -> None:
     await shop.database.create_collection(
         shop.request(), "shop", "orders", {"collation": {"locale": "en", "strength": 1}}
@@ -386,9 +399,11 @@ async def test_a_query_that_takes_too_long_is_rejected_and_not_repeated_for_each
         assert (reader.ids("one"), shop.metric("runs_total")) == (["new"], 3)
 
 
-async def test_a_query_that_keeps_losing_its_snapshot_fails_by_its_name(
-    shop: Shop, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_a_busy_capped_collection_is_read_in_its_snapshot_or_fails_by_its_name(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, is_lost: bool
 ) -> None:
+    monkeypatch.setattr(rewind, "SCANNED_CHANGES_MAX", 0 if is_lost else 100)
     await shop.database.create_collection(shop.request(), "shop", "log", {"cap_bytes": 4096, "cap_documents": 1})
     await shop.put("first", "log")
     evaluate, numbers = hub.evaluate, itertools.count()
@@ -403,7 +418,7 @@ async def test_a_query_that_keeps_losing_its_snapshot_fails_by_its_name(
 
     monkeypatch.setattr(hub, "evaluate", evict_and_evaluate)
     async with open_live(shop.world, ALL | {"log": {"collection": "log"}}) as reader:
-        assert isinstance(reader.results["log"], Compacted)
+        assert isinstance(reader.results["log"], Compacted) if is_lost else reader.ids("log") == ["first"]
         await shop.put("o1")
         while not reader.ids("all"):
             await reader.read_change()
