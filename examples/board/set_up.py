@@ -43,7 +43,6 @@ GRANTS = [
     grant_to_team("fs.files", "metadata.folder"),
     # Chunks have the rights of their file.
     {"database": "board", "collection": "fs.chunks", "verbs": ["read", "write"]},
-    {"database": "board", "collection": "fs.upkeep", "verbs": ["read", "write"]},
 ]
 
 

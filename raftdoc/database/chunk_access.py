@@ -80,7 +80,7 @@ def limits_writes(request: Request, database: str, collections: Iterable[str]) -
         return False
     rights = request.caller.rights
     for name in collections:
-        if rights.follows_files(Verb.WRITE, database, name):
+        if rights.follows_files(Verb.WRITE, database, name) and name != request.internal_collection:
             return True
         if name.endswith(FILES_SUFFIX) and (
             _must_claim(rights, database, name) or _chunk_filter_of(rights, database, name)

@@ -115,6 +115,8 @@ class Request(ResponseMetadata):
     """If set, writes succeed only while this restore attempt owns the database: see `statemachine.fencing`."""
     lease: tuple[str, int] | None = None
     """If set, documents are written only while this collection's lease has this epoch: see `statemachine.fencing`."""
+    internal_collection: str | None = None
+    """If set, the writes to this collection are the node's own bookkeeping, and need no right of the caller."""
     required_collection: str | None = None
     """If set, commands fail while this collection is missing, instead of creating it."""
     snapshot: ConsistentSnapshot | None = None

@@ -60,11 +60,9 @@ async def sign(ask: SendHttpRequest, by: str = "bob", **terms: Any) -> str:
 def grant_files(condition: object, field: str = "filename") -> dict[str, Any]:
     """Return the change that restricts a user to the files that match a condition on one field."""
     only = {"filter": {field: condition}}
-    others = [
-        {"database": "shop", "collection": name, "verbs": ["read", "write"]} for name in ("fs.chunks", "fs.upkeep")
-    ]
+    chunks = {"database": "shop", "collection": "fs.chunks", "verbs": ["read", "write"]}
     files = {"database": "shop", "collection": "fs.files", "verbs": {"read": only, "write": only}}
-    return {"roles": [], "grants": [files, *others]}
+    return {"roles": [], "grants": [files, chunks]}
 
 
 async def test_a_row_filter_on_the_folder_gives_each_user_their_own_files(shop: SendHttpRequest) -> None:

@@ -361,8 +361,7 @@ class _Upload:
             put = partial(self._put_document, UPKEEP, self.id, note, if_match=before, if_none_match=before is None)
             self._revision = (await self._turns.run_with_retries(self._request, put)).revision
         except PreconditionFailed:
-            # Use an internal request: the caller's row filter could hide the note.
-            request = self._store.build_internal_request(self._request)
+            request = self._turns.build_request_for(self._request, UPKEEP)
             stored = await get_document_or_none(self._store, request, self._database, UPKEEP, self.id)
             if stored is None or stored.body != note:
                 raise DeadlineExceeded("the upload stood still for so long that it was given up") from None
@@ -385,7 +384,7 @@ class _Upload:
     def _put_document(
         self, collection: str, id: DocumentId, document: bytes, *, if_match: int | None, if_none_match: bool
     ) -> Awaitable[Outcome]:
-        step = self._turns.build_step_request(self._request)
+        step = self._turns.build_request_for(self._request, collection)
         return self._store.put_document(
             step, self._database, collection, id, document, if_match=if_match, if_none_match=if_none_match
         )

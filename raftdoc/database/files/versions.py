@@ -323,9 +323,8 @@ class FileVersions:
         key: Idempotency | None,
     ) -> FileWriteResult:
         number = xxh3_64_intdigest(name.encode()) % TURN_DOCUMENT_COUNT
-        # Use an internal request: if the caller's row filter hid the turn document, every attempt would be rejected.
         turn = await get_document_or_none(
-            self._store, self._store.build_internal_request(request), database, UPKEEP, number
+            self._store, self.build_request_for(request, UPKEEP), database, UPKEEP, number
         )
         looking = self.build_step_request(request)
         present, is_more = await self._find_versions(looking, database, name, VERSIONS_MAX + 1)
@@ -357,7 +356,7 @@ class FileVersions:
         )
         # Safety: the key is not marked as fresh, so the primary shard decides the transaction. Other shards do not know
         # the outcomes of other attempts.
-        subrequest = replace(self.build_step_request(request), idempotency=key)
+        subrequest = replace(self.build_step_request(request), idempotency=key, internal_collection=UPKEEP)
         try:
             done = await self._store.commit_transaction(
                 subrequest, database, [], writes, bytes_max=DOCUMENT_BYTES_MAX, answer=answer if key else None
@@ -460,7 +459,8 @@ class FileVersions:
             # Check FILES too, because a driver that drops the bucket leaves UPKEEP. Checking CHUNKS would need another
             # shard.
             for collection in (UPKEEP, FILES):
-                await maybe_await(self._store.get_document(self.build_step_request(request), database, collection, 0))
+                step = self.build_request_for(request, collection)
+                await maybe_await(self._store.get_document(step, database, collection, 0))
         except NotFound as error:
             if error.what != "collection":
                 raise
@@ -484,7 +484,8 @@ class FileVersions:
         if has_shards or collection not in GRIDFS_INDEXES:
             with suppress(Conflict):
                 # A driver may have created it concurrently, with different options.
-                await self._store.create_collection(self.build_step_request(request), database, collection, options)
+                step = self.build_request_for(request, collection)
+                await self._store.create_collection(step, database, collection, options)
         if collection not in GRIDFS_INDEXES:
             return
         index: dict[str, object] = {"fields": GRIDFS_INDEXES[collection]}
@@ -508,6 +509,10 @@ class FileVersions:
     def build_step_request(self, request: Request) -> Request:
         """Return a request for one step of an upload. It is not cancellable: only reading the body can be cancelled."""
         return replace(request.subrequest(), cancellation=None)
+
+    def build_request_for(self, request: Request, collection: str) -> Request:
+        """Return a request for a step that uses one collection. For `fs.upkeep`, it has the node's own rights."""
+        return self._store.build_internal_request(request) if collection == UPKEEP else self.build_step_request(request)
 
     async def _sleep_backoff(self, request: Request, attempt: int, cause: RaftdocError) -> None:
         """Sleep for a randomized backoff before the next attempt.

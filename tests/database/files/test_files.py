@@ -513,6 +513,44 @@ async def test_grants_on_the_file_collections_control_access_to_files(world: InP
     assert len(await documents(world, CHUNKS)) == 6
 
 
+@pytest.mark.parametrize("parts", [1, 3])
+@pytest.mark.parametrize("readable", [{}, {"filter": {"metadata.folder": "$user.name"}}])
+async def test_changing_a_file_needs_and_gives_no_right_to_the_upkeep(
+    world: InProcessCluster, parts: int, readable: dict[str, Any]
+) -> None:
+    database = world.database("n2")
+    await database.create_database(world.request(), "web", {"parts": parts} if parts > 1 else {})
+
+    def request_as(name: str) -> Request:
+        gate, request = database.access, world.request()
+        request.caller = gate.finish_login(name, gate.get_scram_keys(name, ""), "", is_right=True)
+        return request
+
+    own = {"filter": {"metadata.folder": "$user.name"}}
+    grants = [
+        {"database": "web", "collection": FILES, "verbs": {"read": readable, "write": own}},
+        {"database": "web", "collection": CHUNKS, "verbs": ["read", "write"]},
+    ]
+    ada = UserChange(password="correct horse", roles=("root",), grants=())
+    await database.accounts.set_user(world.request(), "ada", ada, must_exist=False)
+    eve = ada._replace(roles=(), grants=parse_grants(grants))
+    await database.accounts.set_user(request_as("ada"), "eve", eve, must_exist=False)
+    for content in (LARGE, SMALL, LARGE[::-1]):
+        await database.files.write(request_as("eve"), "web", "eve/film", stream_of(content), media_type="x/y")
+        file = await database.files.get(request_as("eve"), "web", "eve/film")
+        assert b"".join([piece async for piece in database.files.read(request_as("eve"), "web", file)]) == content
+    await database.files.write(request_as("ada"), "web", "ada/film", stream_of(SMALL), media_type="x/y")
+    for name in ("ada/film", "ada/new"):
+        with pytest.raises(AccessDenied):
+            await database.files.write(request_as("eve"), "web", name, stream_of(SMALL), media_type="x/y")
+    await database.files.delete(request_as("eve"), "web", "eve/film")
+    with pytest.raises(AccessDenied, match=UPKEEP):
+        await database.delete_document(request_as("eve"), "web", UPKEEP, 0, if_match=None)
+    upkeep, _ = await find_first_page(database, request_as("ada"), "web", UPKEEP, {"filter": {}})
+    # Each of the three removed versions has a deletion note, and no claim is left.
+    assert ["delete_after" in each for each in upkeep if "files_id" in each] == [True] * 3
+
+
 async def test_upload_buffers_a_bounded_number_of_chunks(world: InProcessCluster) -> None:
     """Backpressure: while no chunk can be stored, the upload reads no more of its input."""
     database = world.database("n1")
