@@ -18,7 +18,7 @@ from typing import Any, Final
 from raftdoc.access.issuers import PublicKey, is_secure_url
 from raftdoc.auth.signatures import parse_key_set
 from raftdoc.errors import InvalidRequest, Unavailable, format_for_message
-from raftdoc.ids import CATALOG_GROUP
+from raftdoc.ids import CATALOG_GROUP, Index
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.node import Node
@@ -55,14 +55,16 @@ class IssuerKeyFetcher:
         router: Router,
         background_tasks: BackgroundTasks,
         fetch_json: Callable[[str], Awaitable[Any]],
+        propagate: Callable[[Index, int], Awaitable[object]],
     ) -> None:
-        """`fetch_json` is `Platform.fetch_json`."""
+        """`fetch_json` is `Platform.fetch_json`, and `propagate` is as in `Accounts`."""
         self._node = node
         self._now_ns = node.clock.now_ns
         self._directory = directory
         self._router = router
         self._attempt = background_tasks.suppress_failure
         self._fetch_json = fetch_json
+        self._propagate = propagate
         self._states: dict[int, _FetchState] = {}
         """By `IssuerRecord.epoch`, which is unique."""
         self._tasks: asyncio.TaskGroup | None = None
@@ -85,6 +87,8 @@ class IssuerKeyFetcher:
         if record is None or not record.settings.uses_discovery:
             return None
         await self._wait_for_fetch(self._start_fetch(record), deadline_ns)
+        # The administrator may be waiting for a leaked key to stop working, on every node.
+        await self._propagate(self._directory.catalog.applied_index, deadline_ns)
         return self.last_error(record)
 
     async def fetch_unknown_key(self, record: IssuerRecord, deadline_ns: int) -> None:

@@ -125,7 +125,9 @@ class DatabaseComponents:
         self.router = router = Router(node, random, directory, leaders, callers)
         self.placements = placements = PlacementResolver(directory, router)
         self.retries = retries = RoutingRetries(directory, router, placements)
-        self.issuer_keys = IssuerKeyFetcher(node, directory, router, self.background_tasks, platform.fetch_json)
+        self.issuer_keys = IssuerKeyFetcher(
+            node, directory, router, self.background_tasks, platform.fetch_json, self.status.wait_for_propagation
+        )
         verifier = TokenVerifier(node, directory, callers, self.issuer_keys)
         self.authenticator = Authenticator(node, directory, router, random, callers, verifier, settings.access_grace_ms)
         self.authenticator.set_secrets(settings.secret, settings.previous_secret)
