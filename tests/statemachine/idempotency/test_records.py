@@ -11,7 +11,9 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from raftdoc.access.issuers import Issuer
 from raftdoc.access.passwords import PasswordKeys
+from raftdoc.access.quotas import NO_QUOTA
 from raftdoc.document import JsonValue, check_id, encode_json, id_key
 from raftdoc.ids import ClusterId, GroupId, Index, NodeId, StoreId
 from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
@@ -105,6 +107,8 @@ KEYED_BY_A_NODE = [
     (partial(commands.set_role, "clerk", b"[]"), "ok"),
     (partial(commands.add_token, "web", "ada", b"h" * 32, roles=None, expires_ms=None), "ok"),
     (partial(commands.add_token, "web", "none", b"h" * 32, roles=None, expires_ms=None), "user_not_found"),
+    (partial(commands.set_issuer, "web", Issuer("u", ("a",), ("read",), NO_QUOTA, NO_QUOTA)), "ok"),
+    (partial(commands.set_issuer_keys, "none", [], expected=1), "precondition_failed"),
     (partial(commands.drop_access, commands.AccessKind.USER, "ada"), "last_administrator"),
     (
         partial(commands.add_node, ClusterId("x"), NodeId("n9"), StoreId("s"), http="", peer="", host=""),
