@@ -670,6 +670,10 @@ class Dispatcher:
             call.request.indexes = tuple(
                 {**dict(call.request.indexes), CATALOG_GROUP: self._database.catalog_index()}.items()
             )
+        if call.url_terms is not None and (signer := call.request.caller) is not None:
+            # Errors about rights and quotas name the caller, which the holder of a signed URL must not learn.
+            error = error.copy()
+            error.detail = f" {error.detail}".replace(f" {signer.quota_holder} ", " (the signer) ")[1:]
         request_id = call.request_id or self._assign_request_id(call)
         response = problem_response(
             error, node=self._node, request_id=request_id, is_of_page=is_from_script(call.fields)

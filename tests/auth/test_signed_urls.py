@@ -266,6 +266,15 @@ async def test_a_url_counts_toward_the_quota_of_its_signer(shop: SendHttpRequest
     assert 429 in [(await shop("GET", download)).status for _ in range(10)]
 
 
+async def test_errors_do_not_reveal_the_signer(shop: SendHttpRequest) -> None:
+    download = await sign(shop)
+    for change, status in (({"quota": {"requests_per_s": 1}}, 429), ({"roles": []}, 403)):
+        await shop("PATCH", "/v1/users/bob", change, by="ada")
+        responses = [await shop("GET", download) for _ in range(10)]
+        assert status in [response.status for response in responses]
+        assert not any(b"bob" in response.body for response in responses)
+
+
 async def test_bad_terms_are_rejected_by_name(shop: SendHttpRequest) -> None:
     bad: list[dict[str, Any]] = [
         {"name": 1},
