@@ -201,6 +201,14 @@ async def test_users_of_an_issuer_get_no_credential_and_never_admin(
         assert (await locked(method, path, body, by=token)).status == 403, (method, path)
 
 
+async def test_the_cluster_status_has_no_groups_of_databases_that_an_issuers_user_cannot_see(
+    locked: SendHttpRequest, provider: Provider
+) -> None:
+    assert (await locked("PUT", "/v1/dbs/bank", {}, by="ada")).status == 201
+    groups = (await locked("GET", "/v1/cluster", by=provider.token())).json()["groups"]
+    assert [group["database"] for group in groups] == [None, "shop"]
+
+
 async def test_a_user_without_the_claims_of_a_filter_can_read_and_write_nothing(
     locked: SendHttpRequest, provider: Provider
 ) -> None:

@@ -38,7 +38,7 @@ from raftdoc.api.routes.openapi_schemas import (
 )
 from raftdoc.cluster.descriptions import GroupStatus
 from raftdoc.errors import invalid_field_error
-from raftdoc.ids import GroupId, NodeId
+from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.levels import Feature
 from raftdoc.placement import GroupLoad, parse_policy_change
 
@@ -141,7 +141,11 @@ class ClusterRoutes:
         # Every client polls this route, and the status of thousands of groups takes megabytes.
         status = self._database.cluster_status(is_brief=_FEW_GROUPS_PATTERN.search(call.header(b"prefer")) is not None)
         members = [member._asdict() for member in status.members]
-        groups = [_describe_group(group, call.request.caller) for group in status.groups]
+        caller = call.request.caller
+        groups = [_describe_group(group, caller) for group in status.groups]
+        if caller is not None and caller.issuer:
+            # A stranger must not learn the size and load of other databases.
+            groups = [group for group in groups if group["database"] is not None or group["id"] == CATALOG_GROUP]
         upgrade = status.upgrade
         return json_response(
             {
