@@ -49,24 +49,23 @@ class Caller:
     issuer: str = ""
     """The name of the issuer, if the caller is one of its users or a visitor. Empty for a local user."""
     account: str = field(init=False)
-    """Whom usage and shares are counted for: a local user, or `ISSUER:` for all users of an issuer together.
+    """Whom usage is counted for: a local user, or `ISSUER:` for all users of an issuer together.
 
-    Anyone may be able to create users at a provider, so they must not get a counter and a reserve each.
+    Anyone may be able to create users at a provider, so they must not get a permanent counter each.
     """
+    quota_holder: str = field(init=False)
+    """Whose limits apply: the user's, or for an anonymous visitor, its network's."""
     trusted_until_ns: int = field(default=0, compare=False)
     """Until this time on the node's clock, the caller stays authenticated unless there is an access change."""
 
     def __post_init__(self) -> None:
-        self.account = f"{self.issuer}:" if self.issuer else self.identity.user
+        identity = self.identity
+        self.account = f"{self.issuer}:" if self.issuer else identity.user
+        self.quota_holder = self.account + identity.token if identity.credential == "anonymous" else identity.user
 
     @property
     def name(self) -> str:
         return self.identity.user
-
-    @property
-    def quota_holder(self) -> str:
-        """Whose limits apply: the user's, or for an anonymous visitor, its network's."""
-        return self.account + self.identity.token if self.identity.credential == "anonymous" else self.identity.user
 
 
 def is_administrator(caller: Caller | None) -> bool:

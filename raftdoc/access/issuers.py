@@ -21,6 +21,7 @@ import orjson
 from raftdoc.access.quotas import USER_LIMITS, Quota, parse_quota_change
 from raftdoc.access.roles import parse_roles
 from raftdoc.errors import InvalidName, InvalidRequest, format_for_message, invalid_field_error
+from raftdoc.primitives.shared_budget import remove_reserve
 
 ANONYMOUS_ISSUER: Final = "anonymous"
 VISITOR_NAME: Final = f"{ANONYMOUS_ISSUER}:visitor"
@@ -96,6 +97,17 @@ def issuer_of(user: str) -> str:
     """Return the name of a user's issuer, or an empty string for a local user."""
     issuer, colon, _ = user.partition(":")
     return issuer if colon else ""
+
+
+def limit_for(user: str, limit: int) -> int:
+    """Return a shared limit (`primitives.shared_budget`) as it applies to a user.
+
+    Anyone may be able to create users at a provider, and enough users can exhaust any reserve. So the users of issuers
+    have a lower limit, which leaves the whole reserve to local users.
+
+    Safety: apply calls this function, so a change of the rule needs a cluster version.
+    """
+    return remove_reserve(limit) if ":" in user else limit
 
 
 def network_of(address: str) -> str:

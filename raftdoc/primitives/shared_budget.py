@@ -17,6 +17,11 @@ def add_reserve(limit: int) -> int:
     return limit + limit // RESERVE_DIVISOR
 
 
+def remove_reserve(limit: int) -> int:
+    """Return the lower limit that stays within `limit` together with its own reserve."""
+    return limit * RESERVE_DIVISOR // (RESERVE_DIVISOR + 1)
+
+
 def is_within_share(*, held: int, used: int, limit: int) -> bool:
     """Return whether a user may hold `held` of something, if all users together then hold `used`.
 

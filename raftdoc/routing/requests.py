@@ -164,13 +164,13 @@ class Request(ResponseMetadata):
 
     @property
     def user(self) -> str:
-        """The name of the caller, or empty if there is none."""
-        return "" if self.caller is None else self.caller.name
+        """Whose share of a limit the request uses (`Caller.quota_holder`), or empty if it has no caller."""
+        return "" if self.caller is None else self.caller.quota_holder
 
     @property
     def key_owner(self) -> str:
         """The `Idempotency.owner` for the request's keys. Empty without a caller, and below `Feature.KEY_OWNERS`."""
-        return self.caller.account if self.caller is not None and self.caller.owns_keys else ""
+        return self.caller.quota_holder if self.caller is not None and self.caller.owns_keys else ""
 
     @property
     def is_cancelled(self) -> bool:

@@ -18,6 +18,7 @@ from threading import Lock
 from typing import IO, Final
 from zlib import crc32
 
+from raftdoc.access.issuers import limit_for
 from raftdoc.errors import QueryOverBudget, Unavailable
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
 from raftdoc.limits import MIB, SPILL_AFTER_BYTES, SPILL_MEMORY_BYTES
@@ -99,7 +100,7 @@ class DiskSpillStore:
                 f"{self._reserve_bytes} bytes free, because of its disk_reserve_bytes"
             )
         with self._lock:
-            if not self._disk.admits_user(user, byte_count, self._bytes_max):
+            if not self._disk.admits_user(user, byte_count, limit_for(user, self._bytes_max)):
                 raise _build_no_space_error(
                     f"the temporary files of queries would exceed the node's spill_bytes_max of {self._bytes_max}: "
                     "select fewer documents or fields, sort by an index, or close other cursors"

@@ -16,6 +16,7 @@ from aiohttp import encode_basic_auth
 from bson import Binary
 
 from raftdoc.access.caller import Caller, Identity
+from raftdoc.access.issuers import ANONYMOUS_ISSUER, VISITOR_NAME, issuer_of
 from raftdoc.access.rights import Rights
 from raftdoc.access.roles import BUILT_IN_ROLES
 from raftdoc.api.server import HttpServer, HttpSettings
@@ -43,16 +44,24 @@ from tests.gateway.users import add_user, admin_request
 from tests.gateway.wire import WireClient
 
 from .conftest import PASSWORD, SendHttpRequest
+from .provider import Provider
 
 LIMIT = 16
 SHARES = {"bob": LIMIT, "eve": 2, "ada": 1}
 """What each user gets, one after the other: the limit, half of the reserve, and half of the rest."""
+EXTERNAL_SHARES = {"anonymous:192.0.2.1": 12, "anonymous:192.0.2.2": 1, "web:eve": 1, "web:kim": 0, "ada": 3}
+"""The users of issuers share a lower limit and its reserve, so that any number of them leave the local users theirs."""
 
 Release = Callable[[], object]
 
 
 def caller_of(user: str) -> Caller:
-    return Caller(Identity(user, "password"), Rights(user, BUILT_IN_ROLES["root"]), 0)
+    """Return a local user, the user of an issuer, or for `anonymous:ADDRESS`, a visitor."""
+    issuer = issuer_of(user)
+    identity = Identity(user, "jwt" if issuer else "password")
+    if issuer == ANONYMOUS_ISSUER:
+        identity = Identity(VISITOR_NAME, "anonymous", token=user.partition(":")[2])
+    return Caller(identity, Rights(identity.user, BUILT_IN_ROLES["root"]), 0, issuer=issuer)
 
 
 def command_of(user: str, size: int = 1, **body: Any) -> MongoCommand:
@@ -61,10 +70,12 @@ def command_of(user: str, size: int = 1, **body: Any) -> MongoCommand:
     )
 
 
-async def check_shares(take: Callable[[str], Awaitable[Release]], error: type[Exception] = OverBudget) -> None:
+async def check_shares(
+    take: Callable[[str], Awaitable[Release]], error: type[Exception] = OverBudget, shares: dict[str, int] = SHARES
+) -> None:
     for _ in range(2):
         releases = []
-        for user, share in SHARES.items():
+        for user, share in shares.items():
             releases += [await take(user) for _ in range(share)]
             with pytest.raises(error):
                 await take(user)
@@ -113,6 +124,7 @@ async def test_retained_results(world: InProcessCluster, monkeypatch: pytest.Mon
         return partial(database.results.close, database.results.add_rows(Request(0, caller=caller_of(user)), rows))
 
     await check_shares(take)
+    await check_shares(take, shares=EXTERNAL_SHARES)
 
 
 async def test_temporary_files(tmp_path: Path) -> None:
@@ -124,6 +136,7 @@ async def test_temporary_files(tmp_path: Path) -> None:
         return file.close
 
     await check_shares(take, QueryOverBudget)
+    await check_shares(take, QueryOverBudget, EXTERNAL_SHARES)
 
 
 async def test_uploads(world: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,6 +156,7 @@ async def test_uploads(world: InProcessCluster, monkeypatch: pytest.MonkeyPatch)
         return lambda: upload.cancel() and asyncio.wait([upload])
 
     await check_shares(take)
+    await check_shares(take, shares=EXTERNAL_SHARES)
 
 
 @pytest.mark.parametrize("protocol", ["http", "mongo"])
@@ -237,6 +251,21 @@ async def test_idempotency_keys(locked: SendHttpRequest, world: InProcessCluster
 
     assert [await write("bob", number) for number in range(12)][-1] == 507
     assert await write("ada", 0) == 201
+
+
+async def test_idempotency_keys_of_an_issuers_users(locked: SendHttpRequest, world: InProcessCluster) -> None:
+    provider = Provider()
+    await locked("PUT", "/v1/issuers/web", provider.fixed_settings("write"), by="ada")
+    machine = world.node("n1").replicas[world.database("n1").record_of("shop").group].machine
+    machine._state.requests._bounds = IdempotencyLimits(0, kept_bytes=2000)
+
+    async def write(by: str) -> int:
+        return (await locked("PUT", "/v1/dbs/shop/collections/c/docs/1", {}, by=by, Idempotency_Key=uuid4().hex)).status
+
+    assert [await write(provider.token("eve")) for _ in range(25)][-1] == 507
+    assert await write(provider.token("bob")) == 200
+    assert [await write(provider.token(f"user {number}")) for number in range(10)][-1] == 507
+    assert [await write("ada") for _ in range(2)] == [200, 200]
 
 
 async def test_tokens_and_keys_get_their_reserve_with_the_cluster_version(monkeypatch: pytest.MonkeyPatch) -> None:

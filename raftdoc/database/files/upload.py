@@ -18,6 +18,7 @@ from typing import Final, TypeAlias
 from weakref import WeakValueDictionary
 
 from raftdoc.access.grants import Verb
+from raftdoc.access.issuers import limit_for
 from raftdoc.database.files.layout import (
     CHUNK_BYTES,
     CHUNKS,
@@ -112,7 +113,7 @@ class FileUploader:
         check_name(name)
         check_rights(request, Verb.WRITE, database)
         user = request.user
-        if not self._counts.admits_user(user, 1, FILE_UPLOADS_MAX):
+        if not self._counts.admits_user(user, 1, limit_for(user, FILE_UPLOADS_MAX)):
             raise OverBudget(f"this node takes {FILE_UPLOADS_MAX} uploads at a time")
         self._counts.take(user, 1)
         starts = self._starts.setdefault(database, asyncio.Semaphore(FILE_STARTS_MAX))

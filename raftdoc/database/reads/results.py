@@ -19,6 +19,7 @@ from random import Random
 from typing import Any, Final, TypeVar
 
 from raftdoc.access.caller import check_same_rights
+from raftdoc.access.issuers import limit_for
 from raftdoc.database import rpcs
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.errors import AccessDenied, InvalidCursor, OverBudget, RaftdocError
@@ -183,7 +184,7 @@ class QueryResultStore:
         """
         if not isinstance(answer.rest, RemainingRows):
             return answer
-        if answer.after is not None and not self._counts.admits_user(request.user, 1, RESULTS_MAX):
+        if answer.after is not None and not self._admits(request.user):
             # A find needs no retained result: it can continue from its last key.
             self._queries.close_files([answer.rest.spool.file])
             return answer._replace(rest=None)
@@ -197,7 +198,7 @@ class QueryResultStore:
         Raises:
             OverBudget: the node retains too many results.
         """
-        if not self._counts.admits_user(request.user, 1, RESULTS_MAX):
+        if not self._admits(request.user):
             self._queries.close_files([rest.spool.file])
             raise OverBudget(f"this node is at its limit of {RESULTS_MAX} results that are read in pages")
         state = Request(0, caller=request.caller, group=request.group, indexes=request.indexes, oldest=request.oldest)
@@ -210,6 +211,9 @@ class QueryResultStore:
         self._counts.take(request.user, 1)
         self._schedule_sweep()
         return PageBookmark(self._me, result, 0)
+
+    def _admits(self, user: str) -> bool:
+        return self._counts.admits_user(user, 1, limit_for(user, RESULTS_MAX))
 
     def evict_if_full(self) -> None:
         """If space is short, evict the results that no reader depends on.

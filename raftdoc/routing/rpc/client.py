@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Final
 
+from raftdoc.access.issuers import limit_for
 from raftdoc.errors import Cancelled, DeadlineExceeded, Draining, NoLeader, OutcomeUnknown, OverBudget, RaftdocError
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import ANSWERS_BYTES_MAX, CALLS_BYTES_MAX, CALLS_MAX, MIB, NS_PER_MS, NS_PER_S, PATIENT_CALLS_MAX
@@ -95,7 +96,7 @@ class RpcClient:
         has_count = self._sent_count.admits(group, 1, CALLS_MAX)
         if not (has_count and self._sent_bytes.admits(group, len(operation), CALLS_BYTES_MAX)):
             raise OverBudget("too many requests wait for other nodes")
-        if is_patient and not self._feeds.admits_user(user, 1, PATIENT_CALLS_MAX):
+        if is_patient and not self._feeds.admits_user(user, 1, limit_for(user, PATIENT_CALLS_MAX)):
             raise OverBudget("too many feeds wait for other nodes")
         left_ns = deadline_ns - self._node.clock.now_ns()
         if left_ns <= 0:

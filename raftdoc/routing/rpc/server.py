@@ -9,6 +9,7 @@ from functools import partial
 from inspect import isawaitable
 from typing import Any, Final, TypeAlias
 
+from raftdoc.access.issuers import limit_for
 from raftdoc.errors import DeadlineExceeded, Draining, Fatal, OutcomeKind, OverBudget, RaftdocError
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import ANSWER_PIECE_BYTES, ANSWERS_BYTES_MAX, CALLS_MAX, MIB, NS_PER_MS, NS_PER_S, PATIENT_CALLS_MAX
@@ -93,7 +94,8 @@ class RpcServer:
                 raise Draining("this node is stopping")
             is_admitted = self._task_count.admits(group, 1, CALLS_MAX)
             if is_admitted and call.kind.is_patient:
-                is_admitted = self._feeds.admits_user(call.user, 1 + len(self._ready), PATIENT_CALLS_MAX)
+                limit = limit_for(call.user, PATIENT_CALLS_MAX)
+                is_admitted = self._feeds.admits_user(call.user, 1 + len(self._ready), limit)
             if not is_admitted:
                 raise OverBudget("this node already does as much work for other nodes as it may")
             result = self._perform(group, call)

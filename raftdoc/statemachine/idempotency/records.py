@@ -59,6 +59,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import msgpack
 
+from raftdoc.access.issuers import issuer_of, limit_for
 from raftdoc.levels import Feature
 from raftdoc.limits import (
     ENTRY_COMMANDS_MAX,
@@ -333,8 +334,9 @@ class IdempotencyRecords:
         """Return an error if a new key is too old or too new, or if there is no space. The error is not recorded."""
         time_ms = uuid7_time_ms(key)
         if time_ms is None:
-            is_full = staged.progress.kept_bytes >= self._bounds.kept_bytes and DERIVED_KEY_SEPARATOR not in key
-            if is_full and not self._may_use_reserve(staged, owner):
+            limit = limit_for(owner, self._bounds.kept_bytes)
+            is_full = staged.progress.kept_bytes >= limit and DERIVED_KEY_SEPARATOR not in key
+            if is_full and not self._may_use_reserve(staged, owner, limit):
                 return Outcome("keys_full", time_ms=staged.time_ms)
             return None
         if time_ms <= staged.progress.request_horizon_ms and (
@@ -345,11 +347,12 @@ class IdempotencyRecords:
             return Outcome("key_ahead", time_ms=staged.time_ms)
         return None
 
-    def _may_use_reserve(self, staged: StagedWrites, owner: str) -> bool:
+    def _may_use_reserve(self, staged: StagedWrites, owner: str, limit: int) -> bool:
         if not owner:
             return False
-        held, limit = int.from_bytes(staged.get(self._keys.key_owner_key(owner)) or b""), self._bounds.kept_bytes
-        is_small = held < limit // SMALL_OWNER_DIVISOR
+        held = int.from_bytes(staged.get(self._keys.key_owner_key(owner)) or b"")
+        # An issuer can have any number of users, so this exemption would make their records unbounded.
+        is_small = held < limit // SMALL_OWNER_DIVISOR and not issuer_of(owner)
         return is_small or is_within_share(held=held, used=staged.progress.kept_bytes + 1, limit=limit)
 
     def _store_record(
