@@ -29,16 +29,15 @@ from raftdoc.errors import AccessDenied, InvalidRequest
 from raftdoc.limits import KIB, MIB
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.allowance import MatchBudget
-from raftdoc.query.filters.ast import And, Compare, FilterNode, In, Or, required_equalities
-from raftdoc.query.filters.fields import iter_conjuncts
+from raftdoc.query.filters.ast import required_equalities
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.matcher import equality_keys_at
+from raftdoc.query.plans.conjuncts import build_disjunction
 from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.plans.insertion_order import follows_insertion_order
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader, InsertionOrder
 from raftdoc.query.reads.selection import Selection, select_unordered_rows
-from raftdoc.query.values.order import flood_resistant_key
 from raftdoc.statemachine.documents.searches import SearchReadSet
 from raftdoc.statemachine.documents.update_steps import WriteStep
 from raftdoc.statemachine.outcome import StoredDocument
@@ -186,7 +185,7 @@ def _find_candidates(
 
     Yields pauses.
     """
-    filter = Filter(_build_disjunction([plan.filter.root for plan in plans]))
+    filter = Filter(build_disjunction([plan.filter.root for plan in plans]))
     found, byte_count = {}, 0
     counters.plan, rows = select_unordered_rows(Selection(filter=filter), reader, context, counters)
     for row in rows:
@@ -198,24 +197,6 @@ def _find_candidates(
         if len(found) > FOUND_MAX or byte_count > FOUND_BYTES_MAX or counters.documents_examined > EXAMINED_MAX:
             return None
     return found
-
-
-def _build_disjunction(roots: Sequence[FilterNode]) -> FilterNode:
-    """Return the disjunction of filters. If they differ in only one value, use `$in`, which is planned only once."""
-    rows = [[*iter_conjuncts(root)] or [root] for root in roots]
-    if len(set(map(len, rows))) > 1:
-        return Or(tuple(roots))
-    lists = []
-    for column in zip(*rows, strict=True):
-        equalities = [node for node in column if isinstance(node, Compare) and node.op == "$eq"]
-        if len(equalities) < len(column) or len({node.path for node in equalities}) > 1:
-            return Or(tuple(roots))
-        lists.append(
-            In(equalities[0].path, tuple({flood_resistant_key(node.value): node.value for node in equalities}.values()))
-        )
-    if sum([len(each.values) > 1 for each in lists]) > 1:
-        return Or(tuple(roots))
-    return lists[0] if len(lists) == 1 else And(tuple(lists))
 
 
 def _evaluate_statement(plan: UpdatePlan, documents: _CandidateDocuments) -> StatementEffect:

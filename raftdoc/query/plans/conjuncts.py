@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.document.path import Path
 from raftdoc.query.context import EvaluationContext
-from raftdoc.query.filters.ast import ExprMatch, FilterNode, In, Nor, Not, Or, Regex
+from raftdoc.query.filters.ast import And, Compare, ExprMatch, FilterNode, In, Nor, Not, Or, Regex
 from raftdoc.query.filters.collated import translate_for_collated_index
 from raftdoc.query.filters.fields import iter_conjuncts
 from raftdoc.query.filters.filter import Filter
@@ -27,6 +27,7 @@ from raftdoc.query.plans.bounds import (
 from raftdoc.query.plans.expr_bounds import condition_from_expression
 from raftdoc.query.plans.intervals import union_interval_sets
 from raftdoc.query.values.collation import Collation
+from raftdoc.query.values.order import flood_resistant_key
 
 LEGACY_IN_VALUES_MAX: Final = 4096
 """The longest `$in` list for which `legacy_conjuncts` computes intervals."""
@@ -80,6 +81,23 @@ def conditions_of(conjuncts: Conjuncts) -> list[PathCondition]:
     return [condition for conjunct in conjuncts for condition in conjunct.conjunction.conditions]
 
 
+def build_disjunction(roots: Sequence[FilterNode]) -> FilterNode:
+    """Return the disjunction of filters. If they differ in only one value, use `$in`, which is planned only once."""
+    rows = [[*iter_conjuncts(root)] or [root] for root in roots]
+    if len(set(map(len, rows))) > 1:
+        return Or(tuple(roots))
+    lists: list[FilterNode] = []
+    for column in zip(*rows, strict=True):
+        equalities = [node for node in column if isinstance(node, Compare) and node.op == "$eq"]
+        if len(equalities) < len(column) or len({node.path for node in equalities}) > 1:
+            return Or(tuple(roots))
+        values = tuple({flood_resistant_key(node.value): node.value for node in equalities}.values())
+        lists.append(In(equalities[0].path, values) if len(values) > 1 else equalities[0])
+    if sum([isinstance(each, In) for each in lists]) > 1:
+        return Or(tuple(roots))
+    return lists[0] if len(lists) == 1 else And(tuple(lists))
+
+
 def _has_legacy_intervals(node: FilterNode) -> bool:
     return len(node.values) <= LEGACY_IN_VALUES_MAX if isinstance(node, In) else not isinstance(node, ExprMatch)
 
@@ -87,7 +105,10 @@ def _has_legacy_intervals(node: FilterNode) -> bool:
 def _node_conjuncts(root: FilterNode, context: EvaluationContext | None) -> list[Conjunct]:
     conjuncts: list[Conjunct] = []
     for node in iter_conjuncts(root):
-        if isinstance(node, Or):
+        if isinstance(node, Or) and isinstance(factored := build_disjunction(node.children), And):
+            # A list of compound keys. The `$or` adds no condition, but may imply a partial index.
+            conjuncts += [*_node_conjuncts(factored, context), Conjunct(node, Conjunction((), True))]
+        elif isinstance(node, Or):
             conjuncts.append(_build_or_conjunct(node, [_node_conjuncts(child, context) for child in node.children]))
         elif isinstance(node, Not):
             conjuncts.append(Conjunct(node, negation_of(node.child)))

@@ -42,6 +42,23 @@ def test_no_plan_misses_a_match_of_a_branch(documents: Any, one: Any, other: Any
     check_every_plan(reader, {"$and": [{"$or": one}, {"$or": other}]}, sort, 2)
 
 
+@settings(max_examples=scale_example_count(30), deadline=None)
+@given(st.lists(some.documents, min_size=5, max_size=12), st.lists(some.scalars, min_size=2, max_size=4), some.sorts)
+def test_no_plan_misses_a_match_of_a_list_of_compound_keys(documents: Any, values: list[Any], sort: Any) -> None:
+    documents += [{"a": values[0], "b": b} for b in (*values, values)] + [{"a": values, "b": values[1]}]
+    reader = make_collection_reader(documents, some.INDEXES)
+    check_every_plan(reader, {"$or": [{"a": values[0], "b": value} for value in values[1:]]}, sort, 2)
+
+
+@pytest.mark.parametrize("is_partial", [False, True])
+def test_list_of_compound_keys_is_one_scan_of_their_index(is_partial: bool) -> None:
+    filter = {"$or": [{"a": 1, "b": b} for b in (4, 7)]}
+    index = {"fields": {"a": 1, "b": 1}, **({"partial": filter} if is_partial else {})}
+    reader = make_collection_reader([{"a": number % 3, "b": number} for number in range(100)], [index])
+    found = fetch_page(FindQuery(filter=parse_filter(filter), limit=5), reader)
+    assert (len(found.documents), found.counters.documents_examined, found.counters.plan.branches) == (2, 2, ())
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("arrays", [[], [[], [1, 5], [None], [{"b": 1}]]])
 def test_branches_that_overlap_or_touch_give_each_document_once(arrays: list[Any]) -> None:
