@@ -22,6 +22,7 @@ from raftdoc.statemachine.draft import Draft
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
 
+from .test_read_only_transactions import has_change_log
 from .users import PASSWORD, add_user
 
 OID = ObjectId("65f0c0ffee65f0c0ffee65f0")
@@ -162,6 +163,30 @@ async def test_writes_through_an_index_change_the_same_documents_inside_and_outs
             assert await inside.find().to_list() == await outside.find().to_list(), writes
 
 
+@pytest.mark.parametrize(
+    "id",
+    [
+        None,
+        1.5,
+        Int64(2**60),
+        "\0",
+        {"a": 1.0},
+        {"b": 1, "a": None},
+        Decimal128("0.1"),
+        datetime(2025, 1, 1),
+        OID,
+        False,
+    ],
+)
+async def test_update_through_an_index_finds_any_type_of_id(client: Any, orders: Any, id: Any) -> None:
+    await orders.create_index("g")
+    await orders.insert_one({"_id": id, "g": 1})
+    async with client.start_session() as session, await session.start_transaction():
+        await orders.count_documents({}, session=session)
+        await orders.update_one({"g": 1}, {"$set": {"n": 1}}, upsert=True, session=session)
+    assert await orders.find().to_list() == [{"_id": id, "g": 1, "n": 1}]
+
+
 async def test_upsert_finds_an_own_write_through_an_index_that_is_newer(client: Any, orders: Any) -> None:
     await orders.insert_one({"_id": 1})
     await client.shop.other.insert_one({})
@@ -172,7 +197,9 @@ async def test_upsert_finds_an_own_write_through_an_index_that_is_newer(client: 
         assert (await orders.update_one({"g": 1}, {"$inc": {"n": 1}}, True, session=session)).matched_count == 1
 
 
-async def test_update_through_an_index_conflicts_only_with_a_change_of_its_document(client: Any, orders: Any) -> None:
+async def test_update_through_an_index_conflicts_only_with_a_change_of_its_document(
+    world: InProcessCluster, client: Any, orders: Any
+) -> None:
     await orders.create_index("g")
     await orders.insert_many([{"_id": id, "g": 1, "n": 0} for id in (1, 2)])
     others = iter([1, 2])
@@ -184,6 +211,7 @@ async def test_update_through_an_index_conflicts_only_with_a_change_of_its_docum
     async with client.start_session() as session:
         await session.with_transaction(add)
     assert [order["n"] for order in await orders.find().to_list()] == [11, 10]
+    assert not has_change_log(world)
 
 
 async def test_write_needs_a_trial_only_if_an_index_could_reject_it(

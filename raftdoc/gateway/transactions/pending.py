@@ -54,7 +54,7 @@ from raftdoc.read_sets.projections import ReadProjection
 from raftdoc.routing.fast_path import maybe_await
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.draft import DraftOrder
-from raftdoc.statemachine.indexes.unique_lookup import CANDIDATES_MAX, IndexCandidates
+from raftdoc.statemachine.indexes.unique_lookup import CANDIDATES_MAX
 
 T = TypeVar("T")
 
@@ -163,28 +163,17 @@ class TransactionReader:
         As outside a transaction, a write without an order depends only on the match that it takes. So the commit checks
         that document's revision, which is far cheaper than the check of a query.
         """
-        wanted, database, checks = plan.spec, transaction.database, self._database.precommit_checks
-        is_by_id = isinstance(wanted.filter, dict) and wanted.filter.keys() == {"_id"}
+        wanted, named = plan.spec, plan.spec.single_target_id
+        is_by_id = named is not None and isinstance(wanted.filter, dict) and wanted.filter.keys() == {"_id"}
         if not plan.is_filter_cheap or (not is_by_id and plan.filter.text is not None):
             return None
-        ids, is_complete = [wanted.single_target_id], False
-        if ids[0] is None:
-            is_by_id = False
-            if wanted.multi or plan.sort is not None or wanted.is_collated or transaction.snapshot:
-                return None
-            if request.caller is not None and request.caller.rights.may_hide(database, collection):
-                return None
-            grant_filter_of(request, Verb.READ, database, collection)
-            if (found := await checks.find_candidates(request, database, collection, wanted.filter)) is None:
-                ids = [checks.guess_id(database, collection, wanted.filter)]
-            else:
-                ids, is_complete = (
-                    await self._list_ids(transaction, request, collection, plan, found),
-                    found.is_complete,
-                )
+        if named is None:
+            ids, is_complete = await self._list_candidates(transaction, request, collection, plan)
+        else:
+            ids, is_complete = [named], False
         since, request.indexes, request.oldest = request.indexes, (), ()
         for id in ids:
-            if id is None or (got := await self.get_by_id(transaction, request, collection, id)) is None:
+            if (got := await self.get_by_id(transaction, request, collection, id)) is None:
                 is_complete = False
                 break
             text = got.text
@@ -192,7 +181,7 @@ class TransactionReader:
                 if got.revision is not None:
                     self._transactions.record_revision(transaction, collection, id, got.key, got.revision, request)
                 return [] if text is None else [text]
-            if got.revision is None and wanted.single_target_id is not None:
+            if got.revision is None and named is not None:
                 return []
         # Safety: only a commit validates that nothing matches, and only an upsert is certain to cause one.
         if is_complete and wanted.upsert:
@@ -202,16 +191,24 @@ class TransactionReader:
         request.indexes = request.oldest = ()
         return None
 
-    async def _list_ids(
-        self, transaction: OpenTransaction, request: Request, collection: str, plan: UpdatePlan, found: IndexCandidates
-    ) -> list[DocumentId | None]:
-        """Return the first ids that may match after the buffered writes. They end with None if others may follow."""
+    async def _list_candidates(
+        self, transaction: OpenTransaction, request: Request, collection: str, plan: UpdatePlan
+    ) -> tuple[list[DocumentId], bool]:
+        """Return the first ids that an index has for a write, after the buffered writes, and whether these are all."""
+        wanted, database, checks = plan.spec, transaction.database, self._database.precommit_checks
+        may_hide = request.caller is not None and request.caller.rights.may_hide(database, collection)
+        if wanted.multi or plan.sort is not None or wanted.is_collated or transaction.snapshot or may_hide:
+            return [], False
+        grant_filter_of(request, Verb.READ, database, collection)
+        if (found := await checks.find_candidates(request, database, collection, wanted.filter)) is None:
+            guessed = checks.guess_id(database, collection, wanted.filter)
+            return [] if guessed is None else [guessed], False
         keys, written = found.id_keys, transaction.written.get(collection)
         if written is not None and not (written.unchanged_fields or set()).issuperset(found.fields):
-            own = await self._find_relevant_keys(written, plan.spec.filter, request.deadline_ns)
-            keys = sorted({*keys, *[key for key in own if found.is_complete or (keys and key < keys[-1])]})
-        ids: list[DocumentId | None] = [check_id(decode_key(key)[0]) for key in keys[:CANDIDATES_MAX]]
-        return ids if len(keys) <= CANDIDATES_MAX else [*ids, None]
+            own = await self._find_relevant_keys(written, wanted.filter, request.deadline_ns)
+            keys = sorted({*keys, *[key for key in own if found.is_complete or key < keys[-1]]})
+        ids = [check_id(decode_key(key)[0]) for key in keys[:CANDIDATES_MAX]]
+        return ids, found.is_complete and len(ids) == len(keys)
 
     async def get_and_record(
         self, transaction: OpenTransaction, request: Request, collection: str, id: DocumentId, filter: Filter | None
