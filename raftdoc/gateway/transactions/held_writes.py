@@ -344,6 +344,9 @@ class TransactionWriteBuffer:
             return _Effect.ANY, ()
         if sum([len(before or b"") + len(after or b"") for _, before, after in writes]) > LARGE_DOCUMENT_BYTES:
             return _Effect.ANY, ()
+        if transaction.record is not None and transaction.record.parts and not all(each.before for each in writes):
+            # Nothing has read the shard of a new document, so its local replica may not know the newest index.
+            return _Effect.ANY, ()
         request, id = command.build_step_request(), writes[0].item.id
         names = self._database.precommit_checks.constrained_fields(request, command.database, collection, id)
         if names is None:
