@@ -15,7 +15,7 @@ a time limit, and a transaction runs without a turn if it gets none. A transacti
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
@@ -47,8 +47,8 @@ from raftdoc.statemachine.commands import ParticipantShare
 from raftdoc.statemachine.documents.update_steps import StepKind
 
 WAIT_NS_MAX: Final = NS_PER_S
-"""The longest wait in line. After it, a transaction runs without a turn, and queues again with its age if it loses.
-So the places of dead clients are gone within this time, however many there are.
+"""The longest wait in a line that does not move. After it, a transaction runs without a turn, and queues again with its
+age if it loses. So the places of dead clients are gone within this time, however many there are.
 """
 RESPONSE_NS_MAX: Final = 2 * WAIT_NS_MAX
 """The time for a call to the leader, which also has to acquire the holds."""
@@ -154,6 +154,8 @@ class TransactionTurns:
         self._queues = intents.turns
         self._queued: dict[str, _QueuedTransaction] = {}
         """The transactions by ticket and user. One whose turn has expired stays here, so that it keeps its age."""
+        self._released_ns: dict[Hashable, int] = {}
+        """When a transaction last released its turn on a document."""
 
     async def commit(
         self,
@@ -204,11 +206,14 @@ class TransactionTurns:
             for each in (documents if holds_writes else ())
             if caller is None or caller.rights.is_allowed(Verb.WRITE, turn.database, each[0])
         ]
-        is_granted = await self._send(
-            TAKE_TURN, turn, request.deadline_ns, turn.database, documents, held, age, turn_ns
-        )
-        turn.is_granted = bool(is_granted)
-        return is_granted is not None
+        arguments, end_ns = (turn.database, documents, held, age, turn_ns), (self._now_ns() + request.deadline_ns) // 2
+        # Keep waiting while the line moves. Runs without a turn would only slow it down, and lose again.
+        while (result := await self._send(TAKE_TURN, turn, request.deadline_ns, *arguments)) is not None:
+            turn.is_granted, is_moving = result
+            if turn.is_granted or not is_moving or self._now_ns() >= end_ns:
+                return True
+        turn.is_granted = False
+        return False
 
     @property
     def has_queues(self) -> bool:
@@ -256,8 +261,11 @@ class TransactionTurns:
         held: Sequence[DocumentKey],
         age: Age | None,
         turn_ns: int,
-    ) -> bool:
-        """Wait for a turn, and then hold back other writes to the `held` documents. Return False on timeout."""
+    ) -> tuple[bool, bool]:
+        """Wait for a turn, and then hold back other writes to the `held` documents.
+
+        Return whether the turn was granted in time, and whether the line is moving.
+        """
         primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
         began_ns, digests = self._now_ns(), [digest_document(primary, *each) for each in documents]
         # Leave the caller time for its run.
@@ -285,7 +293,8 @@ class TransactionTurns:
         finally:
             if queued.timer is None:
                 self._end_turn(queued)
-        return queued.timer is not None
+        released_ns = max([self._released_ns.get(digest, 0) for digest in digests])
+        return queued.timer is not None, released_ns > max(began_ns, self._now_ns() - HOLD_NS_MAX)
 
     async def _hold_writes(
         self, request: Request, database: str, held: Sequence[DocumentKey], queued: _QueuedTransaction
@@ -309,6 +318,10 @@ class TransactionTurns:
             await fan_out(self._holds.admit(request, each, key, None) for each in queued.holds)
 
     async def release_here(self, _: Request, name: str) -> None:
+        if len(self._released_ns) > TURNS_MAX:
+            self._released_ns.clear()
+        if (queued := self._queued.get(name)) is not None and queued.granted_ns:
+            self._released_ns |= dict.fromkeys(queued.place.keys, self._now_ns())
         self._remove(name)
 
     def _remove(self, name: str) -> None:

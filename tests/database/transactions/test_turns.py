@@ -271,6 +271,14 @@ async def test_reruns_commit_in_the_order_of_their_first_runs(shop: Shop) -> Non
     assert order == clients
 
 
+@pytest.mark.parametrize("shop", [1], indirect=True)
+@pytest.mark.parametrize("kind", ["driver", "http"])
+async def test_transactions_stay_in_a_long_line_while_it_moves(shop: Shop, kind: str) -> None:
+    clients = [shop.connect(kind) for _ in range(12)]
+    runs = await asyncio.gather(*(increment(client, meanwhile=lambda: let_pass(WAIT_S / 4)) for client in clients))
+    assert max(runs) == 2
+
+
 async def test_many_dead_clients_delay_a_transaction_only_briefly(shop: Shop) -> None:
     dead = [shop.connect("http") for _ in range(12)]
     for client in dead:
