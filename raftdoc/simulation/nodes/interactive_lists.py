@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 from random import Random
+from typing import Any
 
 import orjson
 
@@ -41,7 +42,7 @@ class InteractiveListClient(ListClient):
     async def _run_operation(self) -> None:
         keys = self._random.sample(self.lists, self._random.randint(1, STEPS_MAX))
         appended = self._random.sample(self.lists, self._random.choice((0, 0, 1, 2)))
-        appends = [["append", key, self._new_unique_number()] for key in appended]
+        appends: list[list[Any]] = [["append", key, self._new_unique_number()] for key in appended]
         steps = [["r", key, None] for key in keys] + appends
         idempotency = self._new_idempotency_key(f"txn {steps}") if appends else None
         invoked = self._record_invocation("txn", LISTS_COLLECTION, steps, id=idempotency and idempotency.key)
