@@ -2,8 +2,8 @@
 
 python -m tests.benchmarks.measure_jwt
 
-The credentials take turns, so that a slow phase of the machine affects both. They have the same role. The API token's
-user has no quota. The issuer has all four limits, which are high enough to reject nothing.
+The credentials take turns, so that a slow phase of the machine affects both. They have the same role. The users of
+the API tokens have no quota. The issuer has all four limits, which are high enough to reject nothing.
 """
 
 from __future__ import annotations
@@ -75,14 +75,16 @@ async def measure(node: NodeProcess, readers: list[Reader], seconds: float) -> f
 
 
 async def prepare(cluster: Cluster, connections: int) -> dict[str, list[str]]:
-    """Create a document and both kinds of credential. Each connection has its own token."""
+    """Create a document and both kinds of credential. Each connection has a user of its own."""
     provider, urls = Provider(), [node.url for node in cluster.nodes]
     provider.keys = [make_key("benchmark", "RS256")]
     async with AsyncClient(urls, ClientOptions(discover=False)) as client:
         await client["shop"]["orders"].insert_one({"_id": "1", "customer": "alice", "qty": 3})
         await client.create_user("ada", PASSWORD, roles=["root"])
     async with AsyncClient(urls, ClientOptions(discover=False), user="ada", password=PASSWORD) as client:
-        tokens = [(await client.create_token(f"t{n}", roles=["read@shop"])).token for n in range(connections)]
+        names = [f"user-{number}" for number in range(connections)]
+        await asyncio.gather(*[client.create_user(name, roles=["read@shop"]) for name in names])
+        tokens = [each.token for each in await asyncio.gather(*[client.create_token(n, user=n) for n in names])]
         await client.create_issuer(
             "web",
             issuer=provider.url,
@@ -92,15 +94,15 @@ async def prepare(cluster: Cluster, connections: int) -> dict[str, list[str]]:
             quota=HIGH_QUOTA,
             user_quota=HIGH_QUOTA,
         )
-    jwts = [provider.token(f"user-{number}", **USUAL_CLAIMS) for number in range(connections)]
+    jwts = [provider.token(name, **USUAL_CLAIMS) for name in names]
     return {"API token": tokens, "JWT": jwts}
 
 
 async def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=["jwt"], default="jwt", help="the comparison; there is only one")
-    parser.add_argument("--rounds", type=int, default=21)
-    parser.add_argument("--seconds", type=float, default=0.5)
+    parser.add_argument("--rounds", type=int, default=45)
+    parser.add_argument("--seconds", type=float, default=0.2)
     parser.add_argument("--connections", type=int, default=32)
     parser.add_argument("--data", type=Path, help="where the data is written")
     options = parser.parse_args()
