@@ -44,7 +44,7 @@ def test_cors_allows_and_exposes_the_documented_headers() -> None:
     assert REQUEST_HEADERS.keys() - allowed == {"Raftdoc-Page", "Raftdoc-Restore"}
     assert RESPONSE_HEADERS.keys() - shown == {
         *("Accept-Patch", "Allow", "Cache-Control", "Content-Security-Policy", "Last-Modified", "Referrer-Policy"),
-        *("Set-Cookie", "WWW-Authenticate", "X-Accel-Buffering", "X-Content-Type-Options"),
+        *("Set-Cookie", "X-Accel-Buffering", "X-Content-Type-Options"),
     }
 
 
