@@ -23,27 +23,31 @@ globalThis.setTimeout = (callback, ms = 0) => {
 
 const NODE = { "Raftdoc-Node": "n" };
 const ok = (body = {}, headers = {}) => () => Response.json(body, { headers: { ...NODE, ...headers } });
-const problem = (status, code, fields = {}, headers = {}) => () => Response.json({ code, outcome: "not_applied", retryable: status >= 429, ...fields }, { status, headers });
+const problem = (status, code, fields = {}, headers = {}) => () => Response.json({ code, outcome: "not_applied", retryable: status >= 429, ...fields }, { status, headers: { ...NODE, ...headers } });
 const lost = () => Promise.reject(new TypeError("fetch failed"));
 const refused = () => Promise.reject(new TypeError("fetch failed", { cause: { code: "ECONNREFUSED" } }));
 const frozen = () => new Promise(() => {});
 const truncated = () => new Response(new ReadableStream({ pull: (body) => body.error(new TypeError("terminated")) }), { headers: NODE });
 const proxyPage = () => new Response("<html>Log in</html>");
 const proxyTimeout = () => new Response("Gateway Time-out", { status: 504 });
+const proxyNotFound = () => new Response("404 page not found", { status: 404 });
+/** Like `fetch`, follow a 301 with a GET, which succeeds and writes nothing. */
+const proxyRedirect = ({ redirect }) => (redirect === "error" ? lost() : ok({ documents: [] })());
 
-/** Return a collection whose requests get these responses in turn, the last one repeatedly, and the list of its requests. */
+/** Return a collection whose requests get these responses in turn, the last one repeatedly, its requests and its client. */
 function scripted(responses, options = {}) {
   const requests = [];
   const fetch = async (url, init) => {
     requests.push({ node: new URL(url).host, atMs: nowMs, ...init });
     return responses[Math.min(requests.length, responses.length) - 1](init);
   };
-  return [new Client(["http://a", "http://b", "http://c"], { fetch, ...options }).database("shop").collection("stock"), requests];
+  const client = new Client(["http://a", "http://b", "http://c"], { fetch, ...options });
+  return [client.database("shop").collection("stock"), requests, client];
 }
 
 const headerValues = (requests, name) => requests.map(({ headers }) => headers[name]);
 
-for (const failure of [lost, refused, frozen, truncated, proxyPage, proxyTimeout]) {
+for (const failure of [lost, refused, frozen, truncated, proxyPage, proxyTimeout, proxyNotFound, proxyRedirect]) {
   test(`a write moves to the next node with the same key: ${failure.name}`, async () => {
     const [stock, requests] = scripted([failure, ok({ _id: 1 })]);
     assert.deepEqual([await stock.insert({}), await stock.insert({})], [{ _id: 1 }, { _id: 1 }]);
@@ -60,6 +64,9 @@ test("an error has the outcome of all attempts", async () => {
     [[refused, problem(403, "access_denied")], "not_applied"],
     [[lost, problem(403, "access_denied")], "unknown"],
     [[lost, problem(404, "database_not_found")], "unknown"],
+    [[lost, proxyNotFound], "unknown"],
+    [[lost, problem(404, "path_not_found")], "unknown"],
+    [[problem(507, "keys_full", { outcome: "applied" }), refused], "unknown"],
     [[lost, problem(409, "duplicate_key")], "not_applied"],
     [[lost, problem(410, "answer_forgotten", { outcome: "applied" })], "applied"],
   ];
@@ -70,8 +77,23 @@ test("an error has the outcome of all attempts", async () => {
   }
 });
 
+test("a rejection that the cluster does not remember leaves an earlier attempt unknown", async () => {
+  const [stock] = scripted([lost, problem(409, "duplicate_key")]);
+  await assert.rejects(stock.updateOne({}, { $set: { a: 1 } }, { upsert: true }), { outcome: "unknown" });
+  const [, , client] = scripted([lost, problem(412, "precondition_failed")]);
+  await assert.rejects(client.database("shop").upload("a", "text", { create: true }), { outcome: "unknown" });
+});
+
+test("an attempt that lasts longer than retryMs is still retried", async () => {
+  const [, requests, client] = scripted([frozen, ok()]);
+  await client.database("shop").upload("a", new Uint8Array(2_000_000));
+  const [first, retry] = headerValues(requests, "Idempotency-Key");
+  assert.deepEqual([retry, first.includes("-")], [first, false]);
+});
+
 test("a call with an unknown outcome is retryable only under the caller's key", async () => {
-  const [stock] = scripted([lost]);
+  const [stock, , client] = scripted([lost]);
+  await assert.rejects(client.database("shop").upload("a", "text"), { retryable: false });
   await assert.rejects(stock.insert({}), { retryable: false });
   await assert.rejects(stock.insert({}, { idempotencyKey: "k" }), { retryable: true, idempotencyKey: "k" });
   await assert.rejects(stock.count(), { retryable: true, outcome: "not_applied" });
@@ -117,6 +139,20 @@ test("a token function that fails does not hide an unknown outcome", async () =>
   const token = ({ rejection }) => (rejection ? Promise.reject(new Error("The provider is down.")) : "t");
   const [stock] = scripted([lost, problem(401, "login_required")], { token });
   await assert.rejects(stock.insert({}), { code: "token_unavailable", message: "The provider is down.", outcome: "unknown" });
+});
+
+test("a call can be aborted while it waits for a token", async () => {
+  const stop = new AbortController();
+  const [stock] = scripted([ok()], { token: frozen, signal: stop.signal });
+  const counting = stock.count().catch((error) => error.name);
+  stop.abort();
+  assert.equal(await Promise.race([counting, sleep(1)]), "AbortError");
+});
+
+test("a path cannot send the token to another host", async () => {
+  const [, requests, client] = scripted([ok()], { token: "t" });
+  for (const path of ["v1/me", ".b/v1/me", "//b/v1/me", "/\\b/v1/me"]) await assert.rejects(client.request("GET", path), TypeError);
+  assert.deepEqual(requests, []);
 });
 
 test("input that would change its meaning is rejected before it is sent", async () => {
@@ -215,4 +251,28 @@ test("caughtUp waits until the stream has followed a split, and counts the write
   await Promise.all([stock.insert({}), stock.insert({})]);
   await live.caughtUp();
   assert.deepEqual(seen, ["", "a", "é"]);
+});
+
+test("caughtUp does not wait for another state if the write's state arrived before its response", async (context) => {
+  const [stock] = scripted([stream({ index: "7:5", results: { 0: [A] } }), ok({}, { "Raftdoc-Index": "7:5" })]);
+  const live = watch(context, stock, {}, []);
+  await live.caughtUp();
+  await stock.insert({});
+  assert.equal(await Promise.race([live.caughtUp(), sleep(1).then(() => "waiting")]), undefined);
+});
+
+test("earlier outages do not slow the failover of a quiet live stream", async (context) => {
+  const outage = Array(12).fill(refused);
+  const [stock, requests] = scripted([...outage, stream({ results: { 0: [A] } }), stream({ results: { 0: [B] } })]);
+  await new Promise((resolve) => context.after(stock.live({}, ([{ _id }]) => _id === B._id && resolve()).close));
+  assert.ok(requests.at(-1).atMs - requests.at(-2).atMs < 1000 + 3500 + 100);
+});
+
+test("a live query reports that its first connection has failed", async (context) => {
+  const [stock] = scripted([refused, refused, stream({ results: { 0: [] } })]);
+  const seen = [];
+  const live = stock.live({}, () => {}, { onStatus: (isCurrent) => seen.push(isCurrent) });
+  context.after(live.close);
+  await live.caughtUp();
+  assert.deepEqual(seen, [false, true]);
 });

@@ -24,6 +24,8 @@ const LIVE_SILENCE_MS = 3_500;
 const FEED_SILENCE_MS = 15_000;
 /** A rejected stream works again only after somebody has changed something, such as the user's rights. */
 const REJECTED_STREAM_BACKOFF_MS = 5_000;
+/** `setTimeout` fires immediately if its delay is longer. */
+const TIMER_MS_MAX = 2 ** 31 - 1;
 const PAGE_SIZE = 1_000;
 const NDJSON = "application/x-ndjson";
 
@@ -37,7 +39,7 @@ const NDJSON = "application/x-ndjson";
  * @typedef {object} CallOptions The options of any call. The client's options are their defaults.
  * @property {AbortSignal | null} [signal]
  * @property {number} [timeoutMs] the deadline of each attempt; 10 seconds by default
- * @property {number} [retryMs] how long a failed call is retried; 30 seconds by default
+ * @property {number} [retryMs] how long a call is retried after its first failure; 30 seconds by default
  * @property {(error: RaftdocError) => void} [onRetry] called before each backoff
  * @property {Record<string, string>} [headers]
  * @property {(url: string, init: RequestInit) => Promise<Response>} [fetch] replaces the global `fetch`
@@ -54,6 +56,7 @@ const NDJSON = "application/x-ndjson";
  * @property {string | Blob} [body]
  * @property {boolean} [isWrite] by default, any method but GET and HEAD is a write
  * @property {string | null} [idempotencyKey] by default a write gets a new key; null sends none
+ * @property {boolean} [isFile] the request writes a file
  */
 /** @typedef {CallOptions & RequestFields} RequestOptions */
 
@@ -87,7 +90,7 @@ const NDJSON = "application/x-ndjson";
  * @typedef {object} LiveOptions
  * @property {(error: RaftdocError) => void} [onError] called if the query is rejected; by default the error is logged. The query
  *   stays open, and gets a result again if the cause goes away.
- * @property {(isCurrent: boolean) => void} [onStatus] called when the connection is lost, and when results arrive again
+ * @property {(isCurrent: boolean) => void} [onStatus] called when results begin to arrive, and when the connection fails
  */
 
 /**
@@ -127,9 +130,16 @@ export class RaftdocError extends Error {
 
   /** Whether the cluster stores this error under the write's idempotency key. If so, it also applies to earlier attempts. */
   get isStored() {
-    const unstored = ["cancelled", "database_not_found", "upgrade_unfinished", "key_reused"];
+    const unstored = ["cancelled", "database_not_found", "path_not_found", "upgrade_unfinished", "key_reused"];
     return [404, 409, 412, 422].includes(this.status) && !unstored.includes(this.code);
   }
+}
+
+/** Return whether a rejection also holds for earlier attempts of its write. @param {RaftdocError} error @param {RequestOptions} request */
+function coversEarlierAttempts(error, { body, isFile }) {
+  // The cluster does not store the conflicts of files and upserts. If a document merely has such a field, the outcome stays unknown.
+  const isUpsertConflict = error.code === "duplicate_key" && typeof body === "string" && /"upsert":\s*true/.test(body);
+  return error.isStored && !isUpsertConflict && !(isFile && error.status !== 404);
 }
 
 /** @param {string} detail @param {any} [cause] */
@@ -291,7 +301,7 @@ export function sleep(ms, signal) {
  * @returns {Promise<T>}
  */
 function withTimeout(waiting, ms) {
-  if (ms === Infinity) return waiting;
+  if (ms > TIMER_MS_MAX) return waiting;
   return new Promise((resolve, reject) => {
     const timer = setTimeout(() => reject(new RaftdocError(0, { code: "timeout", detail: `The node sent nothing for ${Math.round(ms)} ms.` })), ms);
     waiting.then(resolve, reject).finally(() => clearTimeout(timer));
@@ -299,15 +309,31 @@ function withTimeout(waiting, ms) {
 }
 
 /**
+ * @template T
+ * @param {Promise<T>} waiting
+ * @param {AbortSignal | null} [signal]
+ * @returns {Promise<T>}
+ */
+function unlessAborted(waiting, signal) {
+  return new Promise((resolve, reject) => {
+    const abort = () => reject(signal?.reason);
+    if (signal?.aborted) abort();
+    signal?.addEventListener("abort", abort);
+    waiting.then(resolve, reject).finally(() => signal?.removeEventListener("abort", abort));
+  });
+}
+
+/**
  * @param {Response} response
- * @param {CallOptions} options `timeoutMs` limits the wait for each chunk
+ * @param {CallOptions} options `timeoutMs` limits the wait for each chunk, and may change between chunks
  * @returns {AsyncGenerator<Uint8Array<ArrayBuffer>>}
  */
-async function* readChunks(response, { signal, timeoutMs = TIMEOUT_MS }) {
+async function* readChunks(response, options) {
+  const { signal } = options;
   const reader = response.body?.getReader();
   if (!reader) return;
   try {
-    for (let chunk; !(chunk = await withTimeout(reader.read(), timeoutMs)).done; ) {
+    for (let chunk; !(chunk = await withTimeout(reader.read(), options.timeoutMs ?? TIMEOUT_MS)).done; ) {
       signal?.throwIfAborted();
       yield chunk.value;
     }
@@ -425,32 +451,35 @@ class Transport {
    * @returns {Promise<T>}
    */
   async request(method, path, given, read) {
+    // Safety: the path is appended to a node's URL. Any other beginning could change the host, which gets the token.
+    if (!/^\/\w/.test(path)) throw new TypeError(`expected a path such as /v1/me, not ${JSON.stringify(path)}`);
     const options = this.#withDefaults(given);
     const isWrite = options.isWrite ?? !["GET", "HEAD"].includes(method);
     const generatesKey = isWrite && options.idempotencyKey === undefined;
-    const retryUntil = performance.now() + (options.retryMs ?? RETRY_MS);
-    let key = generatesKey ? this.#newKey() : options.idempotencyKey;
+    // Only set by the first failure, because a single attempt of an upload can take longer than `retryMs`.
+    let retryUntil;
+    let key = generatesKey ? this.#newKey(options) : options.idempotencyKey;
     let [wasUnknown, hasRefreshed, failures] = [false, false, 0];
     options.signal?.throwIfAborted();
     this.#retryBudget = Math.min(RETRY_BUDGET_MAX, this.#retryBudget + RETRIES_PER_CALL);
     try {
       for (;;) {
         const target = this.#target();
-        const headers = { ...options.headers, ...(key && { "Idempotency-Key": key }), ...(generatesKey && { "Idempotency-Scope": "request" }) };
+        const headers = { ...options.headers, ...(key && { "Idempotency-Key": key }), ...(generatesKey && !options.isFile && { "Idempotency-Scope": "request" }) };
         try {
           return await read(await this.#send(target, method, path, { ...options, headers }), options);
         } catch (error) {
           if (!(error instanceof RaftdocError)) throw error;
           this.#onFailure(target, error);
           // A generated key is reused only if an attempt was applied before another user logged in.
-          wasUnknown ||= isWrite && (error.outcome === "unknown" || (generatesKey && error.code === "key_reused"));
+          wasUnknown ||= isWrite && (error.outcome !== "not_applied" || (generatesKey && error.code === "key_reused"));
           if (!isWrite) error.outcome = "not_applied";
-          // An error describes only its own attempt, unless it is stored under the key.
-          else if (wasUnknown && error.outcome !== "applied" && !error.isStored) error.outcome = "unknown";
+          else if (wasUnknown && error.outcome !== "applied" && !coversEarlierAttempts(error, options)) error.outcome = "unknown";
 
           if (this.#canRefresh(error) && !hasRefreshed) hasRefreshed = true;
-          else if (error.code === "key_ahead" && generatesKey && !wasUnknown) key = this.#newKey();
+          else if (error.code === "key_ahead" && generatesKey && !wasUnknown) key = this.#newKey(options);
           else {
+            retryUntil ??= performance.now() + (options.retryMs ?? RETRY_MS);
             const backoffMs = this.#backoffMs(error, failures++);
             const mayRetry = error.retryable && (key || !wasUnknown) && performance.now() + backoffMs < retryUntil;
             if (!mayRetry || !this.#takeRetry(error)) throw error;
@@ -484,20 +513,24 @@ class Transport {
   async *stream(method, path, given, silenceMs) {
     const options = this.#withDefaults({ ...given, headers: { ...given.headers, Accept: "text/event-stream" } });
     for (let failures = 0, hasRefreshed = false; ; failures++) {
-      const [target, openedAt] = [this.#target(), performance.now()];
+      const target = this.#target();
+      let firstEventAt = Infinity;
       // If every node seems silent, then the network or the first result is slow. Wait longer in each round.
       const timeoutMs = silenceMs * Math.min(1 + Math.floor(failures / this.#urls.length), 4);
       try {
         const response = await this.#send(target, method, path(), { ...options, timeoutMs: undefined }, timeoutMs);
-        for await (const event of readEvents(response, { ...options, timeoutMs })) {
+        const reading = { ...options, timeoutMs };
+        for await (const event of readEvents(response, reading)) {
           hasRefreshed = false;
-          // A stream that fails immediately after its first event must not reset the backoff.
-          if (performance.now() - openedAt > BACKOFF_MS_MAX) failures = 0;
+          reading.timeoutMs = silenceMs;
+          firstEventAt = Math.min(firstEventAt, performance.now());
           yield event;
         }
         throw connectionError("The node ended the stream.");
       } catch (error) {
         if (!(error instanceof RaftdocError)) throw error;
+        // A stream that fails immediately after its first event must not reset the backoff.
+        if (performance.now() - firstEventAt > BACKOFF_MS_MAX) failures = 0;
         this.#onFailure(target, error);
         if (this.#canRefresh(error) && !hasRefreshed) error.retryable = hasRefreshed = true;
         yield error;
@@ -512,8 +545,10 @@ class Transport {
     return { ...this.#defaults, ...defined(options), headers: { Prefer: "types=exact", ...this.#defaults.headers, ...options.headers } };
   }
 
-  #newKey() {
-    return this.#isClockRight ? uuid7() : randomHex(16);
+  /** @param {RequestOptions} options */
+  #newKey({ isFile }) {
+    // A long upload could outlast a UUIDv7 key, which a busy database evicts early.
+    return this.#isClockRight && !isFile ? uuid7() : randomHex(16);
   }
 
   /** @returns {Target} */
@@ -537,7 +572,8 @@ class Transport {
    */
   async #send(target, method, path, options, waitMs = (options.timeoutMs ?? TIMEOUT_MS) + TIMEOUT_MARGIN_MS) {
     const { body, signal, timeoutMs = Infinity } = options;
-    const token = await target.token.catch((cause) => {
+    const token = await unlessAborted(target.token, signal).catch((cause) => {
+      signal?.throwIfAborted();
       throw new RaftdocError(401, { code: "token_unavailable", detail: cause?.message ?? String(cause) }, { cause });
     });
     const headers = {
@@ -549,19 +585,22 @@ class Transport {
     // Throw the TypeError of an invalid header here. From `fetch`, it would look like a network error.
     new Headers(headers);
     const timeout = new AbortController();
-    const init = { method, headers, body, signal: waitMs === Infinity ? signal : AbortSignal.any([timeout.signal, ...(signal ? [signal] : [])]) };
+    const abort = waitMs === Infinity ? signal : AbortSignal.any([timeout.signal, ...(signal ? [signal] : [])]);
+    // Safety: `fetch` follows a proxy's redirect of a POST with a GET, which would succeed without writing.
+    const init = /** @type {const} */ ({ method, headers, body, signal: abort, redirect: "error" });
     const uploadMs = (body instanceof Blob ? body.size : (body?.length ?? 0)) / UPLOAD_BYTES_PER_MS;
     let response;
     try {
       response = await withTimeout((options.fetch ?? fetch)(target.url + path, init), waitMs + uploadMs);
-      // Safety: the login page of a proxy also has status 200.
-      if (response.ok && !response.headers.has("Raftdoc-Node")) throw connectionError("A proxy or another server responded, not a node. It may want a login.");
+      // Safety: the login page of a proxy also has status 200. A proxy that has lost its node may respond with 404.
+      const isProxy = (response.ok || response.status === 404) && !response.headers.has("Raftdoc-Node");
+      if (isProxy) throw connectionError("A proxy or another server responded, not a node. It may want a login.");
     } catch (error) {
       timeout.abort();
       signal?.throwIfAborted();
       if (error instanceof RaftdocError) throw error;
-      // A browser does not reveal whether the network or CORS made a request fail.
-      const hint = "location" in globalThis ? ", or its setting cors_origins lacks this page's origin" : "";
+      // A browser does not reveal whether the network, a redirect or CORS made a request fail.
+      const hint = "location" in globalThis ? ", redirects, or lacks this page's origin in its setting cors_origins" : ", or redirects";
       throw connectionError(`${target.url} does not respond${hint}.`, error);
     }
     if (response.ok || response.status === 304) return response;
@@ -610,7 +649,7 @@ class Transport {
  * @property {(documents: any[]) => void} onResult
  * @property {LiveOptions} options
  * @property {any[] | RaftdocError | null} latest what the callbacks got last
- * @property {boolean} isCurrent
+ * @property {boolean | null} isCurrent null until the first connection has succeeded or failed
  * @property {{writeCount: number, resolve: () => void, reject: (error: Error) => void}[]} waiters the calls of `caughtUp`
  */
 
@@ -644,6 +683,8 @@ class LiveStream {
   #writeCount = 0;
   /** The client's writes that no state has included yet, oldest first. @type {{number: number, index: Map<number, number>}[]} */
   #unseenWrites = [];
+  /** The index of the latest state. @type {Map<number, number>} */
+  #stateIndex = new Map();
 
   /** @param {Transport} transport @param {string} path */
   constructor(transport, path) {
@@ -654,7 +695,7 @@ class LiveStream {
   /** @param {string} query @param {(documents: any[]) => void} onResult @param {LiveOptions} options @returns {Live} */
   subscribe(query, onResult, options) {
     /** @type {Subscription} */
-    const subscription = { query, onResult, options, latest: null, isCurrent: false, waiters: [] };
+    const subscription = { query, onResult, options, latest: null, isCurrent: null, waiters: [] };
     this.#subscriptions.add(subscription);
     this.#reopenSoon();
     const caughtUp = () =>
@@ -673,7 +714,9 @@ class LiveStream {
   /** @param {Response} response the response to a write */
   onWrite(response) {
     if (!this.#subscriptions.size) return;
-    this.#unseenWrites.push({ number: ++this.#writeCount, index: parseIndex(response.headers.get("Raftdoc-Index") ?? "") });
+    const index = parseIndex(response.headers.get("Raftdoc-Index") ?? "");
+    // The state with the write can arrive before the response. If the database is then idle, no other state follows.
+    if (!this.#isInState(index)) this.#unseenWrites.push({ number: ++this.#writeCount, index });
   }
 
   /** Reopen the stream once for all the changes of the current task. */
@@ -710,7 +753,9 @@ class LiveStream {
       if (isState) {
         for (const [name, edits] of Object.entries(event.results)) results.set(queries[+name], applyEdits(results.get(queries[+name]), edits));
         for (const [name, problem] of Object.entries(event.errors ?? {})) results.set(queries[+name], streamError(problem));
-        this.#dropSeenWrites(parseIndex(event.index), writeCountAtOpen);
+        this.#stateIndex = parseIndex(event.index);
+        // The first state of a stream is linearizable, so it includes the writes that had finished when the stream was opened.
+        this.#unseenWrites = this.#unseenWrites.filter(({ number, index }) => number > writeCountAtOpen && !this.#isInState(index));
       } else if (!event.retryable) {
         for (const query of queries) results.set(query, event);
       }
@@ -719,13 +764,11 @@ class LiveStream {
     }
   }
 
-  /** @param {Map<number, number>} state @param {number} writeCountAtOpen */
-  #dropSeenWrites(state, writeCountAtOpen) {
+  /** Return whether the latest state includes a write. @param {Map<number, number>} writeIndex */
+  #isInState(writeIndex) {
     // A split replaces a group by groups with higher ids, which have all of its writes.
-    const newestGroup = Math.max(...state.keys());
-    const isReached = (/** @type {number[]} */ [group, logIndex]) => (state.get(group) ?? (group < newestGroup ? Infinity : 0)) >= logIndex;
-    // The first state of a stream is linearizable, so it includes the writes that had finished when the stream was opened.
-    this.#unseenWrites = this.#unseenWrites.filter(({ number, index }) => number > writeCountAtOpen && ![...index].every(isReached));
+    const newestGroup = Math.max(...this.#stateIndex.keys());
+    return [...writeIndex].every(([group, logIndex]) => (this.#stateIndex.get(group) ?? (group < newestGroup ? Infinity : 0)) >= logIndex);
   }
 
   /** @param {Subscription} subscription @param {any[] | RaftdocError | undefined} result @param {boolean} isCurrent */
@@ -781,7 +824,7 @@ class Session {
    * @param {string} method
    * @param {string} path
    * @param {string | Blob | undefined} body
-   * @param {PutOptions & {contentType?: string}} options
+   * @param {PutOptions & {contentType?: string, isFile?: boolean}} options
    * @param {(response: Response, options: CallOptions) => Promise<any>} [read]
    * @returns {Promise<any>}
    */
@@ -907,9 +950,7 @@ export class Database {
   async upload(name, content, options = {}) {
     const isBytes = typeof content === "string" || content instanceof ArrayBuffer || ArrayBuffer.isView(content);
     if (!isBytes && !(content instanceof Blob)) throw new TypeError("the content of a file must be a Blob, bytes or a string, so that a retry can read it again");
-    // A long upload could outlast a UUIDv7 key, which a busy database evicts early.
-    const idempotencyKey = options.idempotencyKey ?? randomHex(16);
-    return this.#session.write("PUT", `/files/${segment(name)}`, isBytes ? new Blob([content]) : content, { ...options, idempotencyKey });
+    return this.#session.write("PUT", `/files/${segment(name)}`, isBytes ? new Blob([content]) : content, { ...options, isFile: true });
   }
 
   /** Return the content of a file, or null if it does not exist. @param {string} name @param {CallOptions} [options] @returns {Promise<Blob | null>} */
@@ -925,7 +966,7 @@ export class Database {
 
   /** Delete a file, and return whether it existed. @param {string} name @param {ConditionalOptions} [options] @returns {Promise<boolean>} */
   async deleteFile(name, options = {}) {
-    const deleting = this.#session.write("DELETE", `/files/${segment(name)}`, undefined, options);
+    const deleting = this.#session.write("DELETE", `/files/${segment(name)}`, undefined, { ...options, isFile: true });
     return (await deleting.then(() => true, nullIf("file_not_found"))) ?? false;
   }
 
