@@ -143,10 +143,14 @@ test("a token function that fails does not hide an unknown outcome", async () =>
 
 test("a call can be aborted while it waits for a token", async () => {
   const stop = new AbortController();
-  const [stock] = scripted([ok()], { token: frozen, signal: stop.signal });
-  const counting = stock.count().catch((error) => error.name);
+  const sources = [() => sleep(1000).then(lost), () => "t"];
+  const [stock] = scripted([ok({ count: 1 })], { token: () => sources.shift()() });
+  const counting = stock.count({}, { signal: stop.signal }).catch((error) => error.name);
   stop.abort();
   assert.equal(await Promise.race([counting, sleep(1)]), "AbortError");
+  // The failure that nobody has waited for does not fail the next call.
+  await sleep(2000);
+  assert.equal(await stock.count(), 1);
 });
 
 test("a path cannot send the token to another host", async () => {

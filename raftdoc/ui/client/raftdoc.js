@@ -558,7 +558,13 @@ class Transport {
 
   async #fetchToken() {
     const source = this.#tokenSource;
-    return typeof source === "function" ? source({ rejection: this.#rejection }) : source;
+    try {
+      return typeof source === "function" ? await source({ rejection: this.#rejection }) : source;
+    } catch (/** @type {any} */ cause) {
+      // Do not cache the failure, even if every request that waited for it has been aborted.
+      this.#token = this.#rejection = null;
+      throw new RaftdocError(401, { code: "token_unavailable", detail: cause?.message ?? String(cause) }, { cause });
+    }
   }
 
   /**
@@ -572,10 +578,7 @@ class Transport {
    */
   async #send(target, method, path, options, waitMs = (options.timeoutMs ?? TIMEOUT_MS) + TIMEOUT_MARGIN_MS) {
     const { body, signal, timeoutMs = Infinity } = options;
-    const token = await unlessAborted(target.token, signal).catch((cause) => {
-      signal?.throwIfAborted();
-      throw new RaftdocError(401, { code: "token_unavailable", detail: cause?.message ?? String(cause) }, { cause });
-    });
+    const token = await unlessAborted(target.token, signal);
     const headers = {
       ...(token && { Authorization: `Bearer ${token}` }),
       ...(typeof body === "string" && { "Content-Type": "application/json" }),
