@@ -24,7 +24,7 @@ from tests.cli.dev_process import wait_until
 from tests.ui.conftest import PATIENCE_MS, browser, expect  # noqa: F401
 
 if TYPE_CHECKING:
-    from playwright.sync_api import Browser, Locator, Page
+    from playwright.sync_api import Browser, Locator, Page, Route
 
 pytestmark = [
     pytest.mark.extended,
@@ -46,6 +46,7 @@ INTRUDE = """async (file) => {
     ];
 }"""
 """Use the client directly, as a member of another team could."""
+DRAFT = "Order paper"
 
 
 class Board(NamedTuple):
@@ -95,6 +96,11 @@ def log_in(chromium: Browser, board: Board, user: str, errors: list[str]) -> Pag
     # The provider's login page links to a style sheet on the internet.
     page.route(re.compile(r"^https?://(?!127\.0\.0\.1:)"), lambda route: route.abort())
     page.goto(board.url)
+    visit_provider(page, user)
+    return page
+
+
+def visit_provider(page: Page, user: str) -> None:
     page.get_by_role("button", name="Log in").click()
     page.wait_for_url("**/authorize?*")
     (challenge,) = parse_qs(urlsplit(page.url).query)["code_challenge"]
@@ -104,7 +110,6 @@ def log_in(chromium: Browser, board: Board, user: str, errors: list[str]) -> Pag
     (verifier,) = parse_qs(exchange.value.post_data)["code_verifier"]
     assert urlsafe_b64encode(sha256(verifier.encode()).digest()).decode().rstrip("=") == challenge
     expect(page.get_by_role("status")).to_have_text("Live")
-    return page
 
 
 def add_task(page: Page, title: str) -> None:
@@ -122,6 +127,35 @@ def move_leader(root: Client, node: str) -> bool:
     if group["leader"] not in (node, None):
         root.transfer_leader(group["id"], node)
     return bool(group["leader"] == node)
+
+
+def expire_token(route: Route) -> None:
+    """Send a write with a token that the node rejects."""
+    route.continue_(headers=route.request.headers | {"authorization": "Bearer expired"})
+
+
+def check_that_a_renewed_login_loses_nothing(page: Page) -> None:
+    """Expects ada's page, with the empty board of her second team."""
+    # Unlike real providers, the mock returns no ID token for a refresh token. So the first renewal needs a login.
+    page.route("**/tasks/docs", expire_token, times=1)
+    add_task(page, DRAFT)
+    visit_provider(page, "ada")
+    expect(page.get_by_label("Team")).to_have_value("Platform")
+    expect(page.get_by_label("New task")).to_have_value(DRAFT)
+
+    id_token = page.evaluate("sessionStorage.getItem('token')")
+
+    def add_id_token(route: Route) -> None:
+        response = route.fetch()
+        assert response.ok, response.text()
+        route.fulfill(response=response, json=response.json() | {"id_token": id_token})
+
+    page.route("**/token", add_id_token)
+    page.route("**/tasks/docs", expire_token, times=1)
+    with page.expect_response("**/token"):
+        page.get_by_role("button", name="Add task").click()
+    expect(page.locator("h3")).to_have_text([DRAFT])
+    expect(page.get_by_label("New task")).to_have_value("")
 
 
 def test_a_team_shares_its_board_through_a_failover_and_another_team_sees_nothing(
@@ -158,3 +192,5 @@ def test_a_team_shares_its_board_through_a_failover_and_another_team_sees_nothin
     ada.get_by_label("Team").select_option("Platform")
     expect(ada.locator("h3")).to_have_count(0)
     assert errors == []
+
+    check_that_a_renewed_login_loses_nothing(ada)

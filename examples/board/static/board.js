@@ -6,7 +6,7 @@
  */
 
 import { nodes } from "./config.js";
-import { claimsOf, currentToken, logIn, logOut } from "./login.js";
+import { claimsOf, currentToken, logIn, logOut, renewToken } from "./login.js";
 
 /** The button of a card in each column, and the column that it moves the card to. */
 const STEPS = { todo: ["Start", "doing"], doing: ["Finish", "done"], done: ["Reopen", "todo"] };
@@ -33,13 +33,17 @@ let liveQueries = [];
 if (user) showBoard();
 else showWelcome();
 
-/** This example asks for a new login when the token expires. A provider's library would refresh the token here. */
-function provideToken({ rejection }) {
-  if (!rejection) return token;
-  sessionStorage.clear();
-  showWelcome();
-  showError(rejection);
-  throw rejection;
+/** Requests and live queries wait for this function, and then continue with the new token. */
+async function provideToken({ rejection }) {
+  try {
+    if (rejection) await renewToken();
+  } catch (cause) {
+    const error = new Error(`Please log in again. ${cause.message}`, { cause });
+    showWelcome();
+    showError(error);
+    throw error;
+  }
+  return currentToken();
 }
 
 function showWelcome() {
@@ -54,27 +58,45 @@ function showBoard() {
   find("#user").textContent = user.name ?? user.sub;
   if (!user.teams?.length) throw new Error("You are not in any team yet.");
   team.append(...user.teams.map((name) => new Option(name, name)));
-  team.onchange = () => watchTeam(team.value);
+
+  // The draft survives a reload and a new login. It has its own id, so submitting it again cannot create a second task.
+  const input = find("#add input");
+  let draft = JSON.parse(sessionStorage.getItem("draft"));
+  const saveDraft = () => {
+    draft = { _id: crypto.randomUUID(), team: team.value, title: input.value };
+    sessionStorage.setItem("draft", JSON.stringify(draft));
+  };
+  input.value = draft?.title ?? "";
+  if (user.teams.includes(draft?.team)) team.value = draft.team;
+  else saveDraft();
+  input.oninput = saveDraft;
+  team.onchange = () => {
+    saveDraft();
+    watchTeam(team.value);
+  };
   watchTeam(team.value);
 
   find("#add").onsubmit = async (event) => {
     event.preventDefault();
-    const input = event.target.elements.title;
-    const title = input.value;
-    input.value = "";
+    if (input.readOnly) return;
+    input.readOnly = true;
     try {
-      await tasks.insert({ team: team.value, title, status: "todo", attachments: [], movedAt: new Date() });
+      await tasks.insert({ ...draft, status: "todo", attachments: [], movedAt: new Date() });
     } catch (error) {
-      // Give the text back, unless a second attempt could create the task twice.
-      if (error.outcome === "not_applied") input.value ||= title;
-      throw error;
+      if (error.code !== "duplicate_key") throw error;
+    } finally {
+      input.readOnly = false;
     }
+    input.value = "";
+    saveDraft();
   };
 }
 
 /** Keep the columns and their counts current. The four queries change together, so a card is never in two columns. */
 function watchTeam(team) {
   for (const live of liveQueries) live.close();
+  // During an outage, the previous team's cards would stay under the new team's name.
+  for (const shown of document.querySelectorAll(".columns ul, .count")) shown.replaceChildren();
   liveQueries = Object.keys(STEPS).map((status) => {
     const query = { filter: { team, status }, sort: { movedAt: -1 }, limit: CARDS_MAX };
     return tasks.live(query, (found) => find(`#${status} ul`).replaceChildren(...found.map(cardOf)), { onError: showError });

@@ -35,11 +35,25 @@ export async function currentToken() {
     history.replaceState(null, "", redirectUri);
     if (response.get("state") !== login?.state) throw new Error("This login did not start in this tab.");
     if (response.has("error")) throw new Error(`The login failed: ${response.get("error")}`);
-    const request = { grant_type: "authorization_code", client_id: clientId, redirect_uri: redirectUri, code: response.get("code"), code_verifier: login.verifier };
-    const tokens = await fetchJson((await discover()).token_endpoint, { method: "POST", body: new URLSearchParams(request) });
-    sessionStorage.setItem("token", tokens.id_token);
+    await fetchTokens({ grant_type: "authorization_code", redirect_uri: redirectUri, code: response.get("code"), code_verifier: login.verifier });
   }
   return sessionStorage.getItem("token");
+}
+
+/** Replace the ID token without leaving the page. Throw if the user has to log in again. */
+export async function renewToken() {
+  const refreshToken = sessionStorage.getItem("refreshToken");
+  sessionStorage.removeItem("token");
+  if (!refreshToken) throw new Error("The provider has issued no refresh token.");
+  await fetchTokens({ grant_type: "refresh_token", refresh_token: refreshToken });
+}
+
+async function fetchTokens(grant) {
+  const body = new URLSearchParams({ ...grant, client_id: clientId });
+  const tokens = await fetchJson((await discover()).token_endpoint, { method: "POST", body });
+  if (tokens.refresh_token) sessionStorage.setItem("refreshToken", tokens.refresh_token);
+  if (!tokens.id_token) throw new Error("The provider has issued no ID token.");
+  sessionStorage.setItem("token", tokens.id_token);
 }
 
 /** Decode the claims of a token, for display only. raftdoc verifies the token, and decides what its user may see. */
