@@ -84,6 +84,13 @@ test("a bulk or transaction that fails writes nothing, and an update that some d
   assert.deepEqual(await stock.distinct("qty"), [2, "many"]);
 });
 
+test("every kind of read takes a collation", async () => {
+  const [names, filter, options] = [database.collection("names"), { name: "ada" }, { collation: { locale: "en", strength: 1 } }];
+  await names.insert({ _id: 1, name: "ADA" });
+  const reads = [names.count(filter, options), names.distinct("_id", filter, options), names.aggregate([{ $match: filter }, { $count: "n" }], options).toArray()];
+  assert.deepEqual(await Promise.all(reads), [1, [1], [{ n: 1 }]]);
+});
+
 test("files are stored, listed, and transferred through signed URLs", async () => {
   const name = "a/b 100% #1?.txt";
   assert.equal((await database.upload(name, "Keep dry.")).content_type, "text/plain");

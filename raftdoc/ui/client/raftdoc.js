@@ -49,7 +49,8 @@ const NDJSON = "application/x-ndjson";
 /** @typedef {WriteOptions & {ifMatch?: string}} ConditionalOptions `ifMatch`: write only if this is the current ETag. */
 /** @typedef {ConditionalOptions & {create?: boolean}} PutOptions `create`: fail instead of replacing. */
 /** @typedef {WriteOptions & {upsert?: boolean, sort?: Sort, arrayFilters?: Fields[], collation?: Fields}} UpdateOptions */
-/** @typedef {CallOptions & {sort?: Sort, projection?: Fields, skip?: number, limit?: number, collation?: Fields}} FindOptions */
+/** @typedef {CallOptions & {collation?: Fields}} ReadOptions */
+/** @typedef {ReadOptions & {sort?: Sort, projection?: Fields, skip?: number, limit?: number}} FindOptions */
 
 /**
  * @typedef {object} RequestFields
@@ -1081,14 +1082,14 @@ export class Collection {
     return (await this.find(filter, { ...options, limit: 1 }).toArray())[0] ?? null;
   }
 
-  /** @param {Fields} [filter] @param {CallOptions} [options] @returns {Promise<number>} */
-  async count(filter = {}, options = {}) {
-    return (await this.#query("count", { filter }, options))?.count ?? 0;
+  /** @param {Fields} [filter] @param {ReadOptions} [options] @returns {Promise<number>} */
+  async count(filter = {}, { collation, ...options } = {}) {
+    return (await this.#query("count", { filter, collation }, options))?.count ?? 0;
   }
 
-  /** @param {string} field @param {Fields} [filter] @param {CallOptions} [options] @returns {Promise<any[]>} */
-  async distinct(field, filter = {}, options = {}) {
-    return (await this.#query("distinct", { field, filter }, options))?.values ?? [];
+  /** @param {string} field @param {Fields} [filter] @param {ReadOptions} [options] @returns {Promise<any[]>} */
+  async distinct(field, filter = {}, { collation, ...options } = {}) {
+    return (await this.#query("distinct", { field, filter, collation }, options))?.values ?? [];
   }
 
   /**
@@ -1096,13 +1097,13 @@ export class Collection {
    *
    * @template [R=Fields]
    * @param {Fields[]} pipeline
-   * @param {CallOptions} [options]
+   * @param {ReadOptions} [options]
    * @returns {Cursor<R>}
    */
-  aggregate(pipeline, options = {}) {
+  aggregate(pipeline, { collation, ...options } = {}) {
     // A read is retried without an idempotency key.
     if (pipeline.some((stage) => "$out" in stage || "$merge" in stage)) throw new TypeError("$out and $merge write: send them with client.request");
-    return new Cursor(async (cursor, limit) => (await this.#query("aggregate", { pipeline, limit, cursor }, options)) ?? { documents: [], cursor: null });
+    return new Cursor(async (cursor, limit) => (await this.#query("aggregate", { pipeline, collation, limit, cursor }, options)) ?? { documents: [], cursor: null });
   }
 
   /** @param {Fields} filter @param {Fields | Fields[]} update @param {UpdateOptions} [options] @returns {Promise<UpdateResult>} */
