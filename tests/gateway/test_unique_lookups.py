@@ -197,6 +197,14 @@ async def test_upsert_finds_an_own_write_through_an_index_that_is_newer(client: 
         assert (await orders.update_one({"g": 1}, {"$inc": {"n": 1}}, True, session=session)).matched_count == 1
 
 
+async def test_update_finds_an_own_insert_through_an_index_without_a_stored_match(client: Any, orders: Any) -> None:
+    await orders.create_index("g")
+    async with client.start_session() as session, await session.start_transaction():
+        await orders.insert_one({"_id": 1, "g": 1}, session=session)
+        assert (await orders.update_one({"g": 1}, {"$inc": {"n": 1}}, session=session)).modified_count == 1
+    assert await orders.find().to_list() == [{"_id": 1, "g": 1, "n": 1}]
+
+
 async def test_update_through_an_index_conflicts_only_with_a_change_of_its_document(
     world: InProcessCluster, client: Any, orders: Any
 ) -> None:

@@ -206,7 +206,7 @@ class TransactionReader:
         keys, written = found.id_keys, transaction.written.get(collection)
         if written is not None and not (written.unchanged_fields or set()).issuperset(found.fields):
             own = await self._find_relevant_keys(written, wanted.filter, request.deadline_ns)
-            keys = sorted({*keys, *[key for key in own if found.is_complete or key < keys[-1]]})
+            keys = sorted({*keys, *[key for key in own if found.is_complete or (keys and key < keys[-1])]})
         ids = [check_id(decode_key(key)[0]) for key in keys[:CANDIDATES_MAX]]
         return ids, found.is_complete and len(ids) == len(keys)
 
