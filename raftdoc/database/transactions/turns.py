@@ -276,7 +276,11 @@ class TransactionTurns:
         earlier = self._queued.get(name)
         since = tuple(age or (self._node.time_ms(), began_ns)) if earlier is None else earlier.place.age
         if earlier is not None and held:
-            turn_ns = extend_turn(earlier.turn_ns, began_ns - (earlier.granted_ns or began_ns))
+            run_ns = began_ns - (earlier.granted_ns or began_ns)
+            # A function that waits for its own plain write outlasts any turn. So start over if a longer turn has not
+            # helped, or every write to these documents would wait for the longest turn in each run.
+            was_in_vain = HOLD_NS_MAX < earlier.turn_ns <= run_ns
+            turn_ns = HOLD_NS_MAX if was_in_vain else extend_turn(earlier.turn_ns, run_ns)
         queued = _QueuedTransaction(self._queues.join(digests, since), turn_ns)
         self._remove(name)
         self._queued[name] = queued

@@ -319,6 +319,19 @@ async def test_transaction_that_conflicts_with_its_own_plain_write_fails_for_goo
     assert found["cursor"]["firstBatch"] == [{"_id": "a", "n": 0, "views": 4}]
 
 
+async def test_turns_of_an_http_transaction_that_waits_for_its_own_plain_write_stay_short(shop: Shop) -> None:
+    own, waits_s = shop.connect(), []
+
+    async def write_outside() -> None:
+        if len(waits_s) < 6:
+            began_s = now_s()
+            await own.count_view()
+            waits_s.append(now_s() - began_s)
+
+    assert await increment(shop.connect("http"), meanwhile=write_outside) == 7
+    assert max(waits_s) < 3 * HOLD_S
+
+
 async def test_transaction_that_outlasts_the_longest_turn_keeps_running(shop: Shop) -> None:
     viewer, views = shop.connect(), []
 
