@@ -99,7 +99,8 @@ class ShardedSearch:
         asked = [home] if table in self._complete_claims else groups
         own = self._dispatcher.internal_subrequest(request)
         claims = await self._dispatcher.dispatch_to_groups(asked, FIND_CLAIM, own, database, collection, filter)
-        if any(claim is None or claim.key != local.key for claim in claims):
+        # The local replica may be behind, and have an earlier index with the same key.
+        if any(claim is None or claim[:3] != local[:3] for claim in claims):
             return None
         if len(asked) > 1:
             _retain(self._complete_claims, table, None)
