@@ -86,7 +86,7 @@ CONFLICT_DOUBLINGS_MAX: Final = 2
 RUN_S_MIN: Final = 0.02
 """With less time left than this, a conflict is reported, because another run would probably time out."""
 RELEASE_TIMEOUT_S: Final = 0.5
-"""After this long, a turn has expired by itself."""
+"""Releasing a turn is only a courtesy, because the turn also expires by itself."""
 LAZY_TYPES: Final = (Coroutine, asyncio.Future, Iterator, AsyncGenerator)
 """The types of values that can run code later. Any iterator may wrap a generator, as `zip` does."""
 

@@ -121,6 +121,13 @@ async def test_the_commands_cover_all_nodes_and_shards() -> None:
         await gateway.start("127.0.0.1", 0)
         wire = await WireClient.open(gateway.port)
         await fill(wire)
+
+        def count_replicas_with_orders() -> int:
+            record = database.record_of("shop")
+            replicas = [world.node(id).replicas.get(group) for id in world.ids for group in record.groups]
+            return sum(each is not None and each.machine.has_collation("orders") is not None for each in replicas)
+
+        await world.wait_until("the followers have the collection too", lambda: count_replicas_with_orders() == 9)
         found = await wire.command(validate="orders")
         assert (found["valid"], found["nrecords"], found["replicasChecked"]) == (True, 6, 9)
         assert (await wire.command(compact="orders")).keys() >= {"bytesFreed"}

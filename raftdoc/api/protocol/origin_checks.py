@@ -38,7 +38,7 @@ ALLOWED_HEADERS: Final = (
 EXPOSED_HEADERS: Final = (
     "Accept-Ranges, Content-Disposition, Content-Range, ETag, Idempotency-Expires, Idempotency-Replayed, Location, "
     "Raftdoc-Index, Raftdoc-Leader, Raftdoc-Node, Raftdoc-Snapshot, Raftdoc-Staleness, Raftdoc-Violation, Repr-Digest, "
-    "Retry-After, X-Request-Id"
+    "Retry-After, WWW-Authenticate, X-Request-Id"
 )
 PREFLIGHT_MAX_AGE_S: Final = 600
 

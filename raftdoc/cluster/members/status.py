@@ -47,6 +47,7 @@ REPORTED_LIMITS = (
     "USERS_MAX",
     "ROLES_MAX",
     "TOKENS_MAX",
+    "ISSUERS_MAX",
     "INDEXES_MAX",
     "INDEX_SHARE_MAX",
     "INDEX_WORK_MAX",
