@@ -6,8 +6,7 @@ The streams are spread over the nodes, in teams of five. Each has three queries:
 open tasks, and its team's counts. The lists differ in length, so that the five streams cannot share them.
 
 1. Each write adds a task to one team. The delay is from sending the write until each of its streams has the task.
-2. Writes for a team without streams alternate with the same writes to a database that has never had a stream, while all
-   streams are closed. Both databases have the same leader.
+2. Writes for a team without streams alternate with the same writes to a second cluster, which has no streams.
 3. The node that serves a Python client's stream, and leads its database, is killed.
 """
 
@@ -91,6 +90,10 @@ async def open_streams(cluster: LocalCluster, stream_count: int) -> AsyncIterato
     assert not problems, (len(problems), problems[0])
     for transport, _ in opened:
         transport.abort()
+    await wait_until_no_streams(cluster)
+
+
+async def wait_until_no_streams(cluster: LocalCluster) -> None:
     while await asyncio.to_thread(find_serving_nodes, cluster):  # noqa: ASYNC110  # other processes
         await asyncio.sleep(0.2)
 
@@ -131,14 +134,14 @@ def cpu_ns(pid: int) -> int:
     return sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{pid}/task").glob("*/schedstat"))
 
 
-async def measure_cpu_us(pid: int, database: AsyncDatabase, rate: int, seconds: float) -> list[float]:
+async def measure_cpu_us(pid: int, database: AsyncDatabase, rate: int) -> list[float]:
     """Return the CPU time of a write that affects no stream: at a fixed rate, and at capacity."""
 
     def write(_: int) -> Awaitable[object]:
         return database["tasks"].insert_one(new_task(-1))
 
     costs_us = []
-    for load in (write_at_rate(write, rate, seconds), write_at_capacity(write, seconds)):
+    for load in (write_at_rate(write, rate, 1), write_at_capacity(write, 1)):
         before = cpu_ns(pid)
         write_count = await load
         costs_us.append((cpu_ns(pid) - before) / write_count / 1000)
@@ -159,16 +162,24 @@ async def measure_failover(cluster: LocalCluster, database: AsyncDatabase) -> fl
     await writing
     await asyncio.to_thread(cluster.start, serving)
     await asyncio.to_thread(cluster.wait_ready, serving)
+    await wait_until_no_streams(cluster)
     return took_s
 
 
-async def measure(cluster: LocalCluster, options: argparse.Namespace) -> None:
-    team_count, rate, seconds = options.streams // TEAM_SIZE, options.writes, options.seconds
-    async with AsyncClient(cluster.urls) as client:
-        plain, live = [await client.create_database(name, {"parts": options.parts}) for name in ("plain", "live")]
-        for database in (plain, live):
-            await database["tasks"].create_index([("team", 1), ("at", -1)])
-            await database["tasks"].insert_many([new_task(n % team_count) for n in range(TASKS_PER_TEAM * team_count)])
+async def prepare(client: AsyncClient, leader: str, options: argparse.Namespace) -> AsyncDatabase:
+    team_count, database = options.streams // TEAM_SIZE, await client.create_database("live", {"parts": options.parts})
+    await database["tasks"].create_index([("team", 1), ("at", -1)])
+    await database["tasks"].insert_many([new_task(n % team_count) for n in range(TASKS_PER_TEAM * team_count)])
+    while others := [each for each in (await client.cluster())["groups"] if each["leader"] != leader]:
+        await asyncio.gather(*[client.transfer_leader(each["id"], leader) for each in others])
+        await asyncio.sleep(0.2)
+    return database
+
+
+async def measure(cluster: LocalCluster, other: LocalCluster, options: argparse.Namespace) -> None:
+    team_count, rate, seconds, leader = options.streams // TEAM_SIZE, options.writes, options.seconds, cluster.nodes[0]
+    async with AsyncClient(cluster.urls) as client, AsyncClient(other.urls) as other_client:
+        live, plain = await prepare(client, leader, options), await prepare(other_client, leader, options)
 
         async def add_task(number: int) -> None:
             await live["tasks"].insert_one(new_task(number * 7 % team_count) | {"sent": time.monotonic_ns()})
@@ -183,19 +194,18 @@ async def measure(cluster: LocalCluster, options: argparse.Namespace) -> None:
                 await asyncio.sleep(0.1)
             name = f"write to result, {len(delays_ms)} of {write_count * TEAM_SIZE}"
             print(format_percentiles(name, delays_ms))
-
-        leader, rounds = cluster.nodes[0], []
-        for _ in range(options.rounds):
-            while others := [each for each in (await client.cluster())["groups"] if each["leader"] != leader]:
-                await asyncio.gather(*[client.transfer_leader(each["group"], leader) for each in others])
-                await asyncio.sleep(0.2)
-            without = await measure_cpu_us(cluster.pid(leader), plain, rate, seconds / 4)
-            async with open_streams(cluster, options.streams):
-                rounds.append((*without, *await measure_cpu_us(cluster.pid(leader), live, rate, seconds / 4)))
-        for column, name in enumerate((f"{rate} writes/s", "capacity")) if rounds else ():
-            before, after = (statistics.median(each[at] for each in rounds) for at in (column, column + 2))
-            print(f"leader CPU of an unrelated write at {name}: {before:.0f} to {after:.0f} us, {after / before:.2f}")
-        pauses = [f"{await measure_failover(cluster, live):.1f} s" for _ in range(options.rounds)]
+            rounds = [
+                (
+                    *await measure_cpu_us(other.pid(leader), plain, rate),
+                    *await measure_cpu_us(cluster.pid(leader), live, rate),
+                )
+                for _ in range(options.rounds)
+            ]
+        for column, name in enumerate((f"{rate} writes/s", "capacity")):
+            ratios = sorted(each[column + 2] / each[column] for each in rounds)
+            spread = f"{statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})"
+            print(f"leader CPU of an unrelated write at {name}, relative to no streams: {spread}")
+        pauses = [f"{await measure_failover(cluster, live):.1f} s" for _ in range(3)]
         print(f"current again after kill -9 of the serving node: {', '.join(pauses)}")
 
 
@@ -205,9 +215,10 @@ def main() -> None:
     parser.add_argument("--writes", type=int, default=100)
     parser.add_argument("--seconds", type=float, default=10)
     parser.add_argument("--parts", type=int, default=1)
-    parser.add_argument("--rounds", type=int, default=3)
-    with LocalCluster(nodes=3) as cluster:
-        uvloop.run(measure(cluster, parser.parse_args()))
+    parser.add_argument("--rounds", type=int, default=7)
+    options = parser.parse_args()
+    with LocalCluster(nodes=3) as cluster, LocalCluster(nodes=3) as other:
+        uvloop.run(measure(cluster, other, options))
 
 
 if __name__ == "__main__":

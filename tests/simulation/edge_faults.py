@@ -71,7 +71,7 @@ STATE = (
     InjectedBug(
         "own keys taken without end",
         "raftdoc.statemachine.idempotency.records",
-        "staged.progress.kept_bytes >= self._bounds.kept_bytes and",
+        "staged.progress.kept_bytes >= limit and",
         "False and",
         test="statemachine/idempotency/test_records.py::test_new_custom_key_is_rejected_at_capacity_and_accepted_after_others_expire",
     ),

@@ -12,6 +12,7 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from raftdoc.database.changes.batches import BATCH_BYTES, EVENT_OVERHEAD_BYTES, ChangeFeedEvent, build_event
 from raftdoc.database.changes.scope import DocumentParser, FeedScope, FieldKeys
+from raftdoc.document.key import ascending_key
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import InvalidQuery, NotIndexable, QueryOverBudget
 from raftdoc.levels import CLUSTER_VERSION_MIN
@@ -109,10 +110,9 @@ class _CollectionSubscriptions:
             return self.members.values()
         found = {**self._unindexed}
         try:
-            for maker, by_key in self._by_path.values():
-                for body in bodies:
-                    # This runs on the event loop, so use the lower work limits of the oldest cluster version.
-                    for key in maker.build_entries(parse(body), IndexingBudget(None, CLUSTER_VERSION_MIN)).entries:
+            for document in map(parse, bodies):
+                for path, (maker, by_key) in self._by_path.items():
+                    for key in _keys_at(document, path, maker):
                         found |= by_key.get(key, {})
         except NotIndexable:
             return self.members.values()
@@ -134,6 +134,14 @@ class _CollectionSubscriptions:
             by_key = self._by_path[path][1] if path in self._by_path else {}
             crowding += (len(by_key.get(key, ())) + 1) / (len(by_key) + (key not in by_key))
         return crowding
+
+
+def _keys_at(document: dict[str, Any], path: str, maker: KeyMaker) -> Iterable[bytes]:
+    if "." not in path and type(value := document.get(path)) in (str, int, bool):
+        # Fast path: a top-level scalar has one key.
+        return (ascending_key(value),)
+    # This runs on the event loop, so use the lower work limits of the oldest cluster version.
+    return maker.build_entries(document, IndexingBudget(None, CLUSTER_VERSION_MIN)).entries
 
 
 class ParsedDocumentCache:

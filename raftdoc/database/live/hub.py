@@ -39,6 +39,8 @@ from raftdoc.telemetry.metrics import Counter
 
 ROUND_INTERVAL_MS: Final = 1000
 """The longest time between two rounds. A round proves that this node is not cut off, and advances the heartbeats."""
+UNRELATED_DELAY_S: Final = 0.025
+"""The delay after a batch that has caused no round. A batch costs as much as dozens of its changes."""
 STEP_TIMEOUT_NS: Final = 3 * NS_PER_S
 """A snapshot or a batch that takes longer ends all streams, so that their clients try another node. Elections fit."""
 CATCH_UP_NS_MAX: Final = NS_PER_S
@@ -266,16 +268,19 @@ class LiveHub:
                 return False
 
     async def _follow_until_round_is_due(self) -> None:
-        due_ns = self._now_ns() + ROUND_INTERVAL_MS * NS_PER_MS
+        due_ns, delay_s = self._now_ns() + ROUND_INTERVAL_MS * NS_PER_MS, 0.0
         while not self._waiting and self.error is None and (wait_ms := (due_ns - self._now_ns()) // NS_PER_MS) > 0:
             try:
                 async with asyncio.timeout(None) as self._feed_wait:
+                    if delay_s:
+                        await asyncio.sleep(delay_s)
                     feed_batch = await self._read_feed(self._scope, wait_ms)
             except TimeoutError:
                 return
             finally:
                 self._feed_wait = None
             await self._dispatch(feed_batch)
+            delay_s = UNRELATED_DELAY_S
             # Let the woken streams request their round, which is cheaper than interrupting the next wait.
             await asyncio.sleep(0)
 

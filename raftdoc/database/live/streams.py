@@ -23,6 +23,8 @@ from raftdoc.telemetry.metrics import Registry
 
 HEARTBEAT_NS: Final = 2 * NS_PER_S
 """A stream yields at least this often. It also checks its credential and its rights each time."""
+HEARTBEAT_SLOTS: Final = 10
+"""Heartbeats are due at only this many times in each interval, because waking the process costs more than each one."""
 FAILURES_MAX: Final = 8
 BACKOFF_NS_MIN: Final = 10 * NS_PER_MS
 """The backoff after a round without a state doubles from this value, so FAILURES_MAX rounds outlast an election."""
@@ -123,7 +125,8 @@ class _Stream:
 
     async def advance(self) -> LiveState | None:
         """Return the next state, or None if it is not ready when a heartbeat is due."""
-        subscriber, heartbeat_ns = self._subscriber, self._now_ns() + HEARTBEAT_NS
+        subscriber, slot_ns = self._subscriber, HEARTBEAT_NS // HEARTBEAT_SLOTS
+        heartbeat_ns = (self._now_ns() + HEARTBEAT_NS) // slot_ns * slot_ns
         while True:
             subscriber.woken.clear()
             await self._throttle.wait()
@@ -136,7 +139,8 @@ class _Stream:
                     return self._build_state()
                 continue
             left_ns = heartbeat_ns - self._now_ns()
-            if left_ns <= 0:
+            # A timer can fire up to a millisecond early.
+            if left_ns < NS_PER_MS:
                 is_current = self._round_due_ns is None and not self._is_in_round
                 return LiveState(self._hub.snapshot, {}, {}) if is_current else None
             if self._round_due_ns is not None:
