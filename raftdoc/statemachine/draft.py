@@ -38,6 +38,10 @@ T = TypeVar("T")
 INLINE_COMMAND_BYTES_MAX: Final = 8 * KIB
 INLINE_EFFORT_MAX: Final = 500
 INLINE_READ_BYTES_MAX: Final = 64 * KIB
+RECHECK_BUDGET_FACTOR: Final = 4
+"""The recheck of a transaction's reads gets this many inline budgets. Under contention it runs at each write, often
+exceeds one budget, and would start over in a thread that has to wait for the GIL.
+"""
 READ_BYTES_MIN: Final = 512
 """The minimum number of bytes charged for one record or query."""
 FIRST_DRAFT_COLLECTION_ID: Final = 1 << 31
@@ -88,9 +92,9 @@ class _BudgetedReads:
 
     __slots__ = ("_bytes_left", "_snapshot")
 
-    def __init__(self, snapshot: EngineSnapshot) -> None:
+    def __init__(self, snapshot: EngineSnapshot, bytes_max: int) -> None:
         self._snapshot = snapshot
-        self._bytes_left = INLINE_READ_BYTES_MAX
+        self._bytes_left = bytes_max
 
     def get(self, key: bytes) -> bytes | None:
         value = self._snapshot.get(key)
@@ -153,20 +157,21 @@ class Draft:
         return self._try_inline(self.apply_command, command) if len(command) <= INLINE_COMMAND_BYTES_MAX else None
 
     def has_changed_inline(self, reads: Sequence[Sequence[Any]]) -> bool | None:
-        """Fast path of `has_changed` for the event loop. Return None if it needs over a millisecond."""
+        """Fast path of `has_changed` for the event loop. Return None if it needs over a few milliseconds."""
         byte_count = sum([len(condition or b"") + READ_BYTES_MIN for _, condition, *_ in reads])
-        return self._try_inline(self.has_changed, reads) if byte_count <= INLINE_COMMAND_BYTES_MAX else None
+        is_short = byte_count <= RECHECK_BUDGET_FACTOR * INLINE_COMMAND_BYTES_MAX
+        return self._try_inline(self.has_changed, reads, RECHECK_BUDGET_FACTOR) if is_short else None
 
     def validate_inline(self, command: bytes) -> bool | None:
         """Fast path of `validate` for the event loop. Return None if it needs over a millisecond."""
         return self._try_inline(self.validate, command) if len(command) <= INLINE_COMMAND_BYTES_MAX else None
 
-    def _try_inline(self, work: Callable[[A], T], argument: A) -> T | None:
+    def _try_inline(self, work: Callable[[A], T], argument: A, factor: int = 1) -> T | None:
         target = self._target
         staged, savepoint = target.staged, target.savepoint()
         engine, work_bytes = staged.engine, staged.work_bytes
-        staged.engine = _BudgetedReads(self._snapshot)
-        staged.set_effort_budget(INLINE_EFFORT_MAX)
+        staged.engine = _BudgetedReads(self._snapshot, factor * INLINE_READ_BYTES_MAX)
+        staged.set_effort_budget(factor * INLINE_EFFORT_MAX)
         try:
             return work(argument)
         except EffortExceeded:
