@@ -7,6 +7,7 @@ from collections.abc import Hashable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
+from itertools import chain, repeat
 from typing import Final, NamedTuple
 
 from raftdoc.access.caller import Caller
@@ -39,8 +40,10 @@ from raftdoc.telemetry.metrics import Counter
 
 ROUND_INTERVAL_MS: Final = 1000
 """The longest time between two rounds. A round proves that this node is not cut off, and advances the heartbeats."""
-UNRELATED_DELAY_S: Final = 0.025
-"""The delay after a batch that has caused no round. A batch costs as much as dozens of its changes."""
+POLL_INTERVAL_MS: Final = 25
+"""While changes keep coming that affect no query, the hub polls the feed instead of waiting on it. A batch costs as
+much as dozens of its changes, and a follower that waits makes the leader announce every commit separately.
+"""
 STEP_TIMEOUT_NS: Final = 3 * NS_PER_S
 """A snapshot or a batch that takes longer ends all streams, so that their clients try another node. Elections fit."""
 CATCH_UP_NS_MAX: Final = NS_PER_S
@@ -157,6 +160,7 @@ class LiveHub:
         self._unfinished: set[asyncio.Task[Evaluation]] = set()
         self._waiting: dict[Subscriber, None] = {}
         self._feed_wait: asyncio.Timeout | None = None
+        self._is_polling = False
         self.subscribers: dict[Subscriber, None] = {}
         self.snapshot: Snapshot = ()
         """The snapshot of the last round. Every valid run has its result there."""
@@ -257,32 +261,34 @@ class LiveHub:
             await self._dispatch(await self._read_feed(self._scope, 0))
         snapshot = (await self._store.history.take_snapshot(self._build_request(), self._database)).indexes
         scope, until_ns = FeedScope(_FEED._replace(until=snapshot)), self._now_ns() + CATCH_UP_NS_MAX
-        while True:
-            feed_batch = await self._read_feed(scope, ROUND_INTERVAL_MS)
+        # Do not wait at first: the last entries before the snapshot may have no changes that would end the wait.
+        for wait_ms in chain([0], repeat(POLL_INTERVAL_MS)):
+            feed_batch = await self._read_feed(scope, wait_ms)
             await self._dispatch(feed_batch)
             events = feed_batch.batch.events
             if events and events[-1].operation == "end":
                 self.snapshot = snapshot
                 return True
             if self._now_ns() > until_ns:
-                return False
+                break
+        return False
 
     async def _follow_until_round_is_due(self) -> None:
-        due_ns, delay_s = self._now_ns() + ROUND_INTERVAL_MS * NS_PER_MS, 0.0
+        due_ns = self._now_ns() + ROUND_INTERVAL_MS * NS_PER_MS
         while not self._waiting and self.error is None and (wait_ms := (due_ns - self._now_ns()) // NS_PER_MS) > 0:
             try:
                 async with asyncio.timeout(None) as self._feed_wait:
-                    if delay_s:
-                        await asyncio.sleep(delay_s)
-                    feed_batch = await self._read_feed(self._scope, wait_ms)
+                    if self._is_polling:
+                        await asyncio.sleep(POLL_INTERVAL_MS / 1000)
+                    feed_batch = await self._read_feed(self._scope, 0 if self._is_polling else wait_ms)
             except TimeoutError:
                 return
             finally:
                 self._feed_wait = None
             await self._dispatch(feed_batch)
-            delay_s = UNRELATED_DELAY_S
             # Let the woken streams request their round, which is cheaper than interrupting the next wait.
             await asyncio.sleep(0)
+            self._is_polling = bool(feed_batch.batch.events) and not self._waiting
 
     def _interrupt_feed_wait(self) -> None:
         if self._feed_wait is not None and not self._feed_wait.expired():

@@ -24,6 +24,7 @@ from raftdoc.errors import (
     LoginRequired,
     NotFound,
     OverBudget,
+    PreconditionFailed,
     QueryOverBudget,
     TooLarge,
     UnknownOption,
@@ -102,6 +103,19 @@ async def test_a_heartbeat_shows_that_the_stream_has_a_write_that_affects_no_que
         assert not reader.has_write(write)
         assert (await reader.read_state()).edits == {}
         assert reader.has_write(write)
+
+
+async def test_a_log_entry_without_changes_does_not_delay_a_new_stream(shop: Shop) -> None:
+    await shop.put("o1")
+    async with open_live(shop.world, ALL):
+        for _ in range(3):
+            with pytest.raises(PreconditionFailed):
+                await shop.database.put_document(
+                    shop.request(), "shop", "orders", "o1", b'{"_id":"o1"}', if_match=1, if_none_match=False
+                )
+            # The time is virtual.
+            async with asyncio.timeout(hub.ROUND_INTERVAL_MS / 2000), open_live(shop.world, ALL) as reader:
+                assert reader.ids("all") == ["o1"]
 
 
 async def test_a_reader_that_pauses_causes_no_runs_and_gets_one_state(shop: Shop) -> None:
