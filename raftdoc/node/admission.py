@@ -134,7 +134,7 @@ class RequestAdmission:
         self.saturated_ticks = 0
         """For how many more ticks this node counts as saturated."""
         self._limiting_ticks = 0
-        """The same for this node or any peer that works for it. Until then, slow requests narrow their lanes."""
+        """For how many more ticks slow requests narrow their lanes, because this node or a peer is saturated."""
         self._tick_count = 0
         self._lagging_after_ns = now_ns() + ITERATION_NS_MAX
 

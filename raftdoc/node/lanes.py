@@ -28,7 +28,7 @@ SLOWDOWN_NS_MAX: Final = 50 * NS_PER_MS
 LATENCY_WEIGHT: Final = 16
 """The number of requests over which the latency is averaged."""
 UNUSED_LIMIT_DECAY: Final = 0.125
-"""What each finished request takes from a limit that is more than twice the number of running requests.
+"""The slots that each finished request takes from a limit above twice the number of running requests.
 
 The writes of one log entry finish together, so the later ones always find the lane almost empty. They must take away
 less than the earlier ones add, or a full lane would shrink.

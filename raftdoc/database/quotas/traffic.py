@@ -58,7 +58,7 @@ class Tenant(NamedTuple):
 
 
 class _Meter(NamedTuple):
-    """What the requests of an issuer's user are counted in. It is valid until access changes or buckets are evicted."""
+    """The cached rate counters of an issuer's user. They are valid until access changes or buckets are evicted."""
 
     access_number: int
     holders: tuple[Tenant, ...]
