@@ -110,8 +110,8 @@ class _CollectionSubscriptions:
             return self.members.values()
         found = {**self._unindexed}
         try:
-            for document in map(parse, bodies):
-                for path, (maker, by_key) in self._by_path.items():
+            for path, (maker, by_key) in self._by_path.items():
+                for document in map(parse, bodies):
                     for key in _keys_at(document, path, maker):
                         found |= by_key.get(key, {})
         except NotIndexable:
@@ -134,6 +134,12 @@ class _CollectionSubscriptions:
             by_key = self._by_path[path][1] if path in self._by_path else {}
             crowding += (len(by_key.get(key, ())) + 1) / (len(by_key) + (key not in by_key))
         return crowding
+
+
+def list_versions(change: LoggedChange | ChangeFeedEvent) -> list[bytes]:
+    """Return the versions of a changed document, or [] if the old one is unknown and may have matched any filter."""
+    is_known = change.old is not None or change.operation == "insert"
+    return [body for body in (change.document, change.old) if body is not None] if is_known else []
 
 
 def _keys_at(document: dict[str, Any], path: str, maker: KeyMaker) -> Iterable[bytes]:
@@ -196,10 +202,7 @@ class SubscriptionIndex(Generic[Waiter]):
 
     def dispatch_change(self, change: LoggedChange, parsed: ParsedDocumentCache) -> list[Subscription[Waiter]]:
         """Offer a change to the interests that it may be relevant to, and return those that accepted it."""
-        # If the old version of a changed document is unknown, it may have matched any filter.
-        is_known = change.old is not None or change.operation == "insert"
-        bodies = [body for body in (change.document, change.old) if body is not None] if is_known else []
-        found = self.find_candidates(change.collection, change.new_name, bodies, parsed)
+        found = self.find_candidates(change.collection, change.new_name, list_versions(change), parsed)
         return [interest for interest in found if interest.collect_if_in_scope(change, parsed)]
 
     def covers(self, collection: str, new_name: str) -> bool:

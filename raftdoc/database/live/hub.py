@@ -11,7 +11,7 @@ from itertools import chain, repeat
 from typing import Final, NamedTuple
 
 from raftdoc.access.caller import Caller
-from raftdoc.database.changes.audience import ParsedDocumentCache, SubscriptionIndex
+from raftdoc.database.changes.audience import ParsedDocumentCache, SubscriptionIndex, list_versions
 from raftdoc.database.changes.batches import ChangeFeedEvent, FeedBatch
 from raftdoc.database.changes.feeds import FeedStart
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
@@ -74,6 +74,7 @@ LOST_SNAPSHOTS_MAX: Final = 2
 under a huge bulk, the query fails by its name, so that the others of its stream go on.
 """
 
+STOPPING_MESSAGE: Final = "this node is stopping: open the stream on another one"
 _FEED: Final = FeedScopeParameters(with_old=True, with_schema=True)
 
 
@@ -227,7 +228,7 @@ class LiveHub:
         except RaftdocError as error:
             self.end(error.copy())
         finally:
-            self.end(Draining("this node is stopping: open the stream on another one"))
+            self.end(Draining(STOPPING_MESSAGE))
 
     async def _serve_round(self) -> None:
         # Safety: serve only the streams that were waiting before the snapshot was taken (invariant 5).
@@ -319,9 +320,7 @@ class LiveHub:
         self._since = encode_token(feed_batch.epoch, self._scope.name, feed_batch.batch.reached)
 
     async def _dispatch_event(self, event: ChangeFeedEvent, until_ns: int) -> None:
-        is_known = event.old is not None or event.operation == "insert"
-        bodies = [body for body in (event.document, event.old) if body is not None] if is_known else []
-        parse = ParsedDocumentCache()
+        bodies, parse = list_versions(event), ParsedDocumentCache()
         await self._throttle.wait()
         for body in bodies:
             await self._store.aside_if_large(len(body), parse, body)

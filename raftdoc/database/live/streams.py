@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from raftdoc.access.caller import has_same_rights
 from raftdoc.database.live.edits import build_edits
 from raftdoc.database.live.evaluation import build_scopes, derive_cover
-from raftdoc.database.live.hub import LiveHub, LiveResources, Run, Subscriber, WantedQuery
+from raftdoc.database.live.hub import STOPPING_MESSAGE, LiveHub, LiveResources, Run, Subscriber, WantedQuery
 from raftdoc.database.live.memory import PARSED_SIZE_FACTOR, QUERY_OVERHEAD_BYTES, LiveMemory
 from raftdoc.database.live.queries import LiveQuery, NamedQueries
 from raftdoc.database.store import DocumentStore
@@ -67,7 +67,7 @@ class LiveQueries:
         valid = [query for query in queries.values() if isinstance(query, LiveQuery)]
         byte_count = len(queries) * QUERY_OVERHEAD_BYTES + PARSED_SIZE_FACTOR * sum([len(each.json) for each in valid])
         if self._is_ending:
-            raise Draining("this node is stopping: open the stream on another one")
+            raise Draining(STOPPING_MESSAGE)
         memory.take(caller, byte_count)
         hub = self._hubs.get(database)
         if hub is None or hub.error is not None:
@@ -89,7 +89,7 @@ class LiveQueries:
         """End all streams, because this node is stopping."""
         self._is_ending = True
         for hub in self._hubs.values():
-            hub.end(Draining("this node is stopping: open the stream on another one"))
+            hub.end(Draining(STOPPING_MESSAGE))
 
     def _count_streams(self) -> int:
         return sum([len(hub.subscribers) for hub in self._hubs.values()])

@@ -115,6 +115,14 @@ def test_a_filter_is_indexed_by_the_values_that_tell_it_from_others(filter_of: A
     assert {7} <= {number for each in found for number in each.waiters} <= {0, 7}
 
 
+def test_a_change_is_not_parsed_for_feeds_without_a_filter() -> None:
+    audience: SubscriptionIndex[int] = SubscriptionIndex()
+    audience.add(FeedScope(FeedScopeParameters("orders")), 0)
+    parsed: list[bytes] = []
+    assert len(audience.find_candidates("orders", "", [b'{"_id":1}'], parsed.append)) == 1
+    assert parsed == []
+
+
 def test_discarding_all_waiters_leaves_the_audience_empty() -> None:
     audience: SubscriptionIndex[int] = SubscriptionIndex()
     scopes = [
